@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|stores|ha|import|history|cardinality|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|stores|ha|relabel|import|history|cardinality|all]   (default: all)
 #   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
 #   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
@@ -7,6 +7,7 @@
 #   regions  three regions behind a frontend: bytes and times; results in benchmark-regions.json
 #   stores   two Prometheus servers behind a frontend, with and without push-down; results in benchmark-stores.json
 #   ha       remote write with and without the deduplication of HA pairs; results in benchmark-ha.json
+#   relabel  remote write with and without a tenant's metric_relabel_configs; results in benchmark-relabel.json
 #   import   isobar tsdb import beside remote write, with a block of Prometheus 3; results in benchmark-import.json
 #   history  a month, 400 days and 10 million series (16 GB of memory) beside victoria-metrics; results in benchmark-history.json
 #            (PARTS=month,year,series; BASELINE_BIN adds another version of Isobar)
@@ -44,9 +45,11 @@ fi
 if [ "$what" = stores ] || [ "$what" = all ]; then
     "$target/store-pushdown" --isobar "$target/isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" "${size[@]}" --steps "${STEPS:-20}"
 fi
-if [ "$what" = ha ] || [ "$what" = all ]; then
-    "$target/ha-cost" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"
-fi
+for feature in ha relabel; do
+    if [ "$what" = "$feature" ] || [ "$what" = all ]; then
+        "$target/ingest-cost" --isobar "$target/isobar" --feature "$feature" --out "benchmark-$feature.json" "${size[@]}" --steps "${STEPS:-40}"
+    fi
+done
 if [ "$what" = import ] || [ "$what" = all ]; then
     "$target/import-rate" --isobar "$target/isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" \
         --series "${SERIES:-20000}" --steps "${STEPS:-480}" --runs "${RUNS:-2}"

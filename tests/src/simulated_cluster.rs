@@ -141,6 +141,7 @@ impl SimulatedCluster {
             deadline: std::time::Duration::from_secs(10),
             memory_bytes: 0,
             is_rule: false,
+            counts_series: false,
             lookback_ms: ctx.lookback_ms,
             features: ctx.features,
             step_count_grid: None,

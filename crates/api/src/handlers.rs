@@ -25,6 +25,7 @@ pub(crate) mod remote_write;
 pub(crate) mod rule_files;
 pub(crate) mod rules;
 pub(crate) mod search;
+mod source_tenants;
 pub(crate) mod status;
 pub(crate) mod targets;
 pub(crate) mod top_queries;

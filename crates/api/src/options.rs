@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use model::seam::ReadLevel;
-use query::{MissingRegions, Options, QueryError};
+use query::{CostLimits, MissingRegions, Options, QueryError};
 
 use crate::error::ApiError;
 use crate::params::Params;
@@ -32,7 +32,9 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
     let per_step = params.get("stats") == "all";
     Ok(Options {
         is_internal: false,
+        is_from_client: true,
         tenant: params.tenant(),
+        cost_limits: CostLimits::default(),
         timeout,
         lookback_ms,
         read_level,
@@ -45,6 +47,29 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
         for_frontend: false,
         memory: query::ResultMemory::default(),
     })
+}
+
+/// Parses the options of a request that evaluates an expression. As in Prometheus, the parameters
+/// that lower a limit are ignored without the feature `query-cost`.
+pub(crate) fn parse_evaluation_options(
+    state: &ApiState,
+    params: &Params,
+) -> Result<Options, ApiError> {
+    let mut options = parse_query_options(params)?;
+    if state.frontend.config().has_cost_limits {
+        let name = "max_query_duration";
+        let duration_ns = params
+            .parse_optional_duration_ns(name)
+            .map_err(|error| ApiError::invalid_parameter(name, error))?;
+        let duration_ns = u64::try_from(duration_ns.unwrap_or(0))
+            .map_err(|_| ApiError::invalid_parameter(name, "must not be negative"))?;
+        options.cost_limits = CostLimits {
+            series: params.parse_limit("max_series")? as u64,
+            samples: params.parse_limit("max_samples_read")? as u64,
+            duration: Duration::from_nanos(duration_ns),
+        };
+    }
+    Ok(options)
 }
 
 /// Returns the regions that are missing from the result of the query with these options.

@@ -223,6 +223,19 @@ impl FromRequest<Arc<ApiState>> for Params {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &Arc<ApiState>) -> Result<Self, ApiError> {
+        let ReadParams(params) = ReadParams::from_request(request, state).await?;
+        reject_tenant_union(&params.tenant())?;
+        Ok(params)
+    }
+}
+
+/// The parameters of an endpoint that can read across tenants. Their tenant may be a union.
+pub(crate) struct ReadParams(pub(crate) Params);
+
+impl FromRequest<Arc<ApiState>> for ReadParams {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &Arc<ApiState>) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
         let origin = Origin {
             client: parts
@@ -237,7 +250,7 @@ impl FromRequest<Arc<ApiState>> for Params {
                 .map_or(String::new(), |caller| caller.name.to_string()),
         };
 
-        let tenant = Some(resolve_request_tenant(&parts, state)?);
+        let tenant = Some(resolve_tenant_or_union(&parts, state)?);
         let start_timestamps = parts
             .headers
             .get(START_TIMESTAMPS_HEADER)
@@ -246,7 +259,7 @@ impl FromRequest<Arc<ApiState>> for Params {
             .clone()
             .filter(|_| !may_see_all_tenants(&parts, state));
 
-        let mut params = Self {
+        let mut params = Params {
             pairs: Vec::new(),
             tenant,
             alerting_tenant,
@@ -286,7 +299,7 @@ impl FromRequest<Arc<ApiState>> for Params {
         if let Some(audited) = parts.extensions.get::<AuditedParams>() {
             audited.record_params_for_audit_log(&params.pairs);
         }
-        Ok(params)
+        Ok(Self(params))
     }
 }
 
@@ -297,6 +310,26 @@ pub(crate) const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
 /// tenancy off, it is always the anonymous tenant. An invalid name, two different names and a
 /// tenant that the user may not use are rejected, because the tenant must never be guessed.
 pub(crate) fn resolve_request_tenant(
+    request: &http::request::Parts,
+    state: &ApiState,
+) -> Result<TenantId, ApiError> {
+    let tenant = resolve_tenant_or_union(request, state)?;
+    reject_tenant_union(&tenant)?;
+    Ok(tenant)
+}
+
+fn reject_tenant_union(tenant: &TenantId) -> Result<(), ApiError> {
+    if tenant.is_union() {
+        return Err(ApiError::bad_data(
+            "invalid X-Scope-OrgID: this endpoint takes one tenant; only queries can read several",
+        ));
+    }
+    Ok(())
+}
+
+/// Like [`resolve_request_tenant`], but also accepts a union such as `a|b` if the user may use each
+/// of its tenants.
+pub(crate) fn resolve_tenant_or_union(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<TenantId, ApiError> {
@@ -345,8 +378,11 @@ pub(crate) fn visible_tenants(
             .and_then(|caller| caller.tenants.as_deref());
         return Ok(allowed.map(<[TenantId]>::to_vec));
     }
-    let tenant = resolve_request_tenant(request, state)?;
-    Ok(state.settings.tenancy_enabled.then(|| vec![tenant]))
+    let tenant = resolve_tenant_or_union(request, state)?;
+    Ok(state
+        .settings
+        .tenancy_enabled
+        .then(|| tenant.members().collect()))
 }
 
 /// Whether a request may see the alerts of all tenants: tenancy is off, or the request neither
@@ -420,7 +456,7 @@ fn tenant_from_headers(headers: &http::HeaderMap) -> Result<Option<TenantId>, Ap
             let name = value
                 .to_str()
                 .map_err(|_| invalid(&"not printable ASCII"))?;
-            let tenant = TenantId::new(name).map_err(|error| invalid(&error))?;
+            let tenant = TenantId::parse_tenant_or_union(name).map_err(|error| invalid(&error))?;
             if named.as_ref().is_some_and(|previous| *previous != tenant) {
                 return Err(invalid(&"the headers name several tenants"));
             }

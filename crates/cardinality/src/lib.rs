@@ -1,5 +1,5 @@
-//! Cluster-wide cardinality: the [`Limiter`] enforces the series and rate limits of tenants, and
-//! the [`Explorer`] counts series by their labels.
+//! Cluster-wide cardinality: the [`Limiter`] enforces the series and rate limits of tenants, the
+//! [`UsageMeter`] measures what each uses, and the [`Explorer`] counts series by their labels.
 //!
 //! Label limits (`ingest`), limits on rules and alerts, and HTTP are handled elsewhere.
 //!
@@ -16,6 +16,7 @@
 
 mod explorer;
 mod limits;
+mod usage_meter;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub use limits::Limiter;
 use model::Failure;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+pub use usage_meter::UsageMeter;
 
 /// The retry delay suggested to clients for transient failures.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

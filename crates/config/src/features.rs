@@ -10,6 +10,8 @@ pub struct EnabledFeatures {
     pub parser: promql::ParseOptions,
     /// The enabled PromQL engine features, which change query results.
     pub engine: engine::Features,
+    /// Whether the query limits of the `global` section apply.
+    pub query_cost: bool,
     /// Whether the configuration is reloaded when it changes.
     pub auto_reload: bool,
     /// Whether `otlp-deltatocumulative` was given, which converts OTLP deltas to cumulative values.
@@ -60,7 +62,6 @@ const WITHOUT_EFFECT: &[&str] = &[
     "st-storage",
     "metadata-wal-records",
     "promql-per-step-stats",
-    "query-cost",
     "zstd-scrape",
     "openmetrics2",
     "use-uncached-io",
@@ -83,6 +84,7 @@ pub fn parse_feature_flags(names: &[String]) -> (EnabledFeatures, Vec<String>) {
             "promql-delayed-name-removal" => enabled.engine.delayed_name_removal = true,
             "type-and-unit-labels" => enabled.engine.type_and_unit_labels = true,
             "use-start-timestamps" => enabled.engine.use_start_timestamps = true,
+            "query-cost" => enabled.query_cost = true,
             "otlp-deltatocumulative" => enabled.otlp_accumulate = true,
             "otlp-native-delta-ingestion" => enabled.otlp_native_delta = true,
             "auto-reload-config" => {

@@ -11,6 +11,7 @@ use model::{LimitTable, Matcher, TenantId};
 use operator::OperatorConfig;
 use query::RegionConfig;
 
+use crate::limits::MimirSettings;
 use crate::section::Section;
 
 /// The validated `isobar:` block. Absent keys are `None` or empty, in which case the flag or the
@@ -106,7 +107,8 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
 
     isobar.region = block.read_text("region");
     read_cluster_section(&mut block, &mut isobar);
-    read_tenancy_section(&mut block, &mut isobar);
+    let mut mimir = MimirSettings::default();
+    read_tenancy_section(&mut block, &mut isobar, &mut mimir);
 
     block.read_subsections("retention", "empty or null section in retention", |mut item| {
         let rule = read_retention_rule(&mut item);
@@ -127,10 +129,13 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
         item.into_effective_config()
     });
 
+    isobar.retention.append(&mut mimir.retention);
+
     isobar.aggregations =
         crate::aggregation::read_stream_aggregation_configs(&mut block, &isobar.retention);
     isobar.backup = crate::backup::read_backup_schedule(&mut block);
     isobar.ha = read_ha_section(&mut block);
+    mimir.check_ha_deduplication(&block, isobar.ha.enabled);
     read_query_section(&mut block, &mut isobar);
 
     let slo_files = crate::read_file_globs_from_config(&mut block, "slo_files", "SLO").into_iter();
@@ -255,7 +260,7 @@ fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     block.record_effective_value("cluster", effective);
 }
 
-fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar) {
+fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar, mimir: &mut MimirSettings) {
     let Some(mut tenancy) = block.subsection("tenancy") else {
         return;
     };
@@ -269,6 +274,7 @@ fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     }
     isobar.limits = Arc::new(crate::limits::read_default_and_per_tenant_limits(
         &mut tenancy,
+        mimir,
     ));
     let effective = tenancy.into_effective_config();
     block.record_effective_value("tenancy", effective);

@@ -1,56 +1,89 @@
 //! Reads the tenant limits: the defaults in `isobar.tenancy.limits` and the per-tenant
 //! `isobar.tenancy.overrides`.
 
+mod blocked_queries;
+mod mimir;
+
+use std::sync::Arc;
+
+use model::limits::Relabeling;
+use model::relabel::NameScheme;
 use model::seam::HaConfig;
 use model::time::format_duration;
 use model::{Labels, LimitTable, TenantId, TenantLimits};
 
+pub(crate) use self::mimir::MimirSettings;
 use crate::effective::EffectiveValue;
 use crate::section::Section;
 
-/// Mimir's limit keys whose Isobar equivalent has another name and a slightly different meaning,
-/// each with that equivalent.
-const MIMIR_KEYS: [(&str, &str); 13] = [
-    ("ingestion_rate", "max_samples_per_second"),
-    ("ingestion_burst_size", "max_samples_burst"),
-    ("max_label_names_per_series", "max_label_names"),
-    ("max_global_metadata_per_user", "max_metadata"),
-    ("ruler_max_rule_groups_per_tenant", "max_rule_groups"),
-    ("ruler_max_rules_per_rule_group", "max_rules_per_group"),
-    ("ruler_min_rule_evaluation_interval", "min_rule_interval"),
-    ("alertmanager_max_alerts_count", "max_alerts"),
-    ("alertmanager_max_silences_count", "max_silences"),
-    (
-        "max_estimated_memory_consumption_per_query",
-        "max_query_memory",
-    ),
-    ("accept_ha_samples", "isobar.ha.enabled"),
-    (
-        "compactor_blocks_retention_period",
-        "a rule in isobar.retention",
-    ),
-    (
-        "out_of_order_time_window",
-        "storage.tsdb.out_of_order_time_window",
-    ),
-];
+pub(crate) fn read_default_and_per_tenant_limits(
+    tenancy: &mut Section<'_>,
+    mimir: &mut MimirSettings,
+) -> LimitTable {
+    let mut read = |parent: &mut Section<'_>, key: &str, tenant: Option<&TenantId>, mut limits| {
+        if let Some(mut section) = parent.subsection(key) {
+            read_tenant_limits(&mut section, &mut limits);
+            mimir.read_from_limits(&mut section, tenant);
+            parent.record_effective_value(key, section.into_effective_config());
+        }
+        limits
+    };
 
-pub(crate) fn read_default_and_per_tenant_limits(tenancy: &mut Section<'_>) -> LimitTable {
     let mut table = LimitTable {
-        defaults: read_tenant_limits(tenancy, "limits", TenantLimits::default()),
+        defaults: read(tenancy, "limits", None, TenantLimits::default()),
         ..LimitTable::default()
     };
     if let Some(mut overrides) = tenancy.subsection("overrides") {
         for name in overrides.keys_matching(|_| true) {
-            let tenant_limits = read_tenant_limits(&mut overrides, name, table.defaults.clone());
-            match TenantId::new(name) {
-                Ok(tenant) => drop(table.overrides.insert(tenant, tenant_limits)),
+            let tenant = TenantId::new(name);
+            let limits = read(
+                &mut overrides,
+                name,
+                tenant.as_ref().ok(),
+                table.defaults.clone(),
+            );
+            match tenant {
+                Ok(tenant) => drop(table.overrides.insert(tenant, limits)),
                 Err(error) => overrides.report_validation_error(name, error),
             }
         }
         tenancy.record_effective_value("overrides", overrides.into_effective_config());
     }
     table
+}
+
+/// Reads a limit that has several `names`: Isobar's, then Mimir's. Returns `None` if it is absent.
+fn read_limit_by_any_name<T>(
+    section: &mut Section<'_>,
+    names: &[&str],
+    read: fn(&mut Section<'_>, &str) -> Option<T>,
+) -> Option<T> {
+    let mut values: Vec<(&str, T)> = names
+        .iter()
+        .filter_map(|name| Some((*name, read(section, name)?)))
+        .collect();
+    if let [(first, _), (second, _), ..] = values[..] {
+        let message = format!("at most one of {first} and {second} may be configured");
+        section.report_validation_error(second, message);
+    }
+    values.pop().map(|(_, value)| value)
+}
+
+/// Reads a rate, which may be a fraction as in Mimir. It is rounded up, so that it never becomes 0
+/// and disables the limit.
+fn read_rate_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
+    let is_integer = section
+        .consume_non_null_yaml_value(key)?
+        .as_integer::<u64>()
+        .is_some();
+    if is_integer {
+        return read_number_limit(section, key);
+    }
+    let rate = section.read_float(key)?;
+    if rate < 0.0 {
+        section.report_validation_error(key, format!("{key} must not be negative"));
+    }
+    Some(rate.ceil() as u64)
 }
 
 /// Reads a numeric limit. Unlike elsewhere in the file, 0 does not select the default: it disables
@@ -80,20 +113,15 @@ fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
     Some(bytes)
 }
 
-/// Returns the tenant `limits`, updated with the values in the subsection `key`.
-fn read_tenant_limits(
-    parent: &mut Section<'_>,
-    key: &str,
-    mut limits: TenantLimits,
-) -> TenantLimits {
-    let Some(mut section) = parent.subsection(key) else {
-        return limits;
-    };
-
-    // Where a limit has two keys, the second is Mimir's name for it.
-    let numbers: [(&[&str], _); 13] = [
+/// Updates `limits` with the values in `section`.
+fn read_tenant_limits(section: &mut Section<'_>, limits: &mut TenantLimits) {
+    let numbers: [(&[&str], _); 14] = [
         (
-            &["max_series", "max_global_series_per_user"],
+            &[
+                "max_series",
+                "max_global_series_per_user",
+                "max_active_series_per_user",
+            ],
             &mut limits.max_series,
         ),
         (
@@ -105,13 +133,18 @@ fn read_tenant_limits(
             &mut limits.max_new_series_per_day,
         ),
         (&["reserved_series"], &mut limits.reserved_series),
-        (&["max_metadata"], &mut limits.max_metadata),
         (
-            &["max_samples_per_second"],
-            &mut limits.max_samples_per_second,
+            &["max_metadata", "max_global_metadata_per_user"],
+            &mut limits.max_metadata,
         ),
-        (&["max_samples_burst"], &mut limits.max_samples_burst),
-        (&["max_label_names"], &mut limits.max_label_names),
+        (
+            &["max_samples_burst", "ingestion_burst_size"],
+            &mut limits.max_samples_burst,
+        ),
+        (
+            &["max_label_names", "max_label_names_per_series"],
+            &mut limits.max_label_names,
+        ),
         (
             &["max_label_name_length"],
             &mut limits.max_label_name_length,
@@ -121,39 +154,120 @@ fn read_tenant_limits(
             &mut limits.max_label_value_length,
         ),
         (&["max_query_samples"], &mut limits.max_query_samples),
-        (&["max_rule_groups"], &mut limits.max_rule_groups),
-        (&["max_rules_per_group"], &mut limits.max_rules_per_group),
+        (
+            &["max_query_series", "max_fetched_series_per_query"],
+            &mut limits.max_query_series,
+        ),
+        (
+            &["max_concurrent_queries"],
+            &mut limits.max_concurrent_queries,
+        ),
+        (
+            &["max_rule_groups", "ruler_max_rule_groups_per_tenant"],
+            &mut limits.max_rule_groups,
+        ),
+        (
+            &["max_rules_per_group", "ruler_max_rules_per_rule_group"],
+            &mut limits.max_rules_per_group,
+        ),
     ];
-    for (keys, limit) in numbers {
-        match keys
-            .iter()
-            .filter_map(|key| read_number_limit(&mut section, key))
-            .collect::<Vec<_>>()[..]
-        {
-            [] => {}
-            [value] => *limit = value,
-            _ => section.report_validation_error(
-                keys[1],
-                format!("at most one of {} may be configured", keys.join(" and ")),
-            ),
-        }
+    for (names, limit) in numbers {
+        *limit = read_limit_by_any_name(section, names, read_number_limit).unwrap_or(*limit);
     }
 
-    limits.max_alerts = read_number_limit(&mut section, "max_alerts").or(limits.max_alerts);
-    limits.max_silences = read_number_limit(&mut section, "max_silences").or(limits.max_silences);
-    limits.min_rule_interval =
-        read_duration_limit(&mut section, "min_rule_interval").unwrap_or(limits.min_rule_interval);
-    limits.query_timeout_ms =
-        read_duration_limit(&mut section, "query_timeout").unwrap_or(limits.query_timeout_ms);
-    limits.max_query_memory =
-        read_size_limit(&mut section, "max_query_memory").unwrap_or(limits.max_query_memory);
+    let optional_numbers = [
+        (
+            ["max_alerts", "alertmanager_max_alerts_count"],
+            &mut limits.max_alerts,
+        ),
+        (
+            ["max_silences", "alertmanager_max_silences_count"],
+            &mut limits.max_silences,
+        ),
+    ];
+    for (names, limit) in optional_numbers {
+        *limit = read_limit_by_any_name(section, &names, read_number_limit).or(*limit);
+    }
+
+    let durations: [(&[&str], _); 3] = [
+        (
+            &["min_rule_interval", "ruler_min_rule_evaluation_interval"],
+            &mut limits.min_rule_interval,
+        ),
+        (&["query_timeout"], &mut limits.query_timeout_ms),
+        (
+            &["max_query_length", "max_total_query_length"],
+            &mut limits.max_query_length,
+        ),
+    ];
+    for (names, limit) in durations {
+        *limit = read_limit_by_any_name(section, names, read_duration_limit).unwrap_or(*limit);
+    }
+
+    let names = ["max_samples_per_second", "ingestion_rate"];
+    if let Some(rate) = read_limit_by_any_name(section, &names, read_rate_limit) {
+        limits.max_samples_per_second = rate;
+    }
+    let names = [
+        "max_query_memory",
+        "max_estimated_memory_consumption_per_query",
+    ];
+    if let Some(bytes) = read_limit_by_any_name(section, &names, read_size_limit) {
+        limits.max_query_memory = bytes;
+    }
     if section
         .consume_non_null_yaml_value("limits_per_label_set")
         .is_some()
     {
-        limits.limits_per_label_set = read_label_set_limits(&mut section);
+        limits.limits_per_label_set = read_label_set_limits(section);
     }
 
+    read_receiver_networks(section, limits);
+    read_allowed_source_tenants(section, limits);
+    read_ha_labels(section, limits);
+    read_relabeling(section, limits);
+    blocked_queries::read_blocked_queries(section, &mut limits.blocked_queries);
+}
+
+fn read_allowed_source_tenants(section: &mut Section<'_>, limits: &mut TenantLimits) {
+    let key = "allowed_source_tenants";
+    if section.consume_non_null_yaml_value(key).is_none() {
+        return;
+    }
+    limits.allowed_source_tenants = section.read_text_list(key);
+    for name in &limits.allowed_source_tenants {
+        if let Err(error) = TenantId::new(name) {
+            section.report_validation_error(key, format!("{name:?}: {error}"));
+        }
+    }
+}
+
+/// Reads `metric_relabel_configs` and `drop_labels`. Each replaces its inherited value.
+fn read_relabeling(section: &mut Section<'_>, limits: &mut TenantLimits) {
+    let inherited = limits.relabeling.as_deref();
+    let key = "metric_relabel_configs";
+    let rules = match section.consume_non_null_yaml_value(key) {
+        Some(_) => {
+            let description = "metric relabeling rule in a tenant's limits";
+            crate::relabel::read_relabel_rules(section, key, description, NameScheme::default())
+        }
+        None => inherited.map_or(&[][..], Relabeling::rules).to_vec(),
+    };
+
+    let key = "drop_labels";
+    let dropped_labels = match section.consume_non_null_yaml_value(key) {
+        Some(_) => section.read_text_list(key),
+        None => inherited
+            .map_or(&[][..], Relabeling::dropped_labels)
+            .to_vec(),
+    };
+    if dropped_labels.iter().any(|name| name == model::METRIC_NAME) {
+        section.report_validation_error(key, "drop_labels cannot remove the metric name");
+    }
+    limits.relabeling = Relabeling::new(rules, dropped_labels).map(Arc::new);
+}
+
+fn read_receiver_networks(section: &mut Section<'_>, limits: &mut TenantLimits) {
     let networks_key = "allowed_receiver_networks";
     if section.consume_non_null_yaml_value(networks_key).is_some() {
         limits.allowed_receiver_networks.clear();
@@ -167,11 +281,6 @@ fn read_tenant_limits(
             }
         }
     }
-
-    read_ha_labels(&mut section, &mut limits);
-    reject_mimir_limit_keys(&mut section);
-    parent.record_effective_value(key, section.into_effective_config());
-    limits
 }
 
 /// Reads a tenant's HA label overrides. An empty value restores the label of `isobar.ha`.
@@ -204,20 +313,6 @@ fn read_ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
             "ha_replica_label",
             format!("the label {name} cannot name both the pair and the replica"),
         );
-    }
-}
-
-fn reject_mimir_limit_keys(section: &mut Section<'_>) {
-    for (key, replacement) in MIMIR_KEYS {
-        // Check for the Mimir key without reading it: reading an absent key would make it a "did
-        // you mean" suggestion for mistyped keys.
-        if !section.keys_matching(|name| name == key).is_empty() {
-            section.consume_non_null_yaml_value(key);
-            section.report_validation_error(
-                key,
-                format!("field {key} is a limit of Mimir; in Isobar, use {replacement}"),
-            );
-        }
     }
 }
 
@@ -290,6 +385,50 @@ mod tests {
     }
 
     #[test]
+    fn mimir_names_set_limits_or_are_listed_as_inactive() {
+        let loaded = load_tenancy_section(
+            "{limits: {ingestion_rate: 2.5, max_fetched_series_per_query: 7, max_total_query_length: 1h, \
+             compactor_blocks_retention_period: 2d, ingestion_tenant_shard_size: 3}, \
+             overrides: {a: {compactor_blocks_retention_period: 1d}}}",
+        )
+        .unwrap();
+        let limits = loaded.isobar.limits.for_tenant("a");
+        assert_eq!(
+            (
+                limits.max_samples_per_second,
+                limits.max_query_series,
+                limits.max_query_length
+            ),
+            (3, 7, 3_600_000)
+        );
+
+        let retention = loaded.isobar.retention.iter();
+        let days: Vec<_> = retention
+            .map(|rule| (rule.tenant.is_some(), rule.time_ms / 86_400_000))
+            .collect();
+        assert_eq!(days, [(true, 1), (false, 2)]);
+        let [inactive] = &loaded.inactive_keys[..] else {
+            panic!("{:?}", loaded.inactive_keys);
+        };
+        assert!(inactive.contains("isobar.tenancy.limits.ingestion_tenant_shard_size"));
+    }
+
+    #[test]
+    fn overrides_add_blocked_queries_unless_their_list_is_empty() {
+        let loaded = load_tenancy_section(
+            "{limits: {blocked_queries: [{pattern: sum(a)by(b)}]}, \
+             overrides: {more: {blocked_queries: [{pattern: c}]}, none: {blocked_queries: []}}}",
+        )
+        .unwrap();
+        let patterns = |tenant| -> Vec<&str> {
+            let entries = &loaded.isobar.limits.for_tenant(tenant).blocked_queries;
+            entries.iter().map(|entry| entry.pattern.as_str()).collect()
+        };
+        assert_eq!(patterns("more"), ["c", "sum by (b) (a)"]);
+        assert_eq!(patterns("none"), [""; 0]);
+    }
+
+    #[test]
     fn query_limits_are_inherited() {
         let limits = "{query_timeout: 30s, max_query_samples: 7, max_query_memory: 1MiB}";
         let loaded = load_tenancy_section(&format!(
@@ -324,7 +463,24 @@ mod tests {
                 "allowed_receiver_networks: [10.0.0.0/33]",
                 "is not a network",
             ),
-            ("ingestion_rate: 1", "in Isobar, use max_samples_per_second"),
+            ("ingestion_rate: -0.5", "must not be negative"),
+            ("accept_ha_samples: true", "requires isobar.ha.enabled"),
+            (
+                "compactor_blocks_retention_period: 0",
+                "cannot be unlimited",
+            ),
+            (
+                "compactor_blocks_retention: 1y",
+                "compactor_blocks_retention not found",
+            ),
+            ("blocked_queries: [{reason: a}]", "requires a pattern"),
+            ("blocked_queries: [{pattern: '.*'}]", "regex is not true"),
+            (
+                "blocked_queries: [{pattern: '(', regex: true}]",
+                "invalid regular expression",
+            ),
+            ("drop_labels: [__name__]", "cannot remove the metric name"),
+            ("allowed_source_tenants: [a|b]", "may contain only"),
             ("ha_replica_label: job", "would merge different series"),
             ("ha_replica_label: cluster", "both the pair and the replica"),
             ("max_serie: 1", "did you mean max_series?"),

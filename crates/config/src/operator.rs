@@ -69,8 +69,12 @@ impl LoadedConfig {
         match converted {
             ConvertedObject::Jobs(text) => self.add_jobs(title, &text, access, env),
             ConvertedObject::Rules(text) => {
-                ruler::parse_rule_file(&text, false, options)
+                let file = ruler::parse_rule_file(&text, false, options)
                     .map_err(|errors| errors.join("; "))?;
+                // Whoever can create such an object need not be allowed to read other tenants.
+                if file.has_source_tenants() {
+                    return Err("source_tenants is not allowed in a PrometheusRule".into());
+                }
                 self.rule_texts.push((title.to_owned(), text));
                 Ok(())
             }

@@ -31,6 +31,8 @@ pub struct Global {
     pub external_labels: BTreeMap<String, String>,
     /// The file that PromQL queries are logged to (`query_log_file`), if one is configured.
     pub query_log: Option<std::path::PathBuf>,
+    /// The limits of each query, which apply only with the feature `query-cost`.
+    pub query_cost_limits: query::CostLimits,
     pub(crate) body_size_limit: u64,
     pub(crate) sample_limit: u64,
     pub(crate) target_limit: u64,
@@ -71,17 +73,16 @@ pub(crate) fn read_global_section(
     let evaluation_interval =
         section.read_duration_or("evaluation_interval", defaults.evaluation_interval);
 
-    for key in [
-        "scrape_failure_log_file",
-        "query_max_series",
-        "query_max_samples_read",
-        "query_max_duration",
-    ] {
-        section.record_key_without_effect(key);
-    }
-    section.read_number_or("query_max_series", 0);
-    section.read_number_or("query_max_samples_read", 0);
-    section.read_duration_or("query_max_duration", 0);
+    section.record_key_without_effect("scrape_failure_log_file");
+    let query_cost_limits = query::CostLimits {
+        series: section.read_number_or("query_max_series", 0),
+        samples: section.read_number_or("query_max_samples_read", 0),
+        duration: std::time::Duration::from_millis(
+            section
+                .read_duration_or("query_max_duration", 0)
+                .unsigned_abs(),
+        ),
+    };
 
     let rule_query_offset = section.read_duration_or("rule_query_offset", 0);
     let query_log = section
@@ -118,6 +119,7 @@ pub(crate) fn read_global_section(
         rule_query_offset,
         external_labels,
         query_log,
+        query_cost_limits,
         body_size_limit: limits.body_size,
         sample_limit: limits.samples,
         target_limit: limits.targets,
@@ -152,6 +154,7 @@ impl Default for Global {
             rule_query_offset: 0,
             external_labels: BTreeMap::new(),
             query_log: None,
+            query_cost_limits: query::CostLimits::default(),
             body_size_limit: 0,
             sample_limit: 0,
             target_limit: 0,

@@ -139,19 +139,23 @@ pub fn evaluate_promql_query(
     let annotations = RefCell::new(Annotations::default());
     let remote_results = distribute::empty_pushdown_results();
     let select_options = eval::SelectOptions::default();
-    let value = eval::evaluate_with_retry_on_type_or_unit_labels(&annotations, |type_labels| {
-        eval::Evaluator {
-            source,
-            ctx,
-            annotations: &annotations,
-            grid,
-            remote_results: &remote_results,
-            sees_only_series_subset: false,
-            type_labels,
-            select_options,
-        }
-        .evaluate_root_expression(&plan)
-    })?;
+    let value = eval::evaluate_with_retry_on_type_or_unit_labels(
+        &annotations,
+        &ctx.budget,
+        |type_labels| {
+            eval::Evaluator {
+                source,
+                ctx,
+                annotations: &annotations,
+                grid,
+                remote_results: &remote_results,
+                sees_only_series_subset: false,
+                type_labels,
+                select_options,
+            }
+            .evaluate_root_expression(&plan)
+        },
+    )?;
     Ok(EvalResult {
         value,
         annotations: annotations.into_inner(),

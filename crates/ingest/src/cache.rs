@@ -18,6 +18,9 @@ use model::{Epoch, SeriesRef, ShardId};
 /// The sentinel index that means "no cache entry".
 const NO_ENTRY: u32 = u32::MAX;
 
+/// Takes the place of the shard of a series that relabelling drops.
+const NO_SHARD: ShardId = ShardId(u32::MAX);
+
 /// The size of a cache entry in bytes, including its hash table slot.
 const ENTRY_BYTES: usize = size_of::<Entry>() + 16;
 /// The unit of time in which the age of series cache entries is counted.
@@ -69,6 +72,12 @@ pub(crate) struct CacheHit {
     pub(crate) replica: Option<Arc<HaReplica>>,
 }
 
+impl CacheHit {
+    pub(crate) fn is_dropped_by_relabeling(&self) -> bool {
+        self.shard == NO_SHARD
+    }
+}
+
 /// The routing information to cache for a series after a shard has committed a write of it.
 #[derive(Clone, Debug)]
 pub(crate) struct CacheUpdate {
@@ -81,6 +90,23 @@ pub(crate) struct CacheUpdate {
     pub(crate) incarnation: u64,
     pub(crate) series_ref: SeriesRef,
     pub(crate) replica: Option<Arc<HaReplica>>,
+}
+
+impl CacheUpdate {
+    /// Returns the entry of a series that relabelling drops.
+    pub(crate) fn for_dropped_series(fingerprint: u128) -> Self {
+        Self {
+            fingerprint,
+            key: 0,
+            labels_hash: 0,
+            shard: NO_SHARD,
+            epoch: Epoch(0),
+            version: 0,
+            incarnation: 0,
+            series_ref: SeriesRef(0),
+            replica: None,
+        }
+    }
 }
 
 /// Counts of cache lookups by result.
@@ -149,7 +175,7 @@ impl Cache {
     ) -> LookupStats {
         let mut stats = LookupStats::default();
         let mut previous = NO_ENTRY;
-        let mut last_shard = (ShardId(u32::MAX), 0);
+        let mut last_shard = (NO_SHARD, 0);
 
         for fingerprint in fingerprints {
             let halves = split_u128(*fingerprint);
@@ -181,7 +207,7 @@ impl Cache {
             previous = found;
             let entry = &mut self.entries[found as usize];
             (entry.is_recently_used, entry.last_used_period) = (true, self.period);
-            if last_shard.0 != entry.shard {
+            if last_shard.0 != entry.shard && entry.shard != NO_SHARD {
                 last_shard = (
                     entry.shard,
                     self.incarnations.get(&entry.shard).copied().unwrap_or(0),

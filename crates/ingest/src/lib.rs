@@ -14,6 +14,7 @@
 //! The cache nearly always finds a series in the entry that it predicts to be next; only a miss
 //! decodes and sorts labels. A large request becomes several `ShardBatch`es per shard, sent in
 //! order. For an HA pair, the replica label is removed here, and the shard's leader deduplicates.
+//! Relabelling too runs only on a miss: the cache also remembers the series that it drops.
 
 mod cache;
 mod fingerprint;
@@ -28,6 +29,7 @@ mod scrape_plan;
 mod scrapes;
 mod send;
 mod targets;
+mod tenant_usage;
 mod text;
 mod unmerged_replicas;
 mod validate;
@@ -42,7 +44,7 @@ use arc_swap::ArcSwap;
 use model::seam::{
     BoxFuture, Clock, HaConfig, HaPairStatus, SampleSink, ShardWriter, WriteBatch, WriteReport,
 };
-use model::{Failure, Labels, LimitTable, TenantId};
+use model::{Failure, LabelError, Labels, LimitTable, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use topology::ShardMap;
@@ -99,20 +101,24 @@ impl Settings {
 
     /// Returns the settings version that is mixed into the fingerprints of `batch`. It includes
     /// whether HA deduplication applies, because the same label bytes denote a different series
-    /// once the replica label is removed.
+    /// once the replica label is removed, and likewise the batch's relabelling.
     fn settings_version_for_series_cache_keys(&self, batch: &WriteBatch) -> u64 {
-        self.epoch << 1 | u64::from(self.is_ha_deduplicated(batch))
+        (self.epoch << 1 | u64::from(self.is_ha_deduplicated(batch))) ^ batch.relabeling_hash()
     }
 
     /// Returns the labels under which a series of `batch` is stored: without the HA replica label
-    /// if the batch is deduplicated.
-    fn stored_labels(&self, batch: &WriteBatch, labels: Labels) -> Labels {
+    /// if the batch is deduplicated, and relabelled. Returns `None` if relabelling drops it.
+    fn stored_labels(
+        &self,
+        batch: &WriteBatch,
+        mut labels: Labels,
+    ) -> Result<Option<Labels>, LabelError> {
         if self.is_ha_deduplicated(batch) {
-            self.ha_config_for(&batch.tenant)
-                .without_replica_labels(&labels)
-        } else {
-            labels
+            labels = self
+                .ha_config_for(&batch.tenant)
+                .without_replica_labels(&labels);
         }
+        batch.relabel_series(labels)
     }
 }
 
@@ -120,6 +126,12 @@ impl Ingest {
     /// Returns the number of samples stored through this node since it started.
     pub fn stored_sample_count(&self) -> u64 {
         self.metrics.stored_sample_count()
+    }
+
+    /// Returns the number of samples that each tenant has stored through this node since it
+    /// started.
+    pub fn stored_sample_counts_by_tenant(&self) -> Vec<(String, u64)> {
+        self.metrics.tenant_usage.stored_sample_counts()
     }
 
     /// Creates a write router with an empty series cache. The shard map `map` may be replaced at
@@ -247,7 +259,8 @@ impl Ingest {
             }
         };
 
-        self.metrics.record_write(&outcome, result.is_ok());
+        self.metrics
+            .record_write(&batch.tenant, &outcome, result.is_ok());
         result?;
         Ok(outcome.into_write_report())
     }

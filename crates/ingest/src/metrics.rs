@@ -11,6 +11,9 @@
 //! | `isobar_ingest_retries_total{cause}` | parts sent again: `unknown_refs`, `wrong_owner`, `unavailable`, `ha_standby` |
 //! | `isobar_ingest_deferred_parts_total` | marks and metadata of scrapes that an unavailable shard gets later |
 
+use std::sync::Arc;
+
+use model::TenantId;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -19,6 +22,7 @@ use prometheus_client::registry::Registry;
 
 use crate::cache::{Cache, LookupStats};
 use crate::report::WriteOutcome;
+use crate::tenant_usage::TenantUsage;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct KindLabels {
@@ -79,6 +83,7 @@ pub(crate) struct Metrics {
     evictions: Gauge,
     retries: Family<CauseLabels, Counter>,
     pub(crate) deferred: Counter,
+    pub(crate) tenant_usage: Arc<TenantUsage>,
 }
 
 impl Metrics {
@@ -152,6 +157,7 @@ impl Metrics {
             evictions,
             retries,
             deferred,
+            tenant_usage: TenantUsage::register(registry),
         }
     }
 
@@ -174,7 +180,8 @@ impl Metrics {
         self.retries.get_or_create(&CauseLabels { cause }).inc();
     }
 
-    pub(crate) fn record_write(&self, outcome: &WriteOutcome, committed: bool) {
+    pub(crate) fn record_write(&self, tenant: &TenantId, outcome: &WriteOutcome, committed: bool) {
+        self.tenant_usage.count_write(tenant, outcome);
         self.floats.inc_by(outcome.written.samples);
         self.histograms.inc_by(outcome.written.histograms);
         self.exemplars.inc_by(outcome.written.exemplars);

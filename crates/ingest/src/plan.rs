@@ -9,13 +9,13 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use model::seam::{HaConfig, HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
+use model::seam::{Counts, HaConfig, HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
 use model::{
     Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId, TimeRange,
 };
 use topology::{ShardMap, metric_metadata_placement_key, placement_key};
 
-use crate::cache::CacheHit;
+use crate::cache::{CacheHit, CacheUpdate};
 use crate::part::{Part, SeriesOrigin};
 use crate::report::WriteOutcome;
 use crate::scrape_plan::CachedScrapePlan;
@@ -72,6 +72,14 @@ impl Ingest {
         let mut planner = Planner::new(batch, settings, &map, now, incarnations);
         for (index, hit) in hits.into_iter().enumerate() {
             planner.validate_and_route_series(index as u32, hit, outcome);
+        }
+        if !planner.newly_dropped_series.is_empty() {
+            let mut cache = self.cache.lock();
+            for index in &planner.newly_dropped_series {
+                cache.insert(&CacheUpdate::for_dropped_series(
+                    fingerprints[*index as usize],
+                ));
+            }
         }
         for replica in planner.undeduplicated_replicas.drain(..) {
             self.unmerged
@@ -194,12 +202,17 @@ pub(crate) fn decode_accepted_labels(
     let bytes = series
         .map(|series| batch.label_bytes(series))
         .unwrap_or_default();
-    validate::decode_labels(&bytes, batch.decode_labels, &mut LabelsBuilder::new())
-        .map(|labels| settings.stored_labels(batch, labels))
-        .map_err(|rejection| {
-            Failure::internal(format!("invalid cached series: {}", rejection.text))
-        })
+    let invalid = |reason: String| Failure::internal(format!("invalid cached series: {reason}"));
+    let labels = validate::decode_labels(&bytes, batch.decode_labels, &mut LabelsBuilder::new())
+        .map_err(|rejection| invalid(rejection.text))?;
+    settings
+        .stored_labels(batch, labels)
+        .map_err(|error| invalid(error.to_string()))?
+        .ok_or_else(|| invalid("relabelling drops it".into()))
 }
+
+/// The labels under which a series is stored, and the HA replica that sent it.
+type ValidSeries = (Labels, Option<Arc<HaReplica>>);
 
 /// A series of a write batch with its samples, to be routed to a shard.
 struct SeriesToRoute<'a> {
@@ -244,6 +257,8 @@ struct Planner<'a> {
     last_replica: Option<Arc<HaReplica>>,
     /// The replicas of Prometheus HA pairs that sent new series while deduplication is off.
     undeduplicated_replicas: Vec<HaReplica>,
+    /// The indexes of the uncached series that relabelling dropped.
+    newly_dropped_series: Vec<u32>,
     failure: Option<Failure>,
 }
 
@@ -276,6 +291,7 @@ impl<'a> Planner<'a> {
             builder: LabelsBuilder::new(),
             last_replica: None,
             undeduplicated_replicas: Vec::new(),
+            newly_dropped_series: Vec::new(),
             failure: None,
         }
     }
@@ -295,10 +311,46 @@ impl<'a> Planner<'a> {
         let mut histogram_starts =
             subslice_or_empty_if_out_of_bounds(&batch.histogram_starts, &series.histograms);
         let mut exemplars = subslice_or_empty_if_out_of_bounds(&batch.exemplars, &series.exemplars);
-        let sample_count = samples.len() + histograms.len() + exemplars.len();
+        let counts = Counts {
+            samples: samples.len() as u64,
+            histograms: histograms.len() as u64,
+            exemplars: exemplars.len() as u64,
+        };
+        let sample_count = counts.samples + counts.histograms + counts.exemplars;
         if sample_count == 0 {
             return;
         }
+
+        let (placement_key, cached, labels, replica) = match hit {
+            Some(hit) if hit.is_dropped_by_relabeling() => {
+                outcome.dropped += counts;
+                return;
+            }
+            Some(hit) => {
+                let cached = CachedSeries {
+                    shard: hit.shard,
+                    version: hit.version,
+                    series_ref: hit.series_ref,
+                    labels_hash: hit.labels_hash,
+                };
+                (hit.key, Some(cached), None, hit.replica)
+            }
+            None => match self.relabel_and_validate_series(&batch.label_bytes(series)) {
+                Ok(Some((labels, replica))) => {
+                    let key = placement_key(&batch.tenant, &labels);
+                    (key, None, Some(labels), replica)
+                }
+                Ok(None) => {
+                    outcome.dropped += counts;
+                    self.newly_dropped_series.push(index);
+                    return;
+                }
+                Err(rejection) => {
+                    outcome.record_rejection(rejection.reason, sample_count, || rejection.text);
+                    return;
+                }
+            },
+        };
 
         let (valid_histograms, valid_exemplars);
         if histograms.iter().any(|(_, h)| {
@@ -314,73 +366,44 @@ impl<'a> Planner<'a> {
             exemplars = &valid_exemplars;
         }
 
-        let mut item = SeriesToRoute {
+        self.route_series(SeriesToRoute {
             series_index: index,
-            placement_key: 0,
-            cached: None,
-            labels: None,
+            placement_key,
+            cached,
+            labels,
             samples,
             starts: subslice_or_empty_if_out_of_bounds(&batch.starts, &series.samples),
             histograms,
             histogram_starts,
             exemplars,
             untracked: series.untracked,
-            replica: None,
-        };
-
-        match hit {
-            Some(hit) => {
-                let CacheHit {
-                    key,
-                    shard,
-                    version,
-                    series_ref: reference,
-                    labels_hash: check,
-                    replica,
-                } = hit;
-                (item.placement_key, item.replica) = (key, replica);
-                item.cached = Some(CachedSeries {
-                    shard,
-                    version,
-                    series_ref: reference,
-                    labels_hash: check,
-                });
-            }
-            None => match self.validate_labels(&batch.label_bytes(series)) {
-                Ok((labels, replica)) => {
-                    item.placement_key = placement_key(&batch.tenant, &labels);
-                    (item.labels, item.replica) = (Some(labels), replica);
-                }
-                Err(rejection) => {
-                    outcome
-                        .record_rejection(rejection.reason, sample_count as u64, || rejection.text);
-                    return;
-                }
-            },
-        }
-
-        self.route_series(item);
+            replica,
+        });
     }
 
-    /// Validates the label bytes of a series. Returns the labels to store and the HA replica that
-    /// sent them.
-    fn validate_labels(
+    /// Decodes, relabels and validates the label bytes of a series. Returns `None` if relabelling
+    /// drops the series.
+    fn relabel_and_validate_series(
         &mut self,
         bytes: &[u8],
-    ) -> Result<(Labels, Option<Arc<HaReplica>>), validate::Rejection> {
-        let labels = validate::decode_labels(bytes, self.batch.decode_labels, &mut self.builder)?;
+    ) -> Result<Option<ValidSeries>, validate::Rejection> {
+        let batch = self.batch;
+        let mut labels = validate::decode_labels(bytes, batch.decode_labels, &mut self.builder)?;
         let replica = self.resolve_ha_replica(&labels);
-        let labels = if replica.is_some() {
-            self.ha.without_replica_labels(&labels)
-        } else {
-            labels
+        if replica.is_some() {
+            labels = self.ha.without_replica_labels(&labels);
+        }
+        let relabelled = batch
+            .relabel_series(labels)
+            .map_err(|error| validate::invalid_labels_rejection(&error, &self.builder))?;
+        let Some(labels) = relabelled else {
+            return Ok(None);
         };
-        validate::check_label_limits(
-            &labels,
-            self.settings.tenants.for_tenant(self.batch.tenant.as_str()),
-            self.batch.origin,
-        )?;
-        Ok((labels, replica))
+
+        validate::check_label_names(&labels)?;
+        let limits = self.settings.tenants.for_tenant(batch.tenant.as_str());
+        validate::check_label_limits(&labels, limits, batch.origin)?;
+        Ok(Some((labels, replica)))
     }
 
     /// Returns the HA replica that sent a series, if the series is to be deduplicated. If

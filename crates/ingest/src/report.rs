@@ -16,6 +16,8 @@ const MAX_MESSAGES: usize = 5;
 #[derive(Debug, Default)]
 pub(crate) struct WriteOutcome {
     pub(crate) written: Counts,
+    /// What relabelling dropped.
+    pub(crate) dropped: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
     /// The metric families of which the shards stored at least one series of this write. Collected
     /// only if the write's metadata is sent to the shards after its series.
@@ -136,13 +138,15 @@ impl WriteOutcome {
 
     pub(crate) fn into_write_report(self) -> WriteReport {
         let Self {
-            written,
+            mut written,
+            dropped,
             rejected,
             messages: texts,
             examples,
             totals,
             ..
         } = self;
+        written += dropped;
         WriteReport {
             written,
             rejected,

@@ -24,6 +24,7 @@ use topology::{KeyRange, MapVersion, ShardMap, metric_metadata_placement_key, pl
 
 use super::*;
 
+mod relabeling;
 mod retries;
 mod scrape_plan;
 

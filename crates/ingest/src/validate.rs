@@ -27,7 +27,7 @@ pub(crate) struct Rejection {
     pub(crate) text: String,
 }
 
-/// Decodes and validates the label set in `bytes`. `builder` is scratch space.
+/// Decodes the label set in `bytes`. `builder` is scratch space.
 pub(crate) fn decode_labels(
     bytes: &[u8],
     decode: DecodeLabels,
@@ -40,11 +40,16 @@ pub(crate) fn decode_labels(
         )));
     }
 
-    let labels = decode(bytes, builder)
+    decode(bytes, builder)
         .and_then(|()| builder.build())
-        .map_err(|error| invalid_labels_rejection(&error, builder))?;
+        .map_err(|error| invalid_labels_rejection(&error, builder))
+}
+
+/// Checks that the labels under which a series would be stored have a metric name and no reserved
+/// label.
+pub(crate) fn check_label_names(labels: &Labels) -> Result<(), Rejection> {
     if labels.metric_name().is_empty() {
-        let text = format!("series {} has no metric name", format_labels(&labels));
+        let text = format!("series {} has no metric name", format_labels(labels));
         return Err(Rejection {
             reason: RejectReason::InvalidLabels,
             text,
@@ -53,7 +58,7 @@ pub(crate) fn decode_labels(
     if labels.get(RESERVED_LABEL).is_some() {
         let text = format!(
             "series {} has the reserved label {RESERVED_LABEL}",
-            format_labels(&labels)
+            format_labels(labels)
         );
         return Err(Rejection {
             reason: RejectReason::InvalidLabels,
@@ -61,7 +66,7 @@ pub(crate) fn decode_labels(
         });
     }
 
-    Ok(labels)
+    Ok(())
 }
 
 /// Checks the labels under which a series would be stored against the limits of its tenant.
@@ -116,7 +121,7 @@ fn label_limit_rejection(text: String) -> Rejection {
     }
 }
 
-fn invalid_labels_rejection(error: &LabelError, builder: &LabelsBuilder) -> Rejection {
+pub(crate) fn invalid_labels_rejection(error: &LabelError, builder: &LabelsBuilder) -> Rejection {
     let name = builder
         .get(model::METRIC_NAME)
         .unwrap_or("without a metric name");
@@ -147,6 +152,7 @@ mod tests {
 
         let checked = decode_labels(&bytes, decode_canonical_labels, &mut LabelsBuilder::new())
             .and_then(|labels| {
+                check_label_names(&labels)?;
                 check_label_limits(&labels, &limits, WriteOrigin::External).map(|()| labels)
             });
         let actual = match checked {

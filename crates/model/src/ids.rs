@@ -1,11 +1,15 @@
 //! Identifiers as small newtypes, so that no id is passed as a bare number or string.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
 use crate::Labels;
 
 /// A tenant's name: 1 to 150 bytes of `A-Z a-z 0-9 _ . * ' ( ) ! -`, and neither `.` nor `..`.
+///
+/// Reads across tenants use a [union](Self::union_of) in its place. A union owns no data, and
+/// [`Self::new`] never returns one.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TenantId(Arc<str>);
 
@@ -16,6 +20,10 @@ impl TenantId {
     pub const ANONYMOUS: &str = "anonymous";
     /// The label that names the tenant of an alert.
     pub const LABEL: &str = "tenant";
+    /// The largest number of tenants in a union.
+    pub const MAX_UNION_MEMBERS: usize = 1_000;
+    /// The character between the members of a union, as in Mimir.
+    const UNION_SEPARATOR: char = '|';
 
     /// Validates `name` and returns it as a tenant id.
     pub fn new(name: &str) -> Result<Self, String> {
@@ -34,6 +42,53 @@ impl TenantId {
             );
         }
         Ok(Self(name.into()))
+    }
+
+    /// Returns the union of the tenants with the given `names`. Its name lists them sorted, as in
+    /// `a|b`, or is `a|` if there is only one.
+    pub fn union_of<'n>(names: impl IntoIterator<Item = &'n str>) -> Result<Self, String> {
+        let names: BTreeSet<&str> = names.into_iter().collect();
+        if !(1..=Self::MAX_UNION_MEMBERS).contains(&names.len()) {
+            return Err(format!(
+                "a query can read 1 to {} tenants, not {}",
+                Self::MAX_UNION_MEMBERS,
+                names.len()
+            ));
+        }
+
+        let mut text = String::new();
+        for name in &names {
+            text.push_str(Self::new(name)?.as_str());
+            text.push(Self::UNION_SEPARATOR);
+        }
+        if names.len() > 1 {
+            text.pop();
+        }
+        Ok(Self(text.into()))
+    }
+
+    /// Parses the name of a tenant or of a union. As in Mimir, `a|a` is the tenant `a`.
+    pub fn parse_tenant_or_union(text: &str) -> Result<Self, String> {
+        let names: Vec<&str> = text.split(Self::UNION_SEPARATOR).collect();
+        match names[..] {
+            [only, ""] => Self::union_of([only]),
+            _ if names.iter().all(|name| *name == names[0]) => Self::new(names[0]),
+            _ => Self::union_of(names),
+        }
+    }
+
+    /// Whether this is a union of tenants.
+    pub fn is_union(&self) -> bool {
+        self.0.contains(Self::UNION_SEPARATOR)
+    }
+
+    /// Returns the tenants of a union, sorted by name, or else this tenant.
+    pub fn members(&self) -> impl Iterator<Item = Self> + Send + '_ {
+        let member = |name: &str| match name.len() == self.0.len() {
+            true => self.clone(),
+            false => Self(name.into()),
+        };
+        self.0.split_terminator(Self::UNION_SEPARATOR).map(member)
     }
 
     /// Returns the tenant that is used when multi-tenancy is disabled, and for requests that
@@ -135,4 +190,27 @@ number_id! {
 number_id! {
     /// The id of a series within one shard. The shard's leader allocates it and never reuses it.
     SeriesRef(u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenant_unions_have_one_name_that_parses_to_itself() {
+        for (text, name, members) in [
+            ("a", "a", 1),
+            ("a|a", "a", 1),
+            ("a|", "a|", 1),
+            ("b|a|b", "a|b", 2),
+        ] {
+            let tenant = TenantId::parse_tenant_or_union(text).unwrap();
+            assert_eq!((tenant.as_str(), tenant.members().count()), (name, members));
+            assert_eq!(TenantId::parse_tenant_or_union(name), Ok(tenant));
+        }
+        for text in ["", "|", "|a", "a||b", "a|b|", "a|..", "a| b"] {
+            assert!(TenantId::parse_tenant_or_union(text).is_err(), "{text}");
+        }
+        assert!(TenantId::new("a|b").is_err());
+    }
 }

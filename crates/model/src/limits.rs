@@ -1,9 +1,15 @@
 //! The limits of tenants: `isobar.tenancy.limits` and `overrides`.
 
+mod blocked_query;
+mod relabeling;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
+pub use self::blocked_query::{BlockedQuery, QueryPattern, QueryShape};
+pub use self::relabeling::Relabeling;
 use crate::seam::HaConfig;
 use crate::{Labels, SCRAPE_REPORT_NAMES, TenantId};
 
@@ -65,6 +71,18 @@ pub struct TenantLimits {
     pub max_query_samples: u64,
     /// The maximum memory of a query in bytes; with 0, the node's `--query.max-memory` applies.
     pub max_query_memory: u64,
+    /// The maximum number of series that a query may read.
+    pub max_query_series: u64,
+    /// The longest time range of a client's query, and of each of its range selectors, in ms.
+    pub max_query_length: i64,
+    /// The maximum number of clients' queries that run at once on one node.
+    pub max_concurrent_queries: u64,
+    /// The queries of clients that are rejected.
+    pub blocked_queries: Vec<BlockedQuery>,
+    /// The relabelling of the series that arrive by remote write or OTLP.
+    pub relabeling: Option<Arc<Relabeling>>,
+    /// The tenants that this tenant's stored rule groups may read; `*` stands for all.
+    pub allowed_source_tenants: Vec<String>,
     /// The maximum number of rule groups stored through the API.
     pub max_rule_groups: u64,
     /// The maximum number of rules in a group stored through the API.
@@ -99,6 +117,12 @@ impl Default for TenantLimits {
             query_timeout_ms: 0,
             max_query_samples: 0,
             max_query_memory: 0,
+            max_query_series: 0,
+            max_query_length: 0,
+            max_concurrent_queries: 0,
+            blocked_queries: Vec::new(),
+            relabeling: None,
+            allowed_source_tenants: Vec::new(),
             max_rule_groups: 2_000,
             max_rules_per_group: 2_000,
             min_rule_interval: 1_000,
@@ -172,6 +196,15 @@ pub struct LimitUsage {
     pub limit: u64,
 }
 
+/// What a tenant uses in the whole cluster, whether or not it has limits.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TenantTotals {
+    /// The number of active series, including those in reserves.
+    pub active_series: u64,
+    /// The rate of stored samples over the last minute.
+    pub samples_per_second: f64,
+}
+
 /// The limits of all tenants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitTable {
@@ -208,7 +241,6 @@ impl LimitTable {
 
 /// Formats one tenant's limits for [`LimitTable::format_for_config_drift_detection`]. Nodes of
 /// other versions compute the same text, so the field names in it must not change.
-/// the same text, so the field names in it must not change.
 fn format_comparable_limits(limits: &TenantLimits) -> String {
     let TenantLimits {
         max_series,
@@ -227,6 +259,12 @@ fn format_comparable_limits(limits: &TenantLimits) -> String {
         query_timeout_ms,
         max_query_samples,
         max_query_memory,
+        max_query_series,
+        max_query_length,
+        max_concurrent_queries,
+        blocked_queries,
+        relabeling,
+        allowed_source_tenants,
         max_rule_groups,
         max_rules_per_group,
         min_rule_interval,
@@ -251,6 +289,30 @@ fn format_comparable_limits(limits: &TenantLimits) -> String {
         && ha_replica_label.is_none()
     {
         newer_keys.clear();
+    }
+
+    let blocked_queries = blocked_queries
+        .iter()
+        .map(BlockedQuery::format_for_config_drift_detection);
+    let relabeling = relabeling.as_deref().map_or(0, Relabeling::content_hash);
+    let optional_keys = [
+        ("max_query_series", max_query_series.to_string()),
+        ("max_query_length", max_query_length.to_string()),
+        ("max_concurrent_queries", max_concurrent_queries.to_string()),
+        (
+            "blocked_queries",
+            format!("{:?}", Vec::from_iter(blocked_queries)),
+        ),
+        ("relabeling", relabeling.to_string()),
+        (
+            "allowed_source_tenants",
+            format!("{allowed_source_tenants:?}"),
+        ),
+    ];
+    for (key, value) in optional_keys {
+        if !matches!(value.as_str(), "0" | "[]") {
+            newer_keys += &format!("{key}: {value}, ");
+        }
     }
 
     let label_sets: Vec<String> = limits_per_label_set
@@ -343,6 +405,7 @@ mod tests {
                 ("10.0.0.0".parse().unwrap(), 8),
                 ("fd00::".parse().unwrap(), 16),
             ],
+            ..TenantLimits::default()
         };
         let overrides = ["t", "u"]
             .map(|name| (TenantId::new(name).unwrap(), limits.clone()))

@@ -70,6 +70,15 @@ impl Matcher {
         }
     }
 
+    /// Returns the same condition on the label `name`.
+    #[must_use]
+    pub fn with_label_name(&self, name: &str) -> Self {
+        Self {
+            name: name.into(),
+            ..self.clone()
+        }
+    }
+
     /// Returns the name of the label that the matcher tests.
     pub fn name(&self) -> &str {
         &self.name

@@ -31,7 +31,7 @@ mod windows;
 mod write;
 
 pub use backup::{BackupPlan, BackupSource, PieceStream};
-pub use budget::{MemoryAccount, QueryBudget, QueryLimits};
+pub use budget::{MemoryAccount, QueryBudget, QueryLimits, ReadCounts};
 pub use cardinality::{CardinalityReport, CardinalityRequest, LabelFocus};
 pub use clock::{Clock, SystemClock};
 pub use cluster::{

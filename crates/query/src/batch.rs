@@ -80,7 +80,10 @@ impl Frontend {
         options: &Options,
     ) -> Result<Option<Vec<TimedResult>>, QueryError> {
         let inner = self.shared_state();
-        let call = self.begin_query_tracking("rules", texts.join("; "), options);
+        let limits = self.expression_limits(&options.tenant);
+        let call =
+            self.begin_query_tracking_with_limits("rules", texts.join("; "), options, limits);
+        call.active.record_in_active_query_file();
         let run = async {
             let grid = StepGrid::for_instant_query(time_ms);
             let context = self.new_eval_context(options, time_ms, true, Arc::clone(&call.budget));
@@ -162,7 +165,7 @@ impl Frontend {
                 let sources: Vec<Arc<dyn SeriesSource>> =
                     shards.into_iter().filter_map(snapshot_of).collect();
                 CachingSource {
-                    source: ShardUnion::new(sources, overlapping),
+                    source: ShardUnion::new(sources, overlapping, &call.tenant),
                     cache: Arc::clone(&cache),
                 }
             };
@@ -181,6 +184,7 @@ impl Frontend {
             );
 
             let metrics = inner.metrics.clone();
+            let usage = Arc::clone(&inner.tenant_usage);
             let work = move || {
                 let evaluate_one = |expr: Result<_, QueryError>,
                                     source: CachingSource<ShardUnion>,
@@ -194,11 +198,12 @@ impl Frontend {
                     let value = expr.and_then(|expr| {
                         let result = engine::evaluate_promql_query(&expr, grid, &source, &context)
                             .map_err(model::Failure::from)?;
-                        budget.check_sample_limit()?;
+                        budget.check_read_limits()?;
                         account.reserve_memory_for_query_result(budget.used_bytes())?;
                         Ok(result.value)
                     });
                     metrics.samples.inc_by(budget.samples_read());
+                    usage.count_query(&context.tenant, budget.samples_read(), started.elapsed());
                     (value, started.elapsed())
                 };
 

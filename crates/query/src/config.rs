@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-/// Settings of the frontend. Only the subquery step can be changed at runtime
-/// ([`crate::Frontend::set_subquery_step`]).
+/// The settings of the frontend that cannot change at runtime, and the initial subquery step.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The maximum duration of a query, including queue time. A request may lower it but not raise
@@ -34,6 +33,8 @@ pub struct Config {
     pub parser: promql::ParseOptions,
     /// The query engine's feature flags that change the results of queries.
     pub features: engine::Features,
+    /// Whether [`crate::CostLimits`] apply, as with Prometheus's feature `query-cost`.
+    pub has_cost_limits: bool,
 }
 
 impl Default for Config {
@@ -50,6 +51,7 @@ impl Default for Config {
             active_file: None,
             parser: promql::ParseOptions::default(),
             features: engine::Features::default(),
+            has_cost_limits: false,
         }
     }
 }

@@ -7,4 +7,5 @@ pub(crate) mod fan_out;
 pub(crate) mod lookup;
 pub(crate) mod runner;
 pub(crate) mod snapshot;
+pub(crate) mod tenant_union;
 pub(crate) mod union;

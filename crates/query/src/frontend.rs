@@ -1,6 +1,7 @@
 //! The query frontend, the entry point of all queries. It parses a request, admits it, takes
 //! snapshots of the shards and evaluates it.
 
+mod admission;
 mod analyze;
 mod call;
 mod lookups;
@@ -17,8 +18,9 @@ use prometheus_client::registry::Registry;
 use promql::ast::Expr;
 use tokio::time::Instant;
 
-pub(crate) use self::call::CallContext;
+pub(crate) use self::call::{CallContext, CallLimits};
 use crate::config::Config;
+use crate::cost_limits::CostLimits;
 use crate::distributed::candidates::{self, SelectorScope};
 use crate::distributed::fan_out::{
     FanOut, NodeShards, are_all_shards_local, failed_due_to_shard_move, is_cross_region_reader,
@@ -35,15 +37,22 @@ use crate::metrics::{ErrorLabel, KindLabel, Metrics};
 use crate::scheduler::active_queries::{ActiveQuery, ActiveQueryTable};
 use crate::scheduler::pool::{Permit, PermitPool};
 use crate::scheduler::region_reads::RegionReadPools;
+use crate::scheduler::tenant_permits::TenantPermits;
 use crate::scheduler::threads::Priority;
 use crate::stats::{NetworkStats, QueryStats, StepSamples, Timings};
 use crate::syntax_tree;
+use crate::tenant_usage::TenantUsage;
 
 /// The tenant, limits and other options of one query or lookup request.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The tenant whose series are read.
+    /// The tenant, or union of tenants, whose series are read.
     pub tenant: TenantId,
+    /// Whether a client sent the request. Only then do `blocked_queries`, `max_query_length` and
+    /// `max_concurrent_queries` apply.
+    pub is_from_client: bool,
+    /// The limits that the request asks for, which may only lower the configured ones.
+    pub cost_limits: CostLimits,
     /// The timeout of the request. The configured timeout applies if this is absent or longer.
     pub timeout: Option<Duration>,
     /// The lookback delta in ms. The configured one applies if this is absent or not positive.
@@ -78,6 +87,8 @@ impl Options {
         let read_level = ReadLevel::Linearizable;
         Self {
             tenant,
+            is_from_client: false,
+            cost_limits: CostLimits::default(),
             timeout: None,
             lookback_ms: None,
             read_level,
@@ -123,6 +134,9 @@ pub(crate) struct Inner {
     pub(crate) config: Config,
     subquery_step_ms: AtomicI64,
     limits: ArcSwap<LimitTable>,
+    cost_limits: ArcSwap<CostLimits>,
+    tenant_permits: TenantPermits,
+    pub(crate) tenant_usage: Arc<TenantUsage>,
     pub(crate) clock: Arc<dyn Clock>,
     /// Permits for evaluations. Label lookups have a separate pool, so that autocompletion in the
     /// UI never waits for dashboards.
@@ -187,6 +201,9 @@ impl Frontend {
         let inner = Inner {
             subquery_step_ms: AtomicI64::new(config.subquery_step_ms),
             limits: ArcSwap::default(),
+            cost_limits: ArcSwap::default(),
+            tenant_permits: TenantPermits::default(),
+            tenant_usage: TenantUsage::register(registry),
             clock,
             evaluation_pool: pool(Priority::Low),
             lookup_pool: pool(Priority::Low),
@@ -489,13 +506,15 @@ impl Frontend {
         is_instant: bool,
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
-        let mut call = self.begin_query_tracking_with_limits(
-            kind,
-            text.to_owned(),
-            options,
-            self.tenant_limits(&options.tenant),
-        );
+        let mut limits = self.expression_limits(&options.tenant);
+        if self.inner.config.has_cost_limits {
+            options.cost_limits.lower_limits_as_requested(&mut limits)?;
+        }
+        let mut call =
+            self.begin_query_tracking_with_limits(kind, text.to_owned(), options, limits);
         let expr = Arc::new(self.parse_expr(text)?);
+        self.check_query_is_allowed(text, &expr, grid, (end_ms, is_instant), options)?;
+        let _tenant_permits = self.acquire_tenant_permits(&call, options).await?;
         self.record_metrics_read_by_expr(&call.tenant, &expr);
 
         let result = loop {
@@ -514,6 +533,12 @@ impl Frontend {
             }
         };
 
+        let usage = &self.inner.tenant_usage;
+        usage.count_query(
+            &call.tenant,
+            call.budget.samples_read(),
+            call.started.elapsed(),
+        );
         if self.inner.query_log.is_enabled() {
             self.log_query(&call, text, grid, end_ms, options, &result);
         }
@@ -601,7 +626,9 @@ impl Frontend {
             ..context
         };
 
+        let counts = call.budget.read_counts();
         let (result, network, shards, preparation_time, evaluation_time) = loop {
+            call.budget.restore_read_counts(counts);
             let permit = match permit.take() {
                 Some(permit) => permit,
                 None => {
@@ -851,7 +878,7 @@ impl Frontend {
             &inner.metrics,
         )
         .await?;
-        Ok(ShardUnion::new(snapshots, overlapping))
+        Ok(ShardUnion::new(snapshots, overlapping, &call.tenant))
     }
 
     pub(crate) async fn run_query_recording_metrics<T>(

@@ -22,6 +22,9 @@
 //! yields to rules, to tenants that hold less and to older queries, and restarts. `metric_reads.rs`
 //! counts which metrics are read.
 //!
+//! A client's query first passes the limits of its tenant (`frontend/admission.rs`). A query across
+//! tenants runs as their union, which `distributed/tenant_union.rs` resolves at each shard.
+//!
 //! # Other nodes and regions
 //!
 //! `distributed/fan_out.rs` sends each node its fragment, and `distributed/runner.rs` evaluates it
@@ -38,6 +41,7 @@
 
 mod batch;
 mod config;
+mod cost_limits;
 mod distributed;
 mod error;
 mod federation;
@@ -52,9 +56,11 @@ mod scheduler;
 mod select_cache;
 mod stats;
 mod syntax_tree;
+mod tenant_usage;
 
 pub use batch::TimedResult;
 pub use config::Config;
+pub use cost_limits::CostLimits;
 pub use distributed::runner::Leaf;
 pub use engine::{
     Annotation, AnnotationKind, HistogramPoint, Point, Sample, SampleValue, Series, Value,

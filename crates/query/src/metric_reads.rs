@@ -9,6 +9,7 @@ use promql::ast::{Expr, ExprKind};
 use promql::functions::Action;
 use serde::{Deserialize, Serialize};
 
+use crate::distributed::tenant_union::split_selector_by_tenant;
 use crate::frontend::Frontend;
 
 /// The maximum size in bytes of one tenant's read statistics, which are replicated as a whole.
@@ -165,11 +166,21 @@ impl Frontend {
     ) {
         let now = self.shared_state().clock.now_ms();
         let mut reads = self.shared_state().metric_reads.lock();
-        for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
+        let mut record = |tenant: TenantId, matchers: &[Matcher]| {
             reads
-                .entry(tenant.clone())
+                .entry(tenant)
                 .or_insert_with(|| MetricReads::new(now))
                 .record_selector_read(matchers, now);
+        };
+        for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
+            if tenant.is_union() {
+                let (members, matchers) = split_selector_by_tenant(tenant, matchers);
+                members
+                    .into_iter()
+                    .for_each(|member| record(member, &matchers));
+            } else {
+                record(tenant.clone(), matchers);
+            }
         }
     }
 

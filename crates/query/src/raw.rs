@@ -58,6 +58,7 @@ impl Frontend {
         {
             selection.matchers.push(matcher_for_all_series()?);
         }
+        self.check_raw_read_is_allowed(&selections, options)?;
         let selectors: Vec<&[Matcher]> = selections
             .iter()
             .map(|selection| selection.matchers.as_slice())
@@ -76,6 +77,7 @@ impl Frontend {
             &selectors[..selectors.len().min(MAX_SHOWN_SELECTORS)],
         );
         let call = self.begin_query_tracking_with_limits(kind, text, options, limits);
+        let _tenant_permits = self.acquire_tenant_permits(&call, options).await?;
         call.active.record_in_active_query_file();
 
         let run = async {
@@ -116,6 +118,7 @@ impl Frontend {
                         if data.timestamps.is_empty() {
                             continue;
                         }
+                        request.budget.count_series(1);
                         request.budget.count_samples(data.timestamps.len() as u64);
                         let retained_bytes = visit(&mut accumulator, index, &data)?;
                         request.budget.charge_memory(retained_bytes)?;

@@ -5,5 +5,6 @@ pub(crate) mod cpu_limit;
 pub(crate) mod inline;
 pub(crate) mod pool;
 pub(crate) mod region_reads;
+pub(crate) mod tenant_permits;
 pub(crate) mod threads;
 pub(crate) mod throttle;

@@ -2,7 +2,7 @@
 //! markers for series that a scrape target no longer has.
 
 use formats::remote_write::encode;
-use model::seam::{RejectReason, WriteBatch, WriteReport};
+use model::seam::{Counts, RejectReason, WriteBatch, WriteReport};
 use model::{Sample, stale_nan};
 
 use crate::record::{Item, Writer};
@@ -63,9 +63,17 @@ pub(crate) fn encode_batch_for_remote_write_queue(
 
         let series = match cached_numbers.get(index).map_or_else(
             || table.get_or_assign_series_number(batch, batch_series),
-            |number| Ok(*number),
+            |number| Ok(Some(*number)),
         ) {
-            Ok(series) => series,
+            Ok(Some(series)) => series,
+            Ok(None) => {
+                outcome.report.written += Counts {
+                    samples: samples.len() as u64,
+                    histograms: histograms.len() as u64,
+                    exemplars: exemplars.len() as u64,
+                };
+                continue;
+            }
             Err(error) => {
                 *outcome
                     .report

@@ -19,6 +19,9 @@ use crate::last_scrape::LastScrape;
 /// then, every reader treats its series as stale.
 const TARGET_EXPIRY_MS: i64 = 60 * 60 * 1000;
 
+/// Takes the place of the number of a series that relabelling drops.
+const DROPPED: u32 = u32::MAX;
+
 /// A pass-through hasher for keys that are already hashes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IdentityHasher(u64);
@@ -115,25 +118,32 @@ impl SeriesTable {
     }
 
     /// Returns the number by which queue records refer to `series` of `batch`. Assigns a number if
-    /// the series is new.
+    /// the series is new. Returns `None` if the batch's relabelling drops the series.
     pub(crate) fn get_or_assign_series_number(
         &mut self,
         batch: &WriteBatch,
         series: &BatchSeries,
-    ) -> Result<u32, LabelError> {
+    ) -> Result<Option<u32>, LabelError> {
         // Series are looked up by a hash of their encoded labels. The same bytes mean different
-        // labels in another encoding, so the address of the label decoding function is mixed into
-        // the hash seed.
-        let seed = self.seed ^ batch.decode_labels as usize as u64;
+        // labels in another encoding, or after other relabelling, so both are mixed into the hash
+        // seed.
+        let seed = self.seed ^ batch.decode_labels as usize as u64 ^ batch.relabeling_hash();
         let key = xxh3_128_with_seed(batch.raw_label_bytes(series), seed);
         let entry = match self.numbers.entry(key) {
-            Entry::Occupied(existing) => return Ok(*existing.get()),
+            Entry::Occupied(existing) => {
+                return Ok(Some(*existing.get()).filter(|number| *number != DROPPED));
+            }
             Entry::Vacant(entry) => entry,
         };
 
+        let labels = batch.series_labels(series, &mut self.builder)?;
+        let Some(labels) = batch.relabel_series(labels)? else {
+            entry.insert(DROPPED);
+            return Ok(None);
+        };
         let definition = SeriesDefinition {
             key,
-            labels: batch.series_labels(series, &mut self.builder)?,
+            labels,
             defined_in_segment: 0,
             seen_in_generation: 0,
         };
@@ -147,7 +157,7 @@ impl SeriesTable {
                 self.series.len() as u32 - 1
             }
         };
-        Ok(*entry.insert(number))
+        Ok(Some(*entry.insert(number)))
     }
 
     /// Marks series `number` as defined in `segment`. Returns its labels if the segment did not
@@ -235,7 +245,7 @@ impl SeriesTable {
         vanished
             .series
             .iter()
-            .filter_map(|series| self.get_or_assign_series_number(&vanished, series).ok())
+            .filter_map(|series| self.get_or_assign_series_number(&vanished, series).ok()?)
             .collect()
     }
 
@@ -278,6 +288,7 @@ impl SeriesTable {
             .retain(|_, target| target.timestamp > now - TARGET_EXPIRY_MS);
         self.recovered_targets
             .retain(|_, last| last.timestamp > now - TARGET_EXPIRY_MS);
+        self.numbers.retain(|_, number| *number != DROPPED);
 
         self.generation += 1;
         for number in self.targets.values().flat_map(|target| &target.series) {
@@ -317,7 +328,12 @@ mod tests {
         batch
             .series
             .iter()
-            .map(|series| table.get_or_assign_series_number(&batch, series).unwrap())
+            .map(|series| {
+                table
+                    .get_or_assign_series_number(&batch, series)
+                    .unwrap()
+                    .unwrap()
+            })
             .collect()
     }
 

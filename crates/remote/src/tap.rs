@@ -100,6 +100,7 @@ fn build_cumulative_batch_from_deltas(deltas: &WriteBatch, report: &WriteReport)
         decode_labels: deltas.decode_labels,
         label_resolver: deltas.label_resolver.clone(),
         exemplars: deltas.exemplars.clone(),
+        relabeling: deltas.relabeling.clone(),
         ..WriteBatch::new(deltas.tenant.clone())
     };
 

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use golang::Decoder;
 use golang::yaml::{self, Kind, Node, Version};
+use model::TenantId;
 use promql::ParseOptions;
 
 use crate::templates;
@@ -27,6 +28,13 @@ pub struct GroupSpec {
     /// How far in the past the expressions are evaluated, in ms, or `None` for the configured
     /// default.
     pub query_offset: Option<i64>,
+    /// Mimir's earlier name of `query_offset`, which takes precedence. Both are kept, so that a
+    /// client reads back what it stored.
+    pub evaluation_delay: Option<i64>,
+    /// Mimir's option to evaluate the group at multiples of its interval.
+    pub align_evaluation_time_on_interval: bool,
+    /// The tenants that the rules read instead of their own, as written.
+    pub source_tenants: Vec<String>,
     /// The maximum number of series or alerts that a rule may produce; 0 means unlimited.
     pub limit: i64,
     /// Labels that are added to every rule of the group.
@@ -66,6 +74,26 @@ pub(crate) struct RulePositions {
     record: FilePosition,
     alert: FilePosition,
     expr: FilePosition,
+}
+
+impl RuleFile {
+    /// Whether any group reads other tenants than its own.
+    pub fn has_source_tenants(&self) -> bool {
+        self.groups
+            .iter()
+            .any(|group| !group.source_tenants.is_empty())
+    }
+}
+
+impl GroupSpec {
+    /// Returns the union of the group's `source_tenants`, or `None` if it has none.
+    pub fn source_tenant_union(&self) -> Result<Option<TenantId>, String> {
+        let names = self.source_tenants.iter().map(String::as_str);
+        (!self.source_tenants.is_empty())
+            .then(|| TenantId::union_of(names))
+            .transpose()
+            .map_err(|error| format!("invalid source_tenants: {error}"))
+    }
 }
 
 impl RuleSpec {
@@ -116,11 +144,11 @@ pub fn parse_rule_file(
     }
 }
 
-/// Parses and validates a single group, as in Mimir's API. Unknown fields are ignored.
+/// Parses and validates a single group, as in Mimir's API.
 pub fn parse_rule_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<String>> {
     let root = yaml::parse_as_go_yaml_version(text, Version::V3)
         .map_err(|error| vec![error.to_string()])?;
-    let mut decoder = Decoder::new(true);
+    let mut decoder = Decoder::new(false);
     let group = decode_rule_group(&mut decoder, &root);
     let errors = decoder.into_errors();
     if !errors.is_empty() {
@@ -176,6 +204,14 @@ fn decode_rule_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
                 group.query_offset =
                     (value.kind != Kind::Null).then(|| decoder.decode_duration(value))
             }
+            "evaluation_delay" => {
+                group.evaluation_delay =
+                    (value.kind != Kind::Null).then(|| decoder.decode_duration(value))
+            }
+            "align_evaluation_time_on_interval" => {
+                group.align_evaluation_time_on_interval = decoder.decode_bool(value)
+            }
+            "source_tenants" => group.source_tenants = decoder.decode_string_list(value),
             "limit" => group.limit = decoder.decode_int(value),
             "labels" => group.labels = decoder.decode_string_map(value),
             "rules" => {
@@ -242,6 +278,9 @@ fn validate_rule_file(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
             ));
         }
         names.push(&group.name);
+        if let Err(error) = group.source_tenant_union() {
+            errors.push(format!("{line}:{column}: {error}"));
+        }
 
         let label_errors = group
             .labels

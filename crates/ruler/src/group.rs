@@ -334,7 +334,11 @@ impl RunningGroup {
                 .map(|index| group.rules[*index].expr.as_str())
                 .collect();
             self.queries
-                .instant_queries(&group.tenant, exprs, due.eval_time - group.query_offset)
+                .instant_queries(
+                    group.queried_tenant(),
+                    exprs,
+                    due.eval_time - group.query_offset,
+                )
                 .await
         });
         join_all(requests).await.into_iter().flatten().collect()
@@ -576,7 +580,7 @@ impl RunningGroup {
         let read = || {
             attempts.fetch_add(1, Ordering::Relaxed);
             self.queries
-                .instant_query(&self.group.tenant, expr, time, &rule.name)
+                .instant_query(self.group.queried_tenant(), expr, time, &rule.name)
         };
         let result = self
             .retry_until_deadline(due.retry_until, first_result, read)

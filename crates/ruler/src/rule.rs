@@ -24,8 +24,12 @@ pub struct Defaults {
 /// A rule group: rules that are evaluated together at a fixed interval.
 #[derive(Clone, Debug)]
 pub struct Group {
-    /// The tenant whose series the group reads and writes.
+    /// The tenant that owns the group, its alerts and the series that it writes.
     pub tenant: TenantId,
+    /// The union of the tenants that the group reads; `None` if it reads its own.
+    pub source_tenants: Option<TenantId>,
+    /// Whether the group is evaluated at multiples of its interval.
+    pub(crate) is_aligned: bool,
     /// The rule file or the namespace that contains the group.
     pub file: String,
     /// A cluster-wide identifier of the file or namespace, independent of how this node spells the
@@ -188,9 +192,10 @@ impl PartialEq for Rule {
 
 impl PartialEq for Group {
     fn eq(&self, other: &Self) -> bool {
-        let key = |g: &Self| (g.interval, g.query_offset, g.limit, g.scope);
+        let key = |g: &Self| (g.interval, g.query_offset, g.limit, g.scope, g.is_aligned);
         self.id() == other.id()
             && self.file == other.file
+            && self.source_tenants == other.source_tenants
             && key(self) == key(other)
             && (Arc::ptr_eq(&self.rules, &other.rules) || self.rules == other.rules)
             && self.aggregation == other.aggregation
@@ -220,6 +225,8 @@ impl Group {
 
             Ok(Self {
                 tenant: TenantId::anonymous(),
+                source_tenants: spec.source_tenant_union()?,
+                is_aligned: spec.align_evaluation_time_on_interval,
                 file: file.to_owned(),
                 source: file.to_owned(),
                 is_from_api: false,
@@ -230,7 +237,10 @@ impl Group {
                 } else {
                     defaults.interval
                 },
-                query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
+                query_offset: spec
+                    .query_offset
+                    .or(spec.evaluation_delay)
+                    .unwrap_or(defaults.query_offset),
                 limit: usize::try_from(spec.limit)
                     .ok()
                     .filter(|limit| *limit > 0)
@@ -248,6 +258,11 @@ impl Group {
     #[must_use]
     pub fn with_tenant(self, tenant: TenantId) -> Self {
         Self { tenant, ..self }
+    }
+
+    /// Returns the tenant, or union of tenants, over which the group's expressions are evaluated.
+    pub fn queried_tenant(&self) -> &TenantId {
+        self.source_tenants.as_ref().unwrap_or(&self.tenant)
     }
 
     /// Returns this group with its [`Group::source`] set to `source`.
@@ -313,10 +328,15 @@ impl Group {
         } else {
             ""
         };
+        let aligned = if self.is_aligned { "aligned" } else { "" };
+        let sources = self.source_tenants.as_ref().map_or("", TenantId::as_str);
         Labels::empty()
             .with_label(
                 "group",
-                &format!("{fields:?}{partial}{}", aggregation.unwrap_or_default()),
+                &format!(
+                    "{fields:?}{partial}{aligned}{sources}{}",
+                    aggregation.unwrap_or_default()
+                ),
             )
             .hash128()
     }
@@ -335,10 +355,10 @@ impl Group {
     pub fn eval_time_at_or_before(&self, now_ms: i64) -> i64 {
         // Global groups hash only their name: regions may spell the file path differently, and
         // their samples only merge at equal timestamps.
-        let hash = if self.scope == RuleScope::Local {
-            self.id_hash()
-        } else {
-            Labels::empty().with_label("name", &self.name).hash128()
+        let hash = match self.scope {
+            _ if self.is_aligned => 0,
+            RuleScope::Local => self.id_hash(),
+            _ => Labels::empty().with_label("name", &self.name).hash128(),
         };
 
         // The remainder is less than the interval, so it fits in an `i64`.

@@ -55,7 +55,7 @@ impl RecordedWindows {
                     let tenant_windows = next.0.entry(group.tenant.clone()).or_default();
                     let longest = tenant_windows.entry(rule.name.clone()).or_default();
                     *longest = windows
-                        .undercount_duration_after_sample_gap(&group.tenant, &rule.tree)
+                        .undercount_duration_after_sample_gap(group.queried_tenant(), &rule.tree)
                         .max(*longest);
                 }
             }
@@ -64,8 +64,8 @@ impl RecordedWindows {
         windows
     }
 
-    /// Returns how long after a gap in the samples an alerting rule of `tenant` may resolve or fire
-    /// wrongly.
+    /// Returns how long after a gap in the samples an alerting rule that reads `tenant` may resolve
+    /// or fire wrongly.
     pub fn alert_warm_up_after_gap(&self, tenant: &TenantId, rule: &Rule) -> WarmUp {
         WarmUp {
             false_resolution: self.undercount_duration_after_sample_gap(tenant, &rule.tree),
@@ -82,10 +82,8 @@ impl RecordedWindows {
             .collect();
         let longest = children.iter().copied().max().unwrap_or(0);
         let recorded = |name: &str| {
-            self.0
-                .get(tenant)
-                .and_then(|windows| windows.get(name))
-                .copied()
+            let window_of = |member: TenantId| self.0.get(&member)?.get(name).copied();
+            tenant.members().filter_map(window_of).max()
         };
 
         match &expr.kind {

@@ -30,6 +30,19 @@ impl GroupSpec {
         if let Some(offset) = self.query_offset {
             out.write_unquoted("query_offset", &format_duration(offset));
         }
+        if let Some(delay) = self.evaluation_delay {
+            out.write_unquoted("evaluation_delay", &format_duration(delay));
+        }
+        if self.align_evaluation_time_on_interval {
+            out.write_unquoted("align_evaluation_time_on_interval", "true");
+        }
+        if !self.source_tenants.is_empty() {
+            let names = self.source_tenants.iter().map(|name| format!("{name:?}"));
+            out.write_unquoted(
+                "source_tenants",
+                &format!("[{}]", Vec::from_iter(names).join(", ")),
+            );
+        }
         if self.limit != 0 {
             out.write_unquoted("limit", &self.limit.to_string());
         }

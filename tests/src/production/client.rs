@@ -56,6 +56,8 @@ pub(super) struct ResultSeries {
 pub(super) struct Api {
     pub(super) address: String,
     user: User,
+    /// The value of the tenant header, if one is sent.
+    tenant: Option<&'static str>,
 }
 
 impl Api {
@@ -63,6 +65,7 @@ impl Api {
         Self {
             address: address.to_owned(),
             user: User::Operator,
+            tenant: None,
         }
     }
 
@@ -77,11 +80,19 @@ impl Api {
         }
     }
 
+    pub(super) fn with_tenant(&self, tenant: &'static str) -> Self {
+        Self {
+            tenant: Some(tenant),
+            ..self.clone()
+        }
+    }
+
     /// Sends a request once and returns the status and the body. Fails only with a retryable error:
     /// a broken connection or a 5xx status.
     pub(super) fn try_send(&self, request: &Request) -> Result<(u16, String)> {
         let mut headers = request.headers.clone();
         headers.push(("Authorization", self.user.authorization_header()));
+        headers.extend(self.tenant.map(|tenant| ("X-Scope-OrgID", tenant)));
 
         let (status, body) = Client::new(&self.address).fetch_status_and_body(
             request.method,

@@ -1,6 +1,7 @@
 //! The workloads of the production scenario, one for each feature. Each computes its expected
 //! results from its own input, never from the cluster.
 
+mod across_tenants;
 mod aggregation;
 mod alerting;
 mod deltas;
@@ -55,6 +56,7 @@ pub(super) fn create_production_test_workloads(
         Box::new(history::History::new(plan)),
         Box::new(samples::Samples::new(plan.seed)),
         Box::new(tenants::Tenants::default()),
+        Box::new(across_tenants::AcrossTenants::default()),
         Box::new(scrapes::Scrapes::new()?),
         Box::new(ha_pair::HaPair::default()),
         Box::new(deltas::Deltas::default()),

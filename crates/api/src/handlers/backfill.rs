@@ -77,6 +77,10 @@ pub(crate) async fn backfill_rules(
     };
     let file = ruler::parse_rule_file(params.get(name), false, options)
         .map_err(|errors| ApiError::invalid_parameter(name, errors.join("; ")))?;
+    if file.has_source_tenants() {
+        let reason = "a group with source_tenants cannot be backfilled";
+        return Err(ApiError::invalid_parameter(name, reason));
+    }
     let defaults = Defaults {
         interval,
         query_offset: 0,
@@ -92,14 +96,15 @@ pub(crate) async fn backfill_rules(
     let mut report = BackfillReport::default();
     for group in &groups {
         for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
-            backfill_rule(
+            let tenant = params.tenant();
+            Box::pin(backfill_rule(
                 &state,
-                &params.tenant(),
+                &tenant,
                 group,
                 rule,
                 (start, end),
                 &mut report,
-            )
+            ))
             .await?;
             report.rules += 1;
         }

@@ -8,12 +8,12 @@ use axum::response::Response;
 use crate::error::ApiError;
 use crate::http::body::success_response;
 use crate::options::parse_query_options;
-use crate::params::{Params, parse_duration_ns};
+use crate::params::{ReadParams, parse_duration_ns};
 use crate::state::SharedState;
 
 pub(crate) async fn query_explain(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let now = state.clock.now_ms();
     let time_ms = params.parse_time_or_default("time", now)?;

@@ -17,13 +17,13 @@ use crate::error::ApiError;
 use crate::http::offload::run_on_query_thread;
 use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::parse_query_options;
-use crate::params::Params;
+use crate::params::{Params, ReadParams};
 use crate::state::{ApiState, SharedState};
 
 pub(crate) async fn serve_federate(
     State(state): SharedState,
     headers: HeaderMap,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Response {
     match build_federate_response(&state, &headers, &params).await {
         Ok(response) => response,

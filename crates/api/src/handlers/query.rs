@@ -25,10 +25,10 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json_response, success_response};
 use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::{
-    parse_query_options, parse_selectors, parse_selectors_with_error_style,
-    regions_missing_from_query_result,
+    parse_evaluation_options, parse_query_options, parse_selectors,
+    parse_selectors_with_error_style, regions_missing_from_query_result,
 };
-use crate::params::{Params, parse_duration_ns};
+use crate::params::{ReadParams, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
 
 const TRUNCATED: &str = "results truncated due to limit";
@@ -39,11 +39,11 @@ const MAX_ANNOTATIONS: usize = 10;
 
 pub(crate) async fn serve_instant_query(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
     let time_ms = params.parse_time_or_default("time", state.clock.now_ms())?;
-    let options = parse_query_options(&params)?;
+    let options = parse_evaluation_options(&state, &params)?;
     let text = params.get("query");
     let timer = QueryTimer::start_timing_query(&state, &params, 0);
     let outcome = state
@@ -66,7 +66,7 @@ pub(crate) async fn serve_instant_query(
 
 pub(crate) async fn serve_range_query(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
     let start = params.parse_required_time("start")?;
@@ -92,7 +92,7 @@ pub(crate) async fn serve_range_query(
         ));
     }
 
-    let options = parse_query_options(&params)?;
+    let options = parse_evaluation_options(&state, &params)?;
     let text = params.get("query");
     let timer = QueryTimer::start_timing_query(&state, &params, end.saturating_sub(start));
     let outcome = state
@@ -243,7 +243,7 @@ fn build_string_list_response(
 
 pub(crate) async fn list_series(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     if params.get_all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
@@ -266,7 +266,7 @@ pub(crate) async fn list_series(
 
 pub(crate) async fn list_label_names(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
     let range = params.parse_time_range()?;
@@ -287,7 +287,7 @@ pub(crate) async fn list_label_names(
 pub(crate) async fn list_label_values(
     State(state): SharedState,
     Path(name): Path<String>,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let name = unescape_label_name(&name);
     if name.is_empty() {
@@ -351,7 +351,7 @@ fn unescape_label_name(name: &str) -> String {
 
 pub(crate) async fn list_metadata(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let limit = params.parse_signed_int("limit")?;
     let per_metric = params.parse_signed_int("limit_per_metric")?;
@@ -397,7 +397,7 @@ pub(crate) async fn list_metadata(
 
 pub(crate) async fn format_query(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let text = state.frontend.format_query(params.get("query"))?;
     Ok(success_response(|out| push_json_string(out, &text)))
@@ -405,7 +405,7 @@ pub(crate) async fn format_query(
 
 pub(crate) async fn parse_query(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let tree = state.frontend.syntax_tree(params.get("query"))?;
     Ok(success_response(|out| out.push_str(&tree.to_string())))
@@ -415,7 +415,7 @@ pub(crate) async fn parse_query(
 /// sets, returns only those of this cluster.
 pub(crate) async fn query_exemplars(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let TimeRange { after, until } = params.parse_time_range()?;
     if until < after.saturating_add(1) && after != i64::MIN {
@@ -467,7 +467,7 @@ fn push_exemplars(out: &mut String, series: &SeriesExemplars) {
 
 pub(crate) async fn list_active_queries(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let tenancy = state.settings.tenancy_enabled;
     let tenant = params.tenant();
@@ -503,7 +503,7 @@ pub(crate) async fn list_active_queries(
 pub(crate) async fn cancel_query(
     State(state): SharedState,
     Path(id): Path<String>,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let shown: String = id.chars().take(32).collect();
     let not_found = || {

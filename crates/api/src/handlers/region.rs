@@ -23,7 +23,7 @@ use crate::http::body::{
     json_response, read_body_limited, success_response, success_with_warnings,
 };
 use crate::http::response_memory::hold_query_memory_until_response_sent;
-use crate::params::{Params, resolve_request_tenant};
+use crate::params::{Params, resolve_tenant_or_union};
 use crate::state::{ApiState, SharedState};
 
 /// The maximum size in bytes of a request from a multi-region frontend, which may contain the small
@@ -88,7 +88,7 @@ pub(crate) async fn serve_query_from_multi_region_frontend(
     let memory = query::ResultMemory::default();
     let result = async {
         let (parts, body) = request.into_parts();
-        let tenant = resolve_request_tenant(&parts, &state)?;
+        let tenant = resolve_tenant_or_union(&parts, &state)?;
         let frontend =
             select_query_frontend_for_federated_request(&state, &Params::from_url(&parts.uri)?)?
                 .unwrap_or(&state.local_frontend);

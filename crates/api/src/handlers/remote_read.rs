@@ -22,7 +22,7 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{Uncompressed, read_body_limited};
 use crate::http::offload::{ComputedBody, run_on_query_thread};
 use crate::http::response_memory::hold_query_memory_until_response_sent;
-use crate::params::{Params, resolve_request_tenant};
+use crate::params::{Params, resolve_tenant_or_union};
 use crate::state::{ApiState, SharedState};
 
 /// The target size in bytes of one chunk of a streamed remote read response. The frames of several
@@ -43,7 +43,7 @@ async fn build_remote_read_response(
     body: Body,
 ) -> Result<Response, ApiError> {
     let settings = &state.settings;
-    let tenant = resolve_request_tenant(parts, state)?;
+    let tenant = resolve_tenant_or_union(parts, state)?;
     let region_frontend = super::region::select_query_frontend_for_federated_request(
         state,
         &Params::from_url(&parts.uri)?,
@@ -85,6 +85,7 @@ async fn build_remote_read_response(
     let plan = ReadPlan::new(request.queries, external);
     let options = Options {
         for_frontend: is_from_frontend,
+        is_from_client: !is_from_frontend,
         ..Options::for_tenant(tenant)
     };
     let response = match request.response {

@@ -196,6 +196,11 @@ pub(crate) async fn set_rule_group(
     };
 
     validate_namespace_or_group_name("groupname", &group.name)?;
+    if let Some(sources) = group.source_tenant_union().map_err(ApiError::bad_data)? {
+        super::source_tenants::check_source_tenants_are_readable(
+            &state, &parts, &tenant, &sources,
+        )?;
+    }
     store.store_rule_group(&tenant, &namespace, group).await?;
     Ok(http_202_success_response())
 }

@@ -21,7 +21,7 @@ use crate::error::ApiError;
 use crate::http::offload::run_on_query_thread;
 use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::{parse_query_options, parse_selectors};
-use crate::params::{Params, parse_go_bool};
+use crate::params::{Params, ReadParams, parse_go_bool};
 use crate::state::{ApiState, SharedState};
 use score::{Algorithm, Search};
 
@@ -260,7 +260,7 @@ async fn stream_search_results(
 
 pub(crate) async fn search_metric_names(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let request = parse_autocomplete_search_request(&state, &params, "metric_names")?;
     let with_metadata = parse_bool_param(&params, "include_metadata", false)?;
@@ -300,7 +300,7 @@ pub(crate) async fn search_metric_names(
 
 pub(crate) async fn search_label_names(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let request = parse_autocomplete_search_request(&state, &params, "label_names")?;
     let selectors = parse_selectors(&state, &params)?;
@@ -314,7 +314,7 @@ pub(crate) async fn search_label_names(
 
 pub(crate) async fn search_label_values(
     State(state): SharedState,
-    params: Params,
+    ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
     let request = parse_autocomplete_search_request(&state, &params, "label_values")?;
     let label = params.get("label");

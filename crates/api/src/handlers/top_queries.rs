@@ -70,6 +70,39 @@ impl Drop for QueryTimer<'_> {
     }
 }
 
+fn reads_only_tenants_in(key: &QueryKey, tenants: &[TenantId]) -> bool {
+    TenantId::parse_tenant_or_union(&key.tenant)
+        .is_ok_and(|read| read.members().all(|tenant| tenants.contains(&tenant)))
+}
+
+/// Returns the part of a configuration file that blocks the query of `key`.
+fn config_that_blocks_query(key: &QueryKey, has_tenancy: bool) -> String {
+    // A query across tenants is blocked if one of them blocks it.
+    let tenant = TenantId::parse_tenant_or_union(&key.tenant).ok();
+    let tenant = tenant
+        .and_then(|read| read.members().next())
+        .filter(|_| has_tenancy);
+    let mut lines = vec!["isobar:".to_owned(), "tenancy:".to_owned()];
+    match tenant {
+        Some(tenant) => lines.extend(["overrides:".to_owned(), format!("\"{tenant}\":")]),
+        None => lines.push("limits:".to_owned()),
+    }
+    lines.push("blocked_queries:".to_owned());
+
+    // Only the beginning of a long query is known. It is matched literally, between \Q and \E.
+    lines.push(if key.query.chars().count() < MAX_QUERY_CHARS {
+        format!("- pattern: {}", ruler::yaml_text(&key.query))
+    } else {
+        let beginning = key.query.trim_start().replace(r"\E", r"\E\\E\Q");
+        format!(
+            "- {{regex: true, pattern: {}}}",
+            ruler::yaml_text(&format!(r"\Q{beginning}\E.*"))
+        )
+    });
+    let indent = |(depth, line): (usize, &String)| format!("{}{line}\n", "  ".repeat(depth));
+    lines.iter().enumerate().map(indent).collect()
+}
+
 pub(crate) async fn list_slowest_and_most_frequent_queries(
     State(state): SharedState,
     request: Request,
@@ -80,6 +113,8 @@ pub(crate) async fn list_slowest_and_most_frequent_queries(
         key: &'a QueryKey,
         #[serde(flatten)]
         cost: &'a QueryCost,
+        #[serde(rename = "blockConfig")]
+        block_config: String,
     }
 
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
@@ -99,12 +134,10 @@ pub(crate) async fn list_slowest_and_most_frequent_queries(
 
     let mut costs = Costs::new();
     for (key, cost) in lists.into_iter().flat_map(|(_, entries)| entries) {
-        if tenants.as_ref().is_none_or(|tenants| {
-            tenants
-                .iter()
-                .map(TenantId::as_str)
-                .any(|tenant| tenant == key.tenant)
-        }) {
+        if tenants
+            .as_ref()
+            .is_none_or(|visible| reads_only_tenants_in(&key, visible))
+        {
             costs.entry(key).or_default().add_query_cost(cost);
         }
     }
@@ -112,7 +145,11 @@ pub(crate) async fn list_slowest_and_most_frequent_queries(
     let rows = |ranking| {
         most_expensive_queries(&costs, ranking, MAX_SHOWN)
             .into_iter()
-            .map(|(key, cost)| Row { key, cost })
+            .map(|(key, cost)| Row {
+                key,
+                cost,
+                block_config: config_that_blocks_query(key, state.settings.tenancy_enabled),
+            })
             .collect::<Vec<_>>()
     };
     let ranked = HashMap::from(RANKINGS.map(|(name, ranking)| (name, rows(ranking))));

@@ -138,7 +138,9 @@ impl Caller {
                 .join(", ")
         };
         match (named, &allowed[..]) {
-            (Some(named), allowed) if allowed.contains(&named) => Ok(named),
+            (Some(named), allowed) if named.members().all(|tenant| allowed.contains(&tenant)) => {
+                Ok(named)
+            }
             (Some(named), _) => Err(http_forbidden_error(format!(
                 "user {:?} may not use tenant {named}, only {} (isobar.user_tenants of the web configuration)",
                 self.name,

@@ -1,6 +1,6 @@
 //! The statistics that a node of a cluster offers to the cardinality handlers.
 
-use model::limits::LimitUsage;
+use model::limits::{LimitUsage, TenantTotals};
 use model::seam::{BoxFuture, CardinalityReport, CardinalityRequest};
 use model::{Failure, TenantId, TenantLimits};
 use query::MetricReads;
@@ -21,6 +21,13 @@ pub trait CardinalitySource: Send + Sync {
         &'a self,
         tenant: &'a TenantId,
     ) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>>;
+
+    /// Returns what `tenant` uses regardless of limits, collected from all nodes, and a warning for
+    /// each node that is missing from the result.
+    fn tenant_totals<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+    ) -> BoxFuture<'a, Result<(TenantTotals, Vec<String>), Failure>>;
 
     /// Returns how often queries read each metric of `tenant`, collected from all nodes, and a
     /// warning for each node that is missing from the result.

@@ -259,7 +259,7 @@ async fn with_tenancy_only_the_default_tenant_sees_targets() {
         (".", "not be . or .."),
         ("", "must have 1 to 150 bytes"),
         ("a/b", "may contain only letters"),
-        ("a|b", "may contain only letters"),
+        ("a|b/c", "may contain only letters"),
         (&"x".repeat(151), "must have 1 to 150 bytes"),
     ] {
         let response = get_as_tenant("/api/v1/query?query=1", bad).await;

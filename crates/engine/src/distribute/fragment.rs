@@ -9,7 +9,7 @@
 //! | list | shards, ascending, by their differences |
 //! | varint | epoch of the shard map |
 //! | varint | read level: 0 linearizable, else 1 + the largest staleness in ms |
-//! | varint, varint | deadline (ms from arrival), memory budget (bytes, 0 = none; bit 63: for a rule) |
+//! | varint, varint | deadline (ms from arrival), memory budget (bytes, 0 = none; bit 63: for a rule; bit 62: count series) |
 //! | signed | lookback, ms |
 //! | 1 | features, a bit each |
 //! | varint, signed, signed | number of the query's steps by which samples are to be counted, and if it is not 0: their start, their distance |
@@ -26,7 +26,7 @@ use model::{Code, Epoch, Failure, ShardId, StepGrid, TenantId, TimeRange};
 use promql::ast::Span;
 
 use super::text::PartText;
-use super::{Part, PartKind};
+use super::{Part, PartKind, Partial};
 use crate::encoding::{Reader, Writer};
 use crate::{EvalContext, Features, StepCounts};
 
@@ -49,6 +49,9 @@ const MAX_COUNTED_STEPS: u64 = 1_000_000;
 /// versions reject unknown fields and flags, but they read this bit as a large budget and apply
 /// their local limit.
 const RULE_BIT: u64 = 1 << 63;
+/// The bit of the encoded memory budget that requests the number of series read. Earlier versions
+/// treat it like [`RULE_BIT`], and do not send the number.
+const COUNT_SERIES_BIT: u64 = 1 << 62;
 
 /// The request that asks one node to evaluate the pushed-down subexpressions of a query over its
 /// shards.
@@ -68,6 +71,9 @@ pub struct Fragment {
     pub memory_bytes: u64,
     /// Whether the query evaluates a rule.
     pub is_rule: bool,
+    /// Whether the response is to include the number of series read, because the query has a limit
+    /// on it.
+    pub counts_series: bool,
     /// The lookback delta in ms.
     pub lookback_ms: i64,
     /// The enabled PromQL feature flags that change query results.
@@ -100,6 +106,17 @@ impl Fragment {
         }
     }
 
+    /// Encodes the response to this fragment: its `result`, computed under `budget`.
+    pub fn encode_response(&self, result: &Partial, budget: &QueryBudget) -> Vec<u8> {
+        let mut writer = Writer {
+            bytes: result.encode(),
+        };
+        if self.counts_series {
+            writer.write_varint(budget.series_read());
+        }
+        writer.bytes
+    }
+
     /// Encodes the fragment in the format described in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
@@ -120,9 +137,13 @@ impl Fragment {
             ReadLevel::MaxStaleness(staleness) => 1 + saturating_millis(staleness),
         });
         writer.write_varint(saturating_millis(self.deadline));
-        writer.write_varint(
-            self.memory_bytes.min(RULE_BIT - 1) | if self.is_rule { RULE_BIT } else { 0 },
-        );
+        let rule_bit = if self.is_rule { RULE_BIT } else { 0 };
+        let series_bit = if self.counts_series {
+            COUNT_SERIES_BIT
+        } else {
+            0
+        };
+        writer.write_varint(self.memory_bytes.min(COUNT_SERIES_BIT - 1) | rule_bit | series_bit);
         writer.write_signed_varint(self.lookback_ms);
 
         let Features {
@@ -199,8 +220,8 @@ impl Fragment {
             ));
         }
 
-        let tenant =
-            TenantId::new(&reader.read_text()?).map_err(|e| reader.corruption_error(&e))?;
+        let tenant = TenantId::parse_tenant_or_union(&reader.read_text()?)
+            .map_err(|e| reader.corruption_error(&e))?;
         let n_shards = reader.read_list_len(1)?;
         let mut shards: Vec<ShardId> = Vec::with_capacity(n_shards);
         let mut previous = 0u64;
@@ -261,8 +282,9 @@ impl Fragment {
             epoch,
             read_level,
             deadline,
-            memory_bytes: memory & !RULE_BIT,
+            memory_bytes: memory & !(RULE_BIT | COUNT_SERIES_BIT),
             is_rule: memory & RULE_BIT != 0,
+            counts_series: memory & COUNT_SERIES_BIT != 0,
             lookback_ms,
             features: Features {
                 delayed_name_removal: features & 1 != 0,
@@ -379,6 +401,7 @@ mod tests {
             deadline: Duration::from_millis(1500),
             memory_bytes: 1 << 30,
             is_rule: true,
+            counts_series: false,
             lookback_ms: 300_000,
             features: Features {
                 type_and_unit_labels: true,

@@ -12,6 +12,7 @@
 //! | varint, varint | samples read, peak memory in bytes |
 //! | list | sample counts per query step (total, new); empty unless requested |
 //! | list | for each part: series, columns or groups, sorted by labels; then annotations |
+//! | varint | series read; only if the fragment requested it |
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -415,6 +416,9 @@ impl Partial {
             }
         }
 
+        if reader.remaining_len() > 0 && budget.limits().counts_series() {
+            budget.count_series(reader.read_varint()?);
+        }
         reader.ensure_no_trailing_bytes()?;
         Ok(partial)
     }

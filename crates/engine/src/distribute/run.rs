@@ -113,7 +113,7 @@ pub fn evaluate_subexpressions_with_external_aggregation(
     }
 
     partial.set_stats(
-        ctx.budget.samples_read() - samples_before,
+        ctx.budget.samples_read().saturating_sub(samples_before),
         ctx.budget.peak_bytes(),
     );
     partial.set_samples_per_step(
@@ -140,7 +140,7 @@ fn evaluate_pushed_down_subexpression(
         return read_raw_series(part, source, ctx, rank, invalid);
     }
 
-    evaluate_with_retry_on_type_or_unit_labels(annotations, |type_labels| {
+    evaluate_with_retry_on_type_or_unit_labels(annotations, &ctx.budget, |type_labels| {
         let mut node = part.text.to_plan_node().map_err(invalid)?;
         let remote_results = match &part.input {
             Some(input) => {
@@ -202,6 +202,10 @@ fn read_raw_series(
         if !data.timestamps.is_empty() {
             charge.reserve_memory(super::partial::series_memory_bytes(&data))?;
             series.push((rank, std::mem::take(&mut data)));
+            // The querying node counts these series when it evaluates them.
+            ctx.budget
+                .limits()
+                .check_series_count(series.len() as u64)?;
         }
     }
     Ok(PartResult::Series(series, charge))

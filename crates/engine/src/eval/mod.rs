@@ -72,14 +72,17 @@ pub(crate) enum TypeLabels {
 /// `annotations` and runs it again with such labels allowed.
 pub(crate) fn evaluate_with_retry_on_type_or_unit_labels<T>(
     annotations: &RefCell<Annotations>,
+    budget: &model::seam::QueryBudget,
     evaluate: impl Fn(&Cell<TypeLabels>) -> Result<T, EvalError>,
 ) -> Result<T, EvalError> {
     let type_labels = Cell::new(TypeLabels::Unseen);
+    let counts = budget.read_counts();
     let first_attempt = evaluate(&type_labels);
     if type_labels.get() != TypeLabels::Seen {
         return first_attempt;
     }
     annotations.take();
+    budget.restore_read_counts(counts);
     type_labels.set(TypeLabels::Allowed);
     evaluate(&type_labels)
 }

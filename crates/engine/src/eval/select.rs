@@ -78,6 +78,7 @@ impl Evaluator<'_> {
 
         let mut data = SeriesData::default();
         let mut uncounted = 0;
+        let mut uncounted_series = 0;
         while series.next_series(&mut data)? {
             self.ctx.budget.check_cancellation_and_limits()?;
             let samples = data.timestamps.len() as u64;
@@ -89,6 +90,7 @@ impl Evaluator<'_> {
             }
 
             if samples > 0 {
+                uncounted_series += 1;
                 uncounted += if newest_only { 1 } else { samples };
                 uncounted += data
                     .omitted
@@ -98,12 +100,13 @@ impl Evaluator<'_> {
                 each(&mut data)?;
             }
             if uncounted >= SAMPLE_COUNT_BATCH {
-                self.ctx
-                    .budget
-                    .count_samples(std::mem::take(&mut uncounted));
+                let budget = &self.ctx.budget;
+                budget.count_samples(std::mem::take(&mut uncounted));
+                budget.count_series(std::mem::take(&mut uncounted_series));
             }
         }
         self.ctx.budget.count_samples(uncounted);
+        self.ctx.budget.count_series(uncounted_series);
         Ok(())
     }
 

@@ -39,6 +39,7 @@ impl Evaluator<'_> {
         let should_split = !self.select_options.sharding_attempted
             && !self.ctx.budget.is_on_shared_thread()
             && can_split();
+        let counts = self.ctx.budget.read_counts();
         let thread_results = if should_split {
             self.accumulate_shards_in_parallel(&new, &fill)?
         } else {
@@ -50,6 +51,9 @@ impl Evaluator<'_> {
         });
 
         let Some(mut merged) = values.next() else {
+            if should_split {
+                self.ctx.budget.restore_read_counts(counts);
+            }
             let mut merged = new(self.ctx);
             let select_options = SelectOptions {
                 sharding_attempted: self.select_options.sharding_attempted || should_split,

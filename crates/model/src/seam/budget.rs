@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::{Code, Failure};
 
 const NOT_INLINE: u64 = u64::MAX;
+const MAX_QUERY_SAMPLES: &str = "max_query_samples";
 
 /// A query's share of the memory that all queries of a node use.
 pub trait MemoryAccount: std::fmt::Debug + Send + Sync {
@@ -29,6 +30,12 @@ pub struct QueryLimits {
     pub memory_setting: &'static str,
     /// The maximum number of samples that the query may read.
     pub samples: u64,
+    /// The name of the setting that set `samples`, for error messages.
+    pub samples_setting: &'static str,
+    /// The maximum number of series that the query may read, summed over its selectors.
+    pub series: u64,
+    /// The name of the setting that set `series`, for error messages.
+    pub series_setting: &'static str,
     /// Whether the query evaluates a rule, and so takes precedence over other queries on every
     /// node.
     pub is_rule: bool,
@@ -41,9 +48,52 @@ impl QueryLimits {
             memory_bytes,
             memory_setting: "--query.max-memory",
             samples: 0,
+            samples_setting: MAX_QUERY_SAMPLES,
+            series: 0,
+            series_setting: "max_query_series",
             is_rule: false,
         }
     }
+
+    /// Whether other nodes must report how many series they read for the query.
+    pub fn counts_series(&self) -> bool {
+        self.series != 0
+    }
+
+    /// Fails if a query that reads this many `series` exceeds its limit.
+    pub fn check_series_count(&self, series: u64) -> Result<(), Failure> {
+        if self.series == 0 || series <= self.series {
+            return Ok(());
+        }
+        let message = format!(
+            "query would load too many series into memory in query execution: limit {} ({})",
+            self.series, self.series_setting
+        );
+        Err(Failure::new(Code::TooMany, message))
+    }
+
+    fn check_sample_count(&self, samples: u64) -> Result<(), Failure> {
+        if self.samples == 0 || samples <= self.samples {
+            return Ok(());
+        }
+        // These are Prometheus's messages for `--query.max-samples` and for its cost limits.
+        let problem = match self.samples_setting {
+            MAX_QUERY_SAMPLES => "processing would load too many samples into memory",
+            _ => "would read too many samples",
+        };
+        let message = format!(
+            "query {problem} in query execution: limit {} ({})",
+            self.samples, self.samples_setting
+        );
+        Err(Failure::new(Code::TooMany, message))
+    }
+}
+
+/// How much a query has read.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadCounts {
+    samples: u64,
+    series: u64,
 }
 
 /// Enforces cancellation, the deadline (signalled by the owner of a timer) and the memory limit of
@@ -57,6 +107,7 @@ pub struct QueryBudget {
     limits: QueryLimits,
     account: Option<Arc<dyn MemoryAccount>>,
     samples: AtomicU64,
+    series: AtomicU64,
     received_bytes: AtomicU64,
     /// The work, measured in samples read, that the query may still do on the shared thread in
     /// [`QueryBudget::try_run_on_shared_thread`]; [`NOT_INLINE`] outside that call.
@@ -86,6 +137,7 @@ impl QueryBudget {
             limits,
             account,
             samples: AtomicU64::new(0),
+            series: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
             inline_allowance: AtomicU64::new(NOT_INLINE),
         })
@@ -108,7 +160,7 @@ impl QueryBudget {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// Fails if the query was cancelled, timed out, was preempted or exceeded its sample limit.
+    /// Fails if the query was cancelled, timed out, was preempted or has read too much.
     /// Call it every few thousand samples, without holding a lock that writers need.
     #[inline]
     pub fn check_cancellation_and_limits(&self) -> Result<(), Failure> {
@@ -122,7 +174,7 @@ impl QueryBudget {
             self.account
                 .iter()
                 .try_for_each(|account| account.fail_if_preempted_for_memory())?;
-            self.check_sample_limit()?;
+            self.check_read_limits()?;
             (self.yield_hook)(series);
             return Ok(());
         }
@@ -138,16 +190,24 @@ impl QueryBudget {
         ))
     }
 
-    /// Fails if the query has read more samples than its limit allows.
-    pub fn check_sample_limit(&self) -> Result<(), Failure> {
-        let limit = self.limits.samples;
-        if limit != 0 && self.samples_read() > limit {
-            let message = format!(
-                "query processing would load too many samples into memory in query execution: limit {limit} (max_query_samples)"
-            );
-            return Err(Failure::new(Code::TooMany, message));
+    /// Fails if the query has read more samples or series than its limits allow.
+    pub fn check_read_limits(&self) -> Result<(), Failure> {
+        self.limits.check_sample_count(self.samples_read())?;
+        self.limits.check_series_count(self.series_read())
+    }
+
+    /// Returns how much the query has read so far, for [`Self::restore_read_counts`].
+    pub fn read_counts(&self) -> ReadCounts {
+        ReadCounts {
+            samples: self.samples_read(),
+            series: self.series_read(),
         }
-        Ok(())
+    }
+
+    /// Forgets what was read since `counts` were taken, because it is about to be read again.
+    pub fn restore_read_counts(&self, counts: ReadCounts) {
+        self.samples.store(counts.samples, Ordering::Relaxed);
+        self.series.store(counts.series, Ordering::Relaxed);
     }
 
     /// Tries to run `work` inline, that is, on a shared thread where it must neither block nor
@@ -158,11 +218,11 @@ impl QueryBudget {
         allowance: u64,
         work: impl FnOnce() -> T,
     ) -> Option<T> {
-        let samples = self.samples_read();
+        let counts = self.read_counts();
         self.inline_allowance.store(allowance, Ordering::Relaxed);
         let result = work();
         if self.inline_allowance.swap(NOT_INLINE, Ordering::Relaxed) == 0 {
-            self.samples.store(samples, Ordering::Relaxed);
+            self.restore_read_counts(counts);
             return None;
         }
         Some(result)
@@ -251,6 +311,16 @@ impl QueryBudget {
     /// Returns the number of samples read so far.
     pub fn samples_read(&self) -> u64 {
         self.samples.load(Ordering::Relaxed)
+    }
+
+    /// Adds `series` to the number of series that the query has read.
+    pub fn count_series(&self, series: u64) {
+        self.series.fetch_add(series, Ordering::Relaxed);
+    }
+
+    /// Returns the number of series read so far.
+    pub fn series_read(&self) -> u64 {
+        self.series.load(Ordering::Relaxed)
     }
 
     /// Counts `bytes` as received from other nodes, for the query's statistics.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::shared::{Shared, WeakListRef};
 use super::{BoxFuture, FencingToken, HaReplica};
+use crate::limits::Relabeling;
 use crate::{
     Epoch, Exemplar, Failure, Histogram, LabelError, Labels, LabelsBuilder, MetricMetadata, NodeId,
     Sample, SeriesRef, ShardId, TenantId,
@@ -108,6 +109,9 @@ pub struct WriteBatch {
     /// The producer of the batch. Scrapes and imports need not set it: see
     /// [`Self::effective_write_origin`].
     pub origin: WriteOrigin,
+    /// The relabelling that consumers must apply to each series. They do so when they first see
+    /// it, and cache the result, so that known series cost nothing.
+    pub relabeling: Option<Arc<Relabeling>>,
 }
 
 impl WriteBatch {
@@ -131,7 +135,24 @@ impl WriteBatch {
             is_delta: false,
             is_remote_write: false,
             origin: WriteOrigin::External,
+            relabeling: None,
         }
+    }
+
+    /// Applies the batch's relabelling to the `labels` of one of its series. Returns `None` if the
+    /// series is dropped.
+    pub fn relabel_series(&self, labels: Labels) -> Result<Option<Labels>, LabelError> {
+        match &self.relabeling {
+            Some(relabeling) => relabeling.relabel_series(&self.tenant, &labels),
+            None => Ok(Some(labels)),
+        }
+    }
+
+    /// Returns a hash of the batch's relabelling for the keys of series caches; 0 if it has none.
+    pub fn relabeling_hash(&self) -> u64 {
+        self.relabeling
+            .as_deref()
+            .map_or(0, Relabeling::content_hash)
     }
 
     /// Returns the producer of the batch, inferring scrapes and imports.
@@ -342,7 +363,8 @@ pub struct RunningTotal {
 /// The outcome of a batch whose valid part is committed.
 #[derive(Clone, Debug, Default)]
 pub struct WriteReport {
-    /// The stored samples, including those that were already stored with the same value.
+    /// The stored samples, including those that were already stored with the same value or that
+    /// relabelling dropped. A remote write 2.0 sender takes missing samples for an error.
     pub written: Counts,
     /// Rejected samples, histograms and exemplars by reason.
     pub rejected: BTreeMap<RejectReason, u64>,

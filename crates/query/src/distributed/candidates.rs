@@ -9,6 +9,8 @@ use model::{Matcher, ShardId, StepGrid, TenantId, TimeRange};
 use promql::ast::{At, Expr, ExprKind, Extended, Modifiers, Selector};
 use promql::functions::Action;
 
+use super::tenant_union::split_selector_by_tenant;
+
 /// The inclusive range of evaluation times of a subexpression, in ms.
 #[derive(Clone, Copy, Debug)]
 struct EvalWindow {
@@ -62,10 +64,17 @@ pub(crate) fn candidate_shards_for_selectors(
     tenant: &TenantId,
     scopes: &[SelectorScope<'_>],
 ) -> Vec<ShardId> {
-    let mut shards: Vec<ShardId> = scopes
-        .iter()
-        .flat_map(|scope| reader.shards_for_selector(tenant, scope.matchers, scope.range))
-        .collect();
+    let shards_of_scope = |scope: &SelectorScope<'_>| {
+        if !tenant.is_union() {
+            return reader.shards_for_selector(tenant, scope.matchers, scope.range);
+        }
+        let (members, matchers) = split_selector_by_tenant(tenant, scope.matchers);
+        members
+            .iter()
+            .flat_map(|member| reader.shards_for_selector(member, &matchers, scope.range))
+            .collect()
+    };
+    let mut shards: Vec<ShardId> = scopes.iter().flat_map(shards_of_scope).collect();
     shards.sort_unstable();
     shards.dedup();
     shards

@@ -214,7 +214,9 @@ impl FanOut<'_> {
             global_metrics: Default::default(),
         };
 
+        let counts = self.budget.read_counts();
         loop {
+            self.budget.restore_read_counts(counts);
             match (rounds.run_query_with_pushdown(pushdown).await?, pushdown) {
                 (None, _) => return Ok(None),
                 (Some(Ok(result)), _) => {
@@ -450,6 +452,7 @@ impl FanOut<'_> {
                 deadline,
                 memory_bytes: self.budget.limits().memory_bytes,
                 is_rule: self.budget.limits().is_rule,
+                counts_series: self.budget.limits().counts_series(),
                 lookback_ms: context.lookback_ms,
                 features: context.features,
                 step_count_grid: context.step_counts.as_deref().map(StepCounts::step_grid),
@@ -506,7 +509,7 @@ impl FanOut<'_> {
         };
 
         let source = RegionLabelledSource::new(
-            Box::new(ShardUnion::new(snapshots, false)),
+            Box::new(ShardUnion::new(snapshots, false, self.tenant)),
             self.label.clone(),
         );
         let order = shards.first().map_or(0, |shard| shard.0);

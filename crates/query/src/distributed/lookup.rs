@@ -330,7 +330,7 @@ impl Lookup {
 
         Ok(Self {
             request: json.request,
-            tenant: TenantId::new(&json.tenant).map_err(invalid)?,
+            tenant: TenantId::parse_tenant_or_union(&json.tenant).map_err(invalid)?,
             shards: json.shards.into_iter().map(ShardId).collect(),
             epoch: Epoch(json.epoch),
             read_level: match json.max_staleness_ms {

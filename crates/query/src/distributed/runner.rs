@@ -47,7 +47,7 @@ impl Leaf {
             ..Options::for_tenant(fragment.tenant.clone())
         };
         let limits = frontend
-            .tenant_limits(&fragment.tenant)
+            .expression_limits(&fragment.tenant)
             .cap_memory_limit(fragment.memory_bytes);
         let text = fragment
             .parts
@@ -70,6 +70,7 @@ impl Leaf {
                     .await?;
                 let source = self
                     .take_union_of_shard_snapshots(
+                        &fragment.tenant,
                         &fragment.shards,
                         fragment.read_level,
                         call.deadline,
@@ -88,7 +89,7 @@ impl Leaf {
                         None,
                     )?;
                     account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
-                    Ok(partial.encode())
+                    Ok(fragment.encode_response(&partial, &context.budget))
                 };
                 frontend
                     .query_fragment_permit_pool()
@@ -122,7 +123,12 @@ impl Leaf {
                     .acquire_permit(&call.tenant, call.deadline)
                     .await?;
                 let source = self
-                    .take_union_of_shard_snapshots(&lookup.shards, lookup.read_level, call.deadline)
+                    .take_union_of_shard_snapshots(
+                        &lookup.tenant,
+                        &lookup.shards,
+                        lookup.read_level,
+                        call.deadline,
+                    )
                     .await?;
                 let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
                 let lookup_request = lookup.request.clone();
@@ -165,6 +171,7 @@ impl Leaf {
     /// common; if they might, the querying node sends a separate request for each shard.
     async fn take_union_of_shard_snapshots(
         &self,
+        tenant: &TenantId,
         shards: &[ShardId],
         level: ReadLevel,
         deadline: Instant,
@@ -176,7 +183,7 @@ impl Leaf {
             deadline,
         )
         .await?;
-        Ok(ShardUnion::new(snapshots, false))
+        Ok(ShardUnion::new(snapshots, false, tenant))
     }
 }
 

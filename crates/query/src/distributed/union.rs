@@ -15,6 +15,7 @@ use model::seam::{
 use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
 
 use super::lookup::estimate_label_sets_bytes;
+use super::tenant_union::TenantUnionSource;
 use crate::federation::replicas;
 
 /// The minimum number of label sets for which helper threads are started. Reading that many takes
@@ -31,9 +32,18 @@ pub(crate) struct ShardUnion {
 }
 
 impl ShardUnion {
-    /// Creates the union of `shards`. If `overlapping` is set, a series may be in more than one of
-    /// them.
-    pub(crate) fn new(shards: Vec<Arc<dyn SeriesSource>>, overlapping: bool) -> Self {
+    /// Creates the union of `shards` for the requests of `tenant`. If `overlapping` is set, a
+    /// series may be in more than one of them.
+    pub(crate) fn new(
+        mut shards: Vec<Arc<dyn SeriesSource>>,
+        overlapping: bool,
+        tenant: &TenantId,
+    ) -> Self {
+        if tenant.is_union() {
+            for shard in &mut shards {
+                *shard = Arc::new(TenantUnionSource(Arc::clone(shard)));
+            }
+        }
         let overlapping = overlapping && shards.len() > 1;
         Self {
             shards,
@@ -369,7 +379,11 @@ mod tests {
             second = MemorySource::new();
             second.push(&labels_with_only_metric_name("b"), 1, 1.0);
         }
-        ShardUnion::new(vec![Arc::new(first), Arc::new(second)], overlapping)
+        ShardUnion::new(
+            vec![Arc::new(first), Arc::new(second)],
+            overlapping,
+            &TenantId::anonymous(),
+        )
     }
 
     fn collect_sorted_series_of_shard_union(union: &ShardUnion) -> Vec<SeriesData> {
@@ -436,7 +450,11 @@ mod tests {
         second.push_exemplar(&labels_with_only_metric_name("b"), exemplar(0, 2.0));
         second.push_exemplar(&labels_with_only_metric_name("a"), exemplar(5, 3.0));
 
-        let union = ShardUnion::new(vec![Arc::new(first), Arc::new(second)], true);
+        let union = ShardUnion::new(
+            vec![Arc::new(first), Arc::new(second)],
+            true,
+            &TenantId::anonymous(),
+        );
         let found = union.exemplars(&request_selecting_all_series()).unwrap();
         let values: Vec<(&str, Vec<f64>)> = found
             .iter()

@@ -93,6 +93,8 @@ impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
         {
             return Ok(rejection);
         }
+        // Another store's result would not name the tenant of each series.
+        let store = store.filter(|_| !context.tenant.is_union());
         let delegate = |part: &Part| {
             store.map_or(Ok(None), |store| {
                 store.push_down_aggregation(part, self.label.as_ref(), context)

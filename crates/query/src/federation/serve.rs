@@ -11,11 +11,23 @@ use engine::distribute::Fragment;
 use model::{Failure, TenantId, TimeRange};
 
 use super::missing_regions::Warnings;
+use crate::distributed::candidates::{SelectorScope, candidate_shards_for_selectors};
 use crate::distributed::fan_out::{FanOut, FanOutRequest, NodeShards, merge_partial_query_results};
 use crate::distributed::lookup::{LOOKUP_TAG, Lookup, LookupRequest, LookupResponse};
 use crate::error::QueryError;
 use crate::frontend::{CallContext, Frontend, Options};
 use crate::memory::ResultMemory;
+
+/// Fails if a request for a union of tenants would be served as anything else, for example because
+/// a proxy replaced the tenant header. Its series would then lack the label of their tenant.
+fn check_tenant_union_is_served(requested: &TenantId, served: &TenantId) -> Result<(), QueryError> {
+    if requested == served || !requested.is_union() {
+        return Ok(());
+    }
+    Err(QueryError::Execution(format!(
+        "the query reads the tenants {requested}, but this region serves it as tenant {served}"
+    )))
+}
 
 impl Frontend {
     /// Serves the encoded `request` of a multi-region frontend as `tenant`, ignoring the tenant
@@ -36,11 +48,14 @@ impl Frontend {
         };
         let run = async {
             if let Some((&LOOKUP_TAG, rest)) = request.split_first() {
+                let lookup = Lookup::decode(rest)?;
+                check_tenant_union_is_served(&lookup.tenant, &options.tenant)?;
                 return self
-                    .serve_federated_metadata_lookup(options, Lookup::decode(rest)?, warnings)
+                    .serve_federated_metadata_lookup(options, lookup, warnings)
                     .await;
             }
             let fragment = Fragment::decode(request)?;
+            check_tenant_union_is_served(&fragment.tenant, &options.tenant)?;
             self.frontend_for_peer_query(fragment.is_rule)
                 .serve_federated_query_fragment(options, fragment, warnings)
                 .await
@@ -73,9 +88,15 @@ impl Frontend {
             self.record_metrics_read_by_expr(&options.tenant, &expr);
         }
 
+        let mut limits = self.expression_limits(&options.tenant);
+        if fragment.counts_series && !limits.query.counts_series() {
+            // The nodes of this region report their series only to a query with a limit.
+            limits.query.series = u64::MAX;
+        }
         let mut call = self
-            .begin_query_tracking("region", text, &options)
+            .begin_query_tracking_with_limits("region", text, &options, limits)
             .mark_as_remote_query_fragment();
+        call.active.record_in_active_query_file();
         loop {
             let result = call
                 .run_cancellable_query_attempt(
@@ -102,7 +123,9 @@ impl Frontend {
             context: context.clone(),
         };
 
+        let counts = call.budget.read_counts();
         let responses = loop {
+            call.budget.restore_read_counts(counts);
             let (groups, fan_out) =
                 self.fan_out_to_all_shards(call, &fragment.extra_label, warnings)?;
             if let Some(responses) = fan_out
@@ -121,6 +144,7 @@ impl Frontend {
             .acquire_permit(&call.tenant, call.deadline)
             .await?;
         let account = Arc::clone(&call.account);
+        let fragment = fragment.clone();
         let work = move || {
             let mut merged =
                 merge_partial_query_results(&parts, responses, &context, &context.budget)?;
@@ -132,7 +156,7 @@ impl Frontend {
                     .unwrap_or_default(),
             );
             account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
-            Ok(merged.encode())
+            Ok(fragment.encode_response(&merged, &context.budget))
         };
         self.query_fragment_permit_pool()
             .run_on_compute_thread(permit, call.deadline, &call.budget, work)
@@ -222,11 +246,11 @@ impl Frontend {
             warnings: Some(warnings),
             ..self.new_query_fan_out(call, reader.shard_map_epoch())
         };
-        let groups = reader.group_shards_by_node(&reader.shards_for_selector(
-            &call.tenant,
-            &[],
-            TimeRange::ALL,
-        ));
-        Ok((groups, fan_out))
+        let all_series = SelectorScope {
+            matchers: &[],
+            range: TimeRange::ALL,
+        };
+        let shards = candidate_shards_for_selectors(reader, &call.tenant, &[all_series]);
+        Ok((reader.group_shards_by_node(&shards), fan_out))
     }
 }

@@ -57,7 +57,10 @@ impl Frontend {
         options: &Options,
     ) -> Result<serde_json::Value, QueryError> {
         let root = self.parse_expr(text)?;
-        let limit = self.tenant_limits(&options.tenant).timeout;
+        // Without this check, the subexpressions of a blocked query would still run.
+        let grid = model::StepGrid::for_range_query(range.0, range.1, range.2);
+        self.check_query_is_allowed(text, &root, grid, (range.1, range.0 == range.1), options)?;
+        let limit = self.expression_limits(&options.tenant).timeout;
         let deadline = Instant::now() + options.timeout.map_or(limit, |timeout| timeout.min(limit));
         let options = || Options {
             timeout: Some(deadline.saturating_duration_since(Instant::now()) / 2),
@@ -96,11 +99,7 @@ impl Frontend {
             false,
             model::seam::QueryBudget::unlimited(),
         );
-        let (groups, _) = self.locate_query_shards(
-            &root,
-            model::StepGrid::for_range_query(range.0, range.1, range.2),
-            &context,
-        );
+        let (groups, _) = self.locate_query_shards(&root, grid, &context);
         let mut shards = Vec::new();
         for shard in groups
             .into_iter()

@@ -9,6 +9,7 @@ use model::{LimitTable, TenantId, TenantLimits};
 use tokio::time::Instant;
 
 use super::{Frontend, Options};
+use crate::cost_limits::CostLimits;
 use crate::error::QueryError;
 use crate::federation::missing_regions::MissingRegions;
 use crate::memory::{Account, ResultMemory};
@@ -33,6 +34,45 @@ pub(crate) struct CallLimits {
 }
 
 impl CallLimits {
+    fn replaced_by(mut self, tenant: &TenantLimits) -> Self {
+        let cost = CostLimits {
+            series: tenant.max_query_series,
+            samples: tenant.max_query_samples,
+            duration: Duration::from_millis(tenant.query_timeout_ms.unsigned_abs()),
+        };
+        cost.replace_limits(
+            &mut self,
+            ["max_query_series", "max_query_samples", "query_timeout"],
+        );
+        if tenant.max_query_memory > 0 {
+            self.query.memory_bytes = tenant.max_query_memory;
+            self.query.memory_setting = "max_query_memory";
+        }
+        self
+    }
+
+    fn lowest_of_each(self, other: Self) -> Self {
+        // Subtracting 1 makes 0, which means no limit, the highest value.
+        let lower = |limit: fn(&QueryLimits) -> u64| {
+            std::cmp::min_by_key(self.query, other.query, |query| {
+                limit(query).wrapping_sub(1)
+            })
+        };
+        let memory = lower(|query| query.memory_bytes);
+        let samples = lower(|query| query.samples);
+        let series = lower(|query| query.series);
+        Self {
+            query: QueryLimits {
+                samples: samples.samples,
+                samples_setting: samples.samples_setting,
+                series: series.series,
+                series_setting: series.series_setting,
+                ..memory
+            },
+            ..std::cmp::min_by_key(self, other, |limits| limits.timeout)
+        }
+    }
+
     /// Lowers the memory limit to `memory_bytes`, the limit of the node that sent this fragment of
     /// a distributed query. 0 means no limit.
     pub(crate) fn cap_memory_limit(mut self, memory_bytes: u64) -> Self {
@@ -63,7 +103,7 @@ pub(crate) struct CallContext {
     restarts: u32,
 }
 
-fn cancelled_error() -> QueryError {
+pub(super) fn cancelled_error() -> QueryError {
     QueryError::Cancelled("query was canceled in expression evaluation".into())
 }
 
@@ -94,7 +134,7 @@ impl CallContext {
             return Err(self.account.out_of_memory_error().into());
         }
         let value = result?;
-        self.budget.check_sample_limit()?;
+        self.budget.check_read_limits()?;
         self.account
             .reserve_memory_for_query_result(self.budget.used_bytes())?;
         self.result_memory
@@ -134,30 +174,52 @@ impl Frontend {
     /// Sets the query limits of tenants for subsequent calls.
     pub fn set_tenant_limits(&self, limits: &Arc<LimitTable>) {
         self.inner.limits.store(Arc::clone(limits));
+        self.inner.tenant_permits.apply_changed_limits(limits);
     }
 
-    /// Returns the query limits of `tenant`: its overrides, or else the limits set by command-line
-    /// flags.
-    pub(crate) fn tenant_limits(&self, tenant: &TenantId) -> CallLimits {
-        let table = self.inner.limits.load();
-        let mut limits = self.node_limits();
-        let TenantLimits {
-            query_timeout_ms,
-            max_query_samples,
-            max_query_memory,
-            ..
-        } = *table.for_tenant(tenant.as_str());
+    /// Returns the limits of all tenants.
+    pub fn tenant_limit_table(&self) -> Arc<LimitTable> {
+        self.inner.limits.load_full()
+    }
 
-        if query_timeout_ms > 0 {
-            limits.timeout = Duration::from_millis(query_timeout_ms.unsigned_abs());
-            limits.timeout_setting = "query_timeout";
+    /// Sets the limits of the `global` section for subsequent calls. They apply only if
+    /// [`crate::Config::has_cost_limits`].
+    pub fn set_cost_limits(&self, limits: CostLimits) {
+        if self.inner.config.has_cost_limits {
+            self.inner.cost_limits.store(Arc::new(limits));
         }
-        if max_query_memory > 0 {
-            (limits.query.memory_bytes, limits.query.memory_setting) =
-                (max_query_memory, "max_query_memory");
-        }
-        limits.query.samples = max_query_samples;
-        limits
+    }
+
+    /// Returns the limits for lookups and raw reads of `tenant`.
+    pub(crate) fn tenant_limits(&self, tenant: &TenantId) -> CallLimits {
+        self.apply_tenant_limits(tenant, self.node_limits())
+    }
+
+    /// Returns the limits for evaluating an expression of `tenant`. As in Prometheus, the cost
+    /// limits apply to nothing else.
+    pub(crate) fn expression_limits(&self, tenant: &TenantId) -> CallLimits {
+        let mut defaults = self.node_limits();
+        let names = [
+            "query_max_series",
+            "query_max_samples_read",
+            "query_max_duration",
+        ];
+        self.inner
+            .cost_limits
+            .load()
+            .replace_limits(&mut defaults, names);
+        self.apply_tenant_limits(tenant, defaults)
+    }
+
+    /// Returns `defaults`, replaced by the limits that `tenant` has. For a union of tenants, each
+    /// limit is the lowest that applies to any of them.
+    fn apply_tenant_limits(&self, tenant: &TenantId, defaults: CallLimits) -> CallLimits {
+        let table = self.inner.limits.load();
+        tenant
+            .members()
+            .map(|member| defaults.replaced_by(table.for_tenant(member.as_str())))
+            .reduce(CallLimits::lowest_of_each)
+            .unwrap_or(defaults)
     }
 
     /// Returns the limits that the command-line flags set.

@@ -20,7 +20,7 @@ use crate::scheduler::pool::PermitPool;
 impl Frontend {
     /// Returns the distinct label sets of the series that match any of `selectors` (sets of
     /// matchers) and may have samples in `range`. Returns at most `limit` of them (0 means no
-    /// limit).
+    /// limit), and fails if these are more than a client's `max_query_series` allows.
     pub async fn lookup_series(
         &self,
         selectors: Vec<Vec<Matcher>>,
@@ -28,6 +28,18 @@ impl Frontend {
         limit: usize,
         options: &Options,
     ) -> Result<Vec<Labels>, QueryError> {
+        let mut limits = self.tenant_limits(&options.tenant).query;
+        if !options.is_from_client {
+            limits.series = 0;
+        }
+        // One series beyond the tenant's limit shows that it is exceeded.
+        let enough = usize::try_from(limits.series).map_or(usize::MAX, |max| max.saturating_add(1));
+        let limit = match limits.series {
+            0 => limit,
+            _ if limit == 0 => enough,
+            _ => limit.min(enough),
+        };
+
         let run = async {
             match self
                 .execute_label_or_metadata_lookup(
@@ -40,7 +52,10 @@ impl Frontend {
                 )
                 .await?
             {
-                LookupResponse::Series(series) => Ok(series),
+                LookupResponse::Series(series) => {
+                    limits.check_series_count(series.len() as u64)?;
+                    Ok(series)
+                }
                 _ => Err(unexpected_lookup_response_error()),
             }
         };

@@ -115,7 +115,12 @@ impl RunningGroup {
                 attempts.fetch_add(1, Ordering::Relaxed);
                 let (result, mut coverage) = self
                     .queries
-                    .instant_query_over_regions(&self.group.tenant, &rule.expr, time, &depends_on)
+                    .instant_query_over_regions(
+                        self.group.queried_tenant(),
+                        &rule.expr,
+                        time,
+                        &depends_on,
+                    )
                     .await;
                 sources.remove_regions_not_read_by_rule(&mut coverage);
                 outages.lock().record_outage(

@@ -199,7 +199,7 @@ impl RunningGroup {
         }
         let (result, coverage) = self
             .queries
-            .instant_query_over_regions(&self.group.tenant, query, time, &|_| true)
+            .instant_query_over_regions(self.group.queried_tenant(), query, time, &|_| true)
             .await;
         result.is_ok_and(|samples| samples.is_empty()) && !coverage.unavailable.contains(region)
     }

@@ -26,6 +26,8 @@ struct Agent {
     remote_write: RemoteWriteRole,
     operator: Operator,
     parse_options: promql::ParseOptions,
+    /// The holder of the tenant limits, of which an agent applies only the relabelling.
+    frontend: Frontend,
 }
 
 impl Mode for Agent {
@@ -43,6 +45,7 @@ impl Mode for Agent {
             .remote_write
             .build_remote_write_transports(&loaded.remote_write)?;
         reload_web()?;
+        self.frontend.set_tenant_limits(&loaded.isobar.limits);
         // Configure the remote-write endpoints before starting the scrapes that produce their
         // samples.
         self.remote_write
@@ -127,6 +130,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
         remote_write,
         operator,
         parse_options,
+        frontend: frontend.clone(),
     });
 
     tracing::info!(
@@ -134,6 +138,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
         "retention policy"
     );
     let federation = Arc::new(query::Federation::new(Arc::new(NoStore::Agent)));
+    let sink = super::relabeling::with_tenant_relabeling(sink, &frontend);
     let components = Components {
         settings,
         frontend,

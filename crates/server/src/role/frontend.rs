@@ -38,6 +38,8 @@ impl Mode for StandaloneFrontend {
         self.frontend
             .set_subquery_step(loaded.global.evaluation_interval);
         self.frontend.set_tenant_limits(&loaded.isobar.limits);
+        self.frontend
+            .set_cost_limits(loaded.global.query_cost_limits);
         self.regions.apply_region_configs(&loaded.isobar.regions);
         Ok(())
     }

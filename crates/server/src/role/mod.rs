@@ -10,6 +10,7 @@ mod no_store;
 mod node;
 mod peering;
 mod process;
+mod relabeling;
 mod remote_write;
 mod restore_guard;
 mod roles;

@@ -199,6 +199,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
 
     let frontend = Frontend::new(reader, queries, Arc::clone(&clock), &mut registry);
     frontend.set_tenant_limits(&loaded.isobar.limits);
+    frontend.set_cost_limits(loaded.global.query_cost_limits);
     replication.set_query_fragment_runner(Arc::new(query::Leaf::new(frontend.clone())));
 
     // The metrics registry is complete only when all components are built. No scrape starts before
@@ -276,13 +277,26 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     );
     let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
 
+    let counted_ingest = Arc::downgrade(&ingest);
+    let stored_samples = move || {
+        let ingest = counted_ingest.upgrade();
+        ingest.map_or_else(Vec::new, |ingest| ingest.stored_sample_counts_by_tenant())
+    };
+    let usage_meter =
+        cardinality::UsageMeter::start_measuring(&replication, stored_samples, &mut registry);
+
     let node = Arc::new(RunningNode {
         flags: flags.clone(),
         roles,
         current: ArcSwap::from_pointee(loaded),
         apply_lock: tokio::sync::Mutex::default(),
         ingest: Arc::clone(&ingest),
-        statistics: statistics::CardinalityStatistics::start(&replication, &frontend, &limiter),
+        statistics: statistics::CardinalityStatistics::start(
+            &replication,
+            &frontend,
+            &limiter,
+            usage_meter,
+        ),
         limiter,
         config_comparison,
         readiness,
@@ -770,6 +784,7 @@ pub(super) fn query_config_from_flags(
             ..enabled.parser
         },
         features: enabled.engine,
+        has_cost_limits: enabled.query_cost,
         ..query::Config::default()
     }
 }

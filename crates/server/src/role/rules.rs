@@ -68,6 +68,7 @@ pub(super) struct Rules {
     /// Whether this node evaluates rules. Either way, its API also lists the rules that other nodes
     /// evaluate.
     evaluates_rules: bool,
+    has_tenancy: bool,
     external_alertmanagers: Arc<Alertmanagers>,
     alerting: Alerting,
     global_groups: Arc<GlobalGroups>,
@@ -323,6 +324,7 @@ impl Rules {
             running,
             coordination,
             evaluates_rules,
+            has_tenancy: flags.tenancy,
             external_alertmanagers,
             alerting,
             global_groups,
@@ -381,6 +383,12 @@ impl Rules {
         }
         files.extend(loaded.load_slos(&mut groups, &self.options)?);
 
+        let reads_tenants = |group: &&Group| group.source_tenants.is_some() && !self.has_tenancy;
+        if let Some(Group { file, name, .. }) = groups.iter().find(reads_tenants) {
+            return Err(format!(
+                "{file}: group {name:?}: source_tenants requires multi-tenancy"
+            ));
+        }
         for warning in groups.iter().flat_map(Group::region_label_warnings) {
             tracing::warn!("{warning}");
         }

@@ -49,6 +49,11 @@ pub(super) fn load_config(
             }
             let pending = changed.iter().map(|flag| format!("the new value for --{flag} (needs a restart)"));
             loaded.inactive_keys.extend(pending);
+            let has_cost_limits = loaded.global.query_cost_limits != query::CostLimits::default();
+            if has_cost_limits && !features::parse_feature_flags(&flags.features).0.query_cost {
+                let keys = "global.query_max_series, query_max_samples_read and query_max_duration";
+                loaded.inactive_keys.push(format!("{keys} (need --enable-feature=query-cost)"));
+            }
             loaded
         }),
         None => {

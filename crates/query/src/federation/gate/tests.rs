@@ -311,6 +311,7 @@ fn encode_empty_query_fragment() -> Vec<u8> {
         deadline: HOUR,
         memory_bytes: 0,
         is_rule: false,
+        counts_series: false,
         lookback_ms: 1,
         features: engine::Features::default(),
         step_count_grid: None,

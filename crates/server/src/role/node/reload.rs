@@ -145,6 +145,8 @@ impl RunningNode {
         self.ingest.set_tenant_limits(&loaded.isobar.limits);
         self.limiter.set_limits(&loaded.isobar.limits);
         self.frontend.set_tenant_limits(&loaded.isobar.limits);
+        self.frontend
+            .set_cost_limits(loaded.global.query_cost_limits);
         self.operator.set_config(loaded.isobar.operator.as_ref());
         self.update_settings_for_drift_detection(&loaded);
 

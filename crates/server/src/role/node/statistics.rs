@@ -8,9 +8,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cardinality::{Explorer, Limiter};
+use cardinality::{Explorer, Limiter, UsageMeter};
 use futures::future::join_all;
-use model::limits::LimitUsage;
+use model::limits::{LimitUsage, TenantTotals};
 use model::seam::{BoxFuture, CardinalityReport, CardinalityRequest, Clock};
 use model::{Failure, TenantId, TenantLimits};
 use query::{Frontend, MetricReads};
@@ -27,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct CardinalityStatistics {
     explorer: Arc<Explorer>,
     limiter: Arc<Limiter>,
+    usage_meter: Arc<UsageMeter>,
     frontend: Frontend,
     replication: Weak<Replication>,
     store: Coordinator,
@@ -47,11 +48,13 @@ impl CardinalityStatistics {
         replication: &Arc<Replication>,
         frontend: &Frontend,
         limiter: &Arc<Limiter>,
+        usage_meter: Arc<UsageMeter>,
     ) -> Arc<Self> {
         let clock = replication.cluster_wall_clock();
         let statistics = Arc::new(Self {
             explorer: Explorer::start_cardinality_explorer(replication),
             limiter: Arc::clone(limiter),
+            usage_meter,
             frontend: frontend.clone(),
             replication: Arc::downgrade(replication),
             store: replication.coordinator(),
@@ -166,6 +169,13 @@ impl api::CardinalitySource for CardinalityStatistics {
         tenant: &'a TenantId,
     ) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>> {
         Box::pin(self.limiter.fetch_tenant_usage(tenant))
+    }
+
+    fn tenant_totals<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+    ) -> BoxFuture<'a, Result<(TenantTotals, Vec<String>), Failure>> {
+        Box::pin(self.usage_meter.collect_tenant_totals(tenant))
     }
 
     fn metric_read_counts<'a>(

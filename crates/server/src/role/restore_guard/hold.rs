@@ -1,6 +1,6 @@
 //! Decides which notifications of a restored cluster are held back. Times are in ms.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Labels, TenantId};
 use ruler::quorum_alert::NAME as QUORUM_ALERT;
@@ -27,8 +27,10 @@ pub(super) struct AlertFacts<'a> {
 
 /// The longest times in ms that the rules of an alert need to resolve or to fire once samples
 /// arrive again.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct RuleDelays {
+    /// The tenants whose samples the rules read.
+    sources: BTreeSet<TenantId>,
     to_resolve: i64,
     to_fire: i64,
     /// Whether the rule can fire falsely because its range windows are not yet filled with samples.
@@ -86,7 +88,8 @@ impl NotificationHold {
                 let longest = tenant_rules.entry(rule.name.clone()).or_default();
 
                 let evaluations = group.query_offset + 2 * group.interval;
-                let warm_up = windows.alert_warm_up_after_gap(&group.tenant, rule);
+                longest.sources.extend(group.queried_tenant().members());
+                let warm_up = windows.alert_warm_up_after_gap(group.queried_tenant(), rule);
                 let to_resolve = warm_up
                     .false_firing
                     .saturating_add(keep_firing + evaluations);
@@ -113,11 +116,8 @@ impl NotificationHold {
 
         // If no tenant is recorded as the alert's owner, its tenant label may just be a label of a
         // series of the default tenant.
-        let find_rule = |tenant| Some((tenant, *self.rules.get(tenant)?.get(name)?));
-        let (owner, delays) = find_rule(alert_tenant)
-            .or_else(|| find_rule(default))
-            .unzip();
-        let tenant = owner.unwrap_or(alert_tenant);
+        let find_rule = |tenant| self.rules.get(tenant)?.get(name);
+        let delays = find_rule(alert_tenant).or_else(|| find_rule(default));
 
         // Alerts that external senders post to this cluster do not depend on its samples.
         let is_external = !(alert.is_from_rule || alert.is_resolved && delays.is_some());
@@ -133,11 +133,16 @@ impl NotificationHold {
             return false;
         }
 
-        let Some(resumed_at) = self.resumed_at.get(tenant) else {
+        let resumed_at = match delays {
+            Some(delays) => self.time_when_all_sources_resumed(delays),
+            None => self.resumed_at.get(alert_tenant).copied(),
+        };
+        let Some(resumed_at) = resumed_at else {
             return true;
         };
-        let delays = delays.unwrap_or_default();
-        if alert.starts_at >= *resumed_at && (alert.is_resolved || !delays.fires_on_undercount) {
+        let no_delays = RuleDelays::default();
+        let delays = delays.unwrap_or(&no_delays);
+        if alert.starts_at >= resumed_at && (alert.is_resolved || !delays.fires_on_undercount) {
             return false;
         }
 
@@ -146,7 +151,15 @@ impl NotificationHold {
         now - resumed_at < self.time_until_alert_is_reliable(delays, alert.is_resolved)
     }
 
-    fn time_until_alert_is_reliable(&self, delays: RuleDelays, is_resolved: bool) -> i64 {
+    fn time_when_all_sources_resumed(&self, rule: &RuleDelays) -> Option<i64> {
+        let mut times = rule
+            .sources
+            .iter()
+            .map(|tenant| self.resumed_at.get(tenant));
+        times.try_fold(i64::MIN, |latest, time| Some(latest.max(*time?)))
+    }
+
+    fn time_until_alert_is_reliable(&self, delays: &RuleDelays, is_resolved: bool) -> i64 {
         if is_resolved {
             delays
                 .to_fire
@@ -156,10 +169,11 @@ impl NotificationHold {
         }
     }
 
-    /// Returns the tenants that have alerting rules but have sent no samples since the restore.
+    /// Returns the tenants that alerting rules read but that have sent no samples since the restore.
     pub(super) fn tenants_awaiting_samples(&self) -> impl Iterator<Item = &TenantId> {
-        self.rules
-            .keys()
+        let rules = self.rules.values().flat_map(BTreeMap::values);
+        BTreeSet::from_iter(rules.flat_map(|rule| &rule.sources))
+            .into_iter()
             .filter(|tenant| !self.resumed_at.contains_key(*tenant))
     }
 
@@ -169,16 +183,15 @@ impl NotificationHold {
         let has_settled = |resumed_at: &i64, delays: &RuleDelays| {
             now - resumed_at
                 >= self
-                    .time_until_alert_is_reliable(*delays, true)
-                    .max(self.time_until_alert_is_reliable(*delays, false))
+                    .time_until_alert_is_reliable(delays, true)
+                    .max(self.time_until_alert_is_reliable(delays, false))
         };
         self.resumed_at
             .values()
             .any(|resumed_at| has_settled(resumed_at, &RuleDelays::default()))
-            && self.rules.iter().all(|(tenant, rules)| {
-                self.resumed_at.get(tenant).is_some_and(|resumed_at| {
-                    rules.values().all(|rule| has_settled(resumed_at, rule))
-                })
+            && self.rules.values().flat_map(BTreeMap::values).all(|rule| {
+                self.time_when_all_sources_resumed(rule)
+                    .is_some_and(|resumed_at| has_settled(&resumed_at, rule))
             })
     }
 }

@@ -104,7 +104,13 @@ impl RuleQueries {
             ..self.compute_regions_covered_by_query(&missing_regions, &provenance)
         };
         if self.scope != RuleScope::Local {
-            coverage.past_outages = self.outages.latest_outages(tenant);
+            // Regions are probed per tenant. The outage that ended last stands for a union.
+            let outages = tenant
+                .members()
+                .flat_map(|member| self.outages.latest_outages(&member));
+            let mut outages = Vec::from_iter(outages);
+            outages.sort_by_key(|(_, outage)| outage.end);
+            coverage.past_outages = outages.into_iter().collect();
         }
 
         if !missing.is_empty() && missing.len() >= coverage.regions.len() {

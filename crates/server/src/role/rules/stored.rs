@@ -3,7 +3,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `rules/stored/TENANT/NAMESPACE/GROUP` | the group as YAML |
+//! | `rules/stored/TENANT/NAMESPACE/GROUP` | the group as YAML; see [`encode_stored_group`] |
 //! | `rules/version` | a change counter, which serializes the changes |
 
 use std::collections::HashMap;
@@ -60,6 +60,23 @@ fn parse_stored_rule_group_key(key: &[u8]) -> Option<(TenantId, String, String)>
     Some((tenant, name()?, name()?))
 }
 
+/// The first line of a stored group that uses keys which earlier versions ignore. It is not valid
+/// YAML, so such a version reports the group and leaves it to newer nodes, instead of evaluating it
+/// over the wrong tenant or at the wrong time.
+const NEWER_KEYS_MARKER: &str = "] requires a newer version of Isobar\n";
+
+fn encode_stored_group(group: &GroupSpec) -> Vec<u8> {
+    let has_newer_keys = !group.source_tenants.is_empty()
+        || group.evaluation_delay.is_some()
+        || group.align_evaluation_time_on_interval;
+    let marker = if has_newer_keys {
+        NEWER_KEYS_MARKER
+    } else {
+        ""
+    };
+    format!("{marker}{}", group.to_yaml_document()).into_bytes()
+}
+
 impl StoredRuleGroups {
     pub(super) fn new(coordinator: Coordinator, options: ParseOptions) -> Self {
         Self {
@@ -79,9 +96,12 @@ impl StoredRuleGroups {
     /// invalid, which can happen if a node with other feature flags stored it.
     fn parse_group(&self, key: &[u8], text: &[u8]) -> Option<(String, GroupSpec)> {
         let (tenant, namespace, group) = parse_stored_rule_group_key(key)?;
-        let spec = ruler::parse_rule_group(&String::from_utf8_lossy(text), &self.options).inspect_err(|errors| {
-tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed to load a stored rule group");
-});
+        let text = String::from_utf8_lossy(text);
+        let yaml = text.strip_prefix(NEWER_KEYS_MARKER).unwrap_or(&text);
+        let spec = ruler::parse_rule_group(yaml, &self.options).inspect_err(|errors| {
+            let error = errors.join("; ");
+            tracing::error!(%tenant, %namespace, %group, %error, "failed to load a stored rule group");
+        });
         Some((namespace, spec.ok()?))
     }
 
@@ -244,7 +264,7 @@ impl RuleStore for StoredRuleGroups {
         Box::pin(async move {
             let write = (
                 stored_rule_group_key(tenant, namespace, &group.name),
-                Some(group.to_yaml_document().into_bytes()),
+                Some(encode_stored_group(&group)),
             );
             self.commit_rule_group_change(|| {
                 self.check_tenant_rule_limits(tenant, &write.0, &group)

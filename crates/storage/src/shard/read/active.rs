@@ -91,6 +91,31 @@ impl Shard {
         self.state.read().head.tenants.clone()
     }
 
+    /// Returns the number of series of each tenant that were written after `since` (ms) and have
+    /// not ended. The shard is locked for one source at a time, so that writes continue.
+    pub fn count_active_series_by_tenant(&self, since: i64) -> Vec<(TenantId, u64)> {
+        let sources: Vec<u32> = {
+            let head = &self.state.read().head;
+            head.sources.iter_with_ids().map(|(id, _)| id).collect()
+        };
+
+        let mut counts: HashMap<TenantId, u64> = HashMap::new();
+        for id in sources {
+            let head = &self.state.read().head;
+            let Some(source) = head.sources.get(id) else {
+                continue;
+            };
+            let active = (0u32..).zip(&source.slots).filter(|(index, slot)| {
+                slot.series != NO_SERIES
+                    && !head.series.is_evicted(slot.series)
+                    && head.classify_series_activity((id, *index), since) == Activity::Active
+            });
+            let tenant = &head.tenants[source.tenant as usize];
+            *counts.entry(tenant.clone()).or_default() += active.count() as u64;
+        }
+        counts.into_iter().collect()
+    }
+
     /// Returns the series ref of each label set in `series`, or `None` for a series that does not
     /// exist yet.
     pub fn lookup_series_refs(&self, tenant: &TenantId, series: &[&Labels]) -> Vec<Option<u64>> {

@@ -1,0 +1,54 @@
+//! Decides whether a request may store a rule group that reads other tenants.
+
+use model::TenantId;
+
+use crate::error::{ApiError, ErrorKind};
+use crate::http::access::Caller;
+use crate::params::alerting_tenant;
+use crate::state::ApiState;
+
+/// The entry of `allowed_source_tenants` that allows every tenant.
+const ALL_TENANTS: &str = "*";
+
+/// Fails unless the caller may let a rule group of `owner` read `sources`.
+///
+/// A user who is restricted to tenants may name those. Any other request with a tenant header may
+/// come from a proxy that confines its user to that tenant, so it needs `allowed_source_tenants`.
+pub(super) fn check_source_tenants_are_readable(
+    state: &ApiState,
+    request: &http::request::Parts,
+    owner: &TenantId,
+    sources: &TenantId,
+) -> Result<(), ApiError> {
+    if !state.settings.tenancy_enabled {
+        return Err(ApiError::bad_data("source_tenants requires multi-tenancy"));
+    }
+
+    let caller = request.extensions.get::<Caller>();
+    if let Some(caller) = caller.filter(|caller| caller.tenants.is_some()) {
+        return caller
+            .resolve_tenant(Some(sources.clone()), owner)
+            .map(drop);
+    }
+    let is_operator = alerting_tenant(request, state)?.is_none();
+    if is_operator {
+        return Ok(());
+    }
+
+    let table = state.frontend.tenant_limit_table();
+    let allowed = &table.for_tenant(owner.as_str()).allowed_source_tenants;
+    let is_allowed = |source: &TenantId| {
+        let matches = |name: &String| name == ALL_TENANTS || name == source.as_str();
+        source == owner || allowed.iter().any(matches)
+    };
+    match sources.members().find(|source| !is_allowed(source)) {
+        None => Ok(()),
+        Some(source) => Err(ApiError::new(
+            ErrorKind::Forbidden,
+            format!(
+                "rules of tenant {owner} may not read tenant {source}: add it to \
+                 isobar.tenancy.overrides.{owner}.allowed_source_tenants"
+            ),
+        )),
+    }
+}

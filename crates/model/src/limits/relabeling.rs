@@ -1,0 +1,81 @@
+//! A tenant's relabelling of the series that it sends by remote write or OTLP.
+
+use crate::relabel::{Rule, apply_relabel_rules};
+use crate::{LabelError, Labels, LabelsBuilder, TenantId};
+
+/// The label through which rules can read the tenant's name, as in Mimir. It is never stored.
+const TENANT_META_LABEL: &str = "__meta_tenant_id";
+
+/// A tenant's `metric_relabel_configs` and `drop_labels`.
+#[derive(Debug, PartialEq)]
+pub struct Relabeling {
+    rules: Vec<Rule>,
+    dropped_labels: Vec<String>,
+    content_hash: u64,
+}
+
+impl Eq for Relabeling {}
+
+impl Relabeling {
+    /// Returns the relabelling that applies `rules` and then removes `dropped_labels`, or `None` if
+    /// both are empty.
+    pub fn new(rules: Vec<Rule>, dropped_labels: Vec<String>) -> Option<Self> {
+        if rules.is_empty() && dropped_labels.is_empty() {
+            return None;
+        }
+
+        // Nodes of different versions compare the hash, so the text has no type or field names.
+        let configs = rules.iter().map(Rule::config).map(|config| {
+            (
+                &config.source_labels,
+                &config.separator,
+                &config.regex,
+                config.modulus,
+                &config.target_label,
+                &config.replacement,
+                config.action.as_str(),
+            )
+        });
+        let text = format!("{:?}", (Vec::from_iter(configs), &dropped_labels));
+        Some(Self {
+            content_hash: Labels::empty().with_label("rules", &text).hash128() as u64,
+            rules,
+            dropped_labels,
+        })
+    }
+
+    /// Returns the rules of `metric_relabel_configs`.
+    pub fn rules(&self) -> &[Rule] {
+        &self.rules
+    }
+
+    /// Returns the label names of `drop_labels`.
+    pub fn dropped_labels(&self) -> &[String] {
+        &self.dropped_labels
+    }
+
+    /// Returns a hash of the settings. Caches of relabelled series include it in their keys, so
+    /// that a change of the settings takes effect at once.
+    pub fn content_hash(&self) -> u64 {
+        self.content_hash
+    }
+
+    /// Returns the new labels of a series of `tenant`, or `None` if the series is dropped.
+    pub fn relabel_series(
+        &self,
+        tenant: &TenantId,
+        labels: &Labels,
+    ) -> Result<Option<Labels>, LabelError> {
+        let mut builder = LabelsBuilder::from_labels(labels);
+        builder.set(TENANT_META_LABEL, tenant.as_str());
+        if !apply_relabel_rules(&self.rules, &mut builder) {
+            return Ok(None);
+        }
+
+        builder.remove(TENANT_META_LABEL);
+        for name in &self.dropped_labels {
+            builder.remove(name);
+        }
+        Ok(Some(builder.build()?).filter(|labels| !labels.is_empty()))
+    }
+}
