@@ -44,7 +44,7 @@ struct CommonFlags {
         long = "server",
         visible_alias = "alertmanager.url",
         value_name = "URL",
-        default_value = "http://localhost:9090",
+        default_value_t = crate::connection::default_server(),
         global = true
     )]
     url: String,

@@ -34,7 +34,7 @@ struct Backfill {
         long = "server",
         visible_alias = "url",
         value_name = "URL",
-        default_value = "http://localhost:9090"
+        default_value_t = crate::connection::default_server()
     )]
     url: String,
     /// Header to send, name=value; may be repeated.

@@ -3,6 +3,7 @@
 //! promtool: 0 valid, 1 invalid, 2 usage error, 3 lint findings with `--lint-fatal`.
 
 mod families;
+mod health;
 mod metrics;
 mod slos;
 
@@ -16,6 +17,7 @@ use promql::ParseOptions;
 
 const USAGE: &str = "\
 isobar check config [--syntax-only] FILE...   check configuration files and the files they refer to
+isobar check healthy | ready [--server URL]   check the state of a running server
 isobar check metrics [--extended]             lint the metrics on standard input
 isobar check rules [FILE...]                  check rule files
 isobar check slos [--print-rules] FILE...     check SLO files
@@ -78,6 +80,9 @@ pub fn run_check_command(args: Vec<String>) -> ExitCode {
     let mut args = args.into_iter();
     match args.next().as_deref() {
         Some("config") => {}
+        Some(state @ ("healthy" | "ready")) => {
+            return health::run_health_check(state, args.collect());
+        }
         Some("metrics") => return metrics::run_check_metrics(args.collect()),
         Some("rules") => return crate::rules::run_check_rules_command(args.collect()),
         Some("slos") => return slos::run_check_slos(args.collect()),

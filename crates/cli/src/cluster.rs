@@ -41,7 +41,7 @@ struct ClusterCommand {
 #[derive(Args, Debug, Clone)]
 struct ServerFlags {
     /// A node of the cluster.
-    #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
+    #[arg(long, value_name = "URL", default_value_t = crate::connection::default_server())]
     server: String,
     /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
     /// http_config.

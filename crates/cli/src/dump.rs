@@ -55,7 +55,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 )]
 struct Dump {
     /// A node of the cluster.
-    #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
+    #[arg(long, value_name = "URL", default_value_t = crate::connection::default_server())]
     server: String,
     /// Header to send, such as X-Scope-OrgID=TENANT; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]

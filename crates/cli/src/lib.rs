@@ -14,6 +14,7 @@ pub mod alert;
 pub mod backfill;
 pub mod check;
 pub mod cluster;
+mod connection;
 mod dump;
 mod logging;
 pub mod query;
@@ -48,7 +49,7 @@ isobar alert query                 show alerts (also: silence, routes, add, log,
 isobar cluster status              show nodes, shards, leaders and lag (also: targets, settings, transfer-leader, move,
                                    drain, undrain, rebalance, maintenance, replace, remove, recover, create-secret)
 isobar federation status           show the regions that a node queries, and their availability
-isobar check config FILE...        check configuration files (also: web-config, rules, slos, metrics)
+isobar check config FILE...        check configuration files (also: web-config, rules, slos, metrics, healthy, ready)
 isobar test rules FILE...          run unit tests of rules
 isobar backfill rules FILE...      backfill recording rules over a past time range
 isobar tsdb import SOURCE          import the history of Prometheus, Thanos or Mimir

@@ -99,6 +99,9 @@ pub struct ServeFlags {
     /// Web configuration file (TLS, users, headers), in exporter-toolkit's format.
     #[arg(long = "web.config.file", value_name = "FILE")]
     pub web_config: Option<PathBuf>,
+    /// Additional address that serves only /-/healthy and /-/ready, without TLS or authentication.
+    #[arg(long = "web.probe-address", value_name = "ADDR", value_parser = parse_listen_address)]
+    pub probe_address: Option<SocketAddr>,
     /// Enable POST /-/reload and /-/quit.
     #[arg(long = "web.enable-lifecycle")]
     pub enable_lifecycle: bool,

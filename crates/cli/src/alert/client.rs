@@ -34,7 +34,9 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(common: &CommonFlags) -> Result<Self, String> {
-        let config = match &common.http_config {
+        let config_file =
+            crate::connection::http_config_file_for(&common.url, common.http_config.as_deref());
+        let config = match &config_file {
             None => HttpConfig::default(),
             Some(file) => load_http_client_file(file).map_err(|error| error.to_string())?,
         };

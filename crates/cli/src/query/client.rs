@@ -15,6 +15,7 @@ use model::text::mask_url_passwords;
 use serde_json::Value;
 
 use super::Server;
+use crate::connection::http_config_file_for;
 
 /// The request timeout, the same as promtool's.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -82,7 +83,8 @@ impl Client {
             );
         }
 
-        let config = match &server.http_config {
+        let config_file = http_config_file_for(&server.server, server.http_config.as_deref());
+        let config = match &config_file {
             None => HttpConfig::default(),
             Some(file) => load_http_client_file(file).map_err(|error| error.to_string())?,
         };

@@ -23,7 +23,7 @@ use crate::query::client::{Client, Form};
 )]
 struct AnalyzeCommand {
     /// Any node of the cluster.
-    #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
+    #[arg(long, value_name = "URL", default_value_t = crate::connection::default_server())]
     server: String,
     /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
     /// http_config.

@@ -39,7 +39,7 @@ struct LocationArgs {
 )]
 struct BackupCommand {
     /// A node of the cluster that runs with --web.enable-admin-api.
-    #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
+    #[arg(long, value_name = "URL", default_value_t = crate::connection::default_server())]
     server: String,
     /// HTTP client configuration file for the server (TLS, credentials, headers), in the format of
     /// Prometheus's http_config.

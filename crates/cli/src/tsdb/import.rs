@@ -69,7 +69,7 @@ const HOUR_MS: i64 = 3_600_000;
 )]
 struct Import {
     /// A node of the cluster.
-    #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
+    #[arg(long, value_name = "URL", default_value_t = crate::connection::default_server())]
     server: String,
     /// Header to send, such as X-Scope-OrgID=TENANT; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
@@ -261,8 +261,10 @@ fn import_and_verify_samples(command: &Import, selection: Selection) -> Result<V
         return dry_run::run_tsdb_import_dry_run(&mut *source, &plan).map(|()| Verdict::Equal);
     }
 
+    let http_config =
+        crate::connection::http_config_file_for(&command.server, command.http_config.as_deref());
     let endpoint = Endpoint::new(
-        command.http_config.as_deref(),
+        http_config.as_deref(),
         &command.headers,
         command.retry_timeout,
     )?;

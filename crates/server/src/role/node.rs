@@ -374,7 +374,7 @@ async fn connect_to_kubernetes_statefulset(
 async fn serve_until_exit(
     node: &Arc<RunningNode>,
     parts: api_state::ApiComponents,
-    listeners: Vec<tokio::net::TcpListener>,
+    listeners: start::Listeners,
     signals: Signals,
     horizon_known: tokio::sync::oneshot::Receiver<()>,
 ) -> Result<ExitReason> {
@@ -846,6 +846,12 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ("storage.scrub-interval", duration(flags.scrub_interval)),
         ("storage.format", flags.storage_format.to_string()),
         ("web.listen-address", listen),
+        (
+            "web.probe-address",
+            flags
+                .probe_address
+                .map_or(String::new(), |address| address.to_string()),
+        ),
         ("web.external-url", flags.external_url.clone()),
         (
             "web.route-prefix",

@@ -19,11 +19,20 @@ use tokio_util::sync::CancellationToken;
 use super::roles::Roles;
 use super::{process, web};
 
+/// The maximum number of connections to `--web.probe-address`.
+const MAX_PROBE_CONNECTIONS: usize = 64;
+
+/// The bound HTTP ports.
+pub(super) struct Listeners {
+    api: Vec<TcpListener>,
+    probes: Option<TcpListener>,
+}
+
 /// The listeners, features and configuration that are set up at startup.
 pub(super) struct Startup {
     pub(super) enabled: features::EnabledFeatures,
     pub(super) web: WebSource,
-    pub(super) listeners: Vec<TcpListener>,
+    pub(super) listeners: Listeners,
     /// The fingerprint of the configuration file when it was read, if auto-reload is enabled.
     pub(super) initial_fingerprint: Option<u64>,
     pub(super) loaded: LoadedConfig,
@@ -74,14 +83,15 @@ pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Start
     }
 
     let web = web::load_initial_web_config(flags.web_config.as_deref())?;
-    let mut listeners = Vec::new();
-    for address in &flags.listen {
-        listeners.push(
-            api::listen::bind_tcp_listener(*address)
-                .with_context(|| format!("listening on {address}"))?,
-        );
-    }
+    let bind = |address: &SocketAddr| {
+        api::listen::bind_tcp_listener(*address).with_context(|| format!("listening on {address}"))
+    };
+    let listeners = Listeners {
+        api: flags.listen.iter().map(bind).collect::<Result<_>>()?,
+        probes: flags.probe_address.as_ref().map(bind).transpose()?,
+    };
     flags.listen = listeners
+        .api
         .iter()
         .filter_map(|listener| listener.local_addr().ok())
         .collect();
@@ -174,7 +184,7 @@ fn log_startup_summary(flags: &ServeFlags, web: &WebSource) {
 /// Serves HTTP until the cancellation token `drained` fires, and watches the files of the web
 /// configuration.
 pub(super) fn spawn_http_server(
-    listeners: Vec<TcpListener>,
+    listeners: Listeners,
     state: ApiState,
     metrics: ApiMetrics,
     flags: &ServeFlags,
@@ -202,14 +212,32 @@ pub(super) fn spawn_http_server(
             drained.clone(),
         ));
     }
-    tokio::spawn(api::serve_listeners(
-        listeners,
-        api::build_router(state),
-        tls,
-        limits,
-        metrics,
-        drained.clone(),
-    ))
+
+    let probe_server = listeners.probes.map(|listener| {
+        let limits = ListenLimits {
+            max_connections: MAX_PROBE_CONNECTIONS,
+            ..limits
+        };
+        let router = api::build_probe_router(state.clone());
+        api::serve_listeners(
+            vec![listener],
+            router,
+            None,
+            limits,
+            metrics.clone(),
+            drained.clone(),
+        )
+    });
+    let router = api::build_router(state);
+    let api_server =
+        api::serve_listeners(listeners.api, router, tls, limits, metrics, drained.clone());
+    tokio::spawn(async move {
+        let Some(probe_server) = probe_server else {
+            return api_server.await;
+        };
+        let (api_result, probe_result) = tokio::join!(api_server, probe_server);
+        api_result.and(probe_result)
+    })
 }
 
 /// Returns the permits that limit the number of concurrent remote reads.

@@ -34,7 +34,8 @@ impl BackupClient {
         config: Option<&Path>,
         headers: &[String],
     ) -> Result<Self, Failure> {
-        let config = config
+        let config = crate::connection::http_config_file_for(server, config)
+            .as_deref()
             .map(config::load_http_client_file)
             .transpose()
             .map_err(|error| Failure::invalid(error.to_string()))?;

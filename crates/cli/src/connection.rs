@@ -1,0 +1,32 @@
+//! The defaults of `--server` and `--http.config.file`, which the environment can set.
+
+use std::path::{Path, PathBuf};
+
+/// The variable with the default of `--server`.
+const SERVER_VARIABLE: &str = "ISOBAR_SERVER";
+
+/// The variable with the HTTP client configuration file of the default server.
+const HTTP_CONFIG_VARIABLE: &str = "ISOBAR_HTTP_CONFIG_FILE";
+
+#[allow(clippy::disallowed_methods, reason = "this is the command line")]
+fn read_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Returns the URL of the server that a command contacts without `--server`.
+pub(crate) fn default_server() -> String {
+    read_variable(SERVER_VARIABLE).unwrap_or_else(|| "http://localhost:9090".to_owned())
+}
+
+/// Returns the HTTP client configuration file for `server`: the one from the command line, or else
+/// the one from the environment. The latter applies only to the default server, so that its
+/// credentials are never sent to another one.
+pub(crate) fn http_config_file_for(server: &str, from_flag: Option<&Path>) -> Option<PathBuf> {
+    if let Some(file) = from_flag {
+        return Some(file.to_owned());
+    }
+    if server.trim_end_matches('/') != default_server().trim_end_matches('/') {
+        return None;
+    }
+    read_variable(HTTP_CONFIG_VARIABLE).map(PathBuf::from)
+}
