@@ -27,6 +27,7 @@ from kube import (
     wait_for_log,
     wait_healthy,
 )
+from web import SECRETS
 
 ALL = ["isobar-0", "isobar-1", "isobar-2"]
 REGISTRY = "--set image.repository=registry.example.org/isobar"
@@ -115,7 +116,7 @@ def lost_volume() -> None:
 
 def uninstall() -> None:
     sh(guide("Uninstall"))
-    assert not get("pvc,secrets,statefulsets")["items"] and not processes()
+    assert {item["metadata"]["name"] for item in get("pvc,secrets,statefulsets")["items"]} == SECRETS and not processes()
 
 
 def install_one_node() -> None:

@@ -4,10 +4,12 @@ import contextlib
 import http.client
 import json
 import re
+import ssl
 import subprocess
 import time
 import urllib.parse
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,18 @@ SERVICE = "isobar.monitoring"
 INSTALL = "helm upgrade --install isobar deploy/helm/isobar --namespace monitoring --create-namespace"
 UPGRADE = "helm upgrade isobar deploy/helm/isobar --namespace monitoring --reset-then-reuse-values"
 TEMPLATE = "helm template isobar deploy/helm/isobar --namespace monitoring"
+
+
+@dataclass
+class Client:
+    """How requests reach the release: the TLS settings, and the headers that authenticate queries and writes."""
+
+    tls: ssl.SSLContext | None = None
+    reader: dict[str, str] = field(default_factory=dict)
+    writer: dict[str, str] = field(default_factory=dict)
+
+
+client = Client()
 
 
 def sh(script: str, *, fails: bool = False, stdin: str = "") -> str:
@@ -62,14 +76,17 @@ def import_image() -> None:
 def request(
     host: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None, timeout: float = 20
 ) -> tuple[int, str]:
-    with contextlib.closing(http.client.HTTPConnection(host, 9090, timeout=timeout)) as connection:
+    connection = http.client.HTTPConnection(host, 9090, timeout=timeout)
+    if client.tls:
+        connection = http.client.HTTPSConnection(host, 9090, timeout=timeout, context=client.tls)
+    with contextlib.closing(connection):
         connection.request("POST" if body else "GET", path, body, headers or {})
         response = connection.getresponse()
         return response.status, response.read().decode()
 
 
 def api(path: str, host: str = SERVICE) -> Any:
-    status, body = request(host, f"/api/v1/{path}")
+    status, body = request(host, f"/api/v1/{path}", headers=client.reader)
     assert status == 200, f"{path}: {status} {body}"
     return json.loads(body)["data"]
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import chart
 import kube_prometheus
 import restore
+import web
 from kube import ROOT, eventually, query, sh
 from writer import Writer
 
@@ -22,13 +23,16 @@ KUBE_PROMETHEUS = "github.com/prometheus-operator/kube-prometheus@v0.18.0"
 SUITES: dict[str, list[Callable[[], None]]] = {
     "guide": [
         chart.install,
+        web.turn_on_tls_and_users,
         chart.pod_deletion,
         chart.deletion_of_all_pods,
         chart.rolling_update,
         chart.upgrade_with_a_pod_down,
         chart.bad_configuration,
+        web.bad_web_configuration,
         chart.lost_volume,
         chart.uninstall,
+        web.install_with_client_certificates,
     ],
     "growth": [
         chart.install_one_node,
@@ -55,8 +59,14 @@ SUITES: dict[str, list[Callable[[], None]]] = {
         kube_prometheus.secrets_and_events,
     ],
 }
-# These stop the cluster on purpose. All others after a suite's installation run with a writer.
-OUTAGES = (chart.uninstall, chart.restart_from_zero, restore.restore_into_new_release)
+# These stop the cluster or change its protocol on purpose. All others after a suite's installation run with a writer.
+OUTAGES = (
+    chart.uninstall,
+    chart.restart_from_zero,
+    restore.restore_into_new_release,
+    web.turn_on_tls_and_users,
+    web.install_with_client_certificates,
+)
 
 
 def run_on_node(suite: str) -> None:

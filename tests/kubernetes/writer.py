@@ -5,7 +5,7 @@ import struct
 import threading
 import time
 
-from kube import SERVICE, query, request
+from kube import SERVICE, client, query, request
 
 SERIES = 32
 # Seconds from the start of a write by which it must have succeeded.
@@ -49,7 +49,7 @@ class Writer(threading.Thread):
             time.sleep(0.2)
 
     def send(self, timestamp: int) -> bool:
-        headers = {"Content-Type": "application/x-protobuf", "Content-Encoding": "snappy"}
+        headers = {"Content-Type": "application/x-protobuf", "Content-Encoding": "snappy"} | client.writer
         try:
             status, body = request(SERVICE, "/api/v1/write", encode(timestamp), headers, timeout=2)
         except (OSError, http.client.HTTPException) as error:

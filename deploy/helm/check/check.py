@@ -24,7 +24,7 @@ import yaml
 CHART = pathlib.Path(__file__).resolve().parent.parent / "isobar"
 VERSIONS = ["1.25.0", "1.30.0", "1.34.0", "1.37.0"]
 # Whose schemas are not Kubernetes's own.
-CUSTOM = {"ServiceMonitor", "PrometheusRule", "HTTPRoute", "Certificate"}
+CUSTOM = {"ServiceMonitor", "PrometheusRule", "HTTPRoute", "BackendTLSPolicy", "Certificate"}
 NAMESPACE = "monitoring"
 RBAC = "rbac.authorization.k8s.io"
 
@@ -80,9 +80,10 @@ def pods_of(state, things):
         if "configMap" in volume:
             files |= {f"{path}/{key}": text for key, text in texts[volume["configMap"]["name"]].items()}
         for source in volume.get("projected", {}).get("sources", []):
-            held = texts.get(source["secret"]["name"])
+            reference = source.get("secret") or source["configMap"]
+            held = texts.get(reference["name"])
             if held is not None:
-                files |= {f"{path}/{item['path']}": held[item["key"]] for item in source["secret"]["items"]}
+                files |= {f"{path}/{item['path']}": held[item["key"]] for item in reference["items"]}
     made = []
     for number in range(state["spec"].get("replicas", 1)):
         name = f"{state['metadata']['name']}-{number}"
@@ -187,7 +188,9 @@ def hold_alike(things, values):
     for pod in pods(things):
         own = yaml.safe_load(pod["files"][config_of(pod)])
         if "--role=query" in pod["arguments"]:
-            assert own["isobar"]["federation"]["regions"] == values["regions"], f"{pod['name']} has other regions"
+            regions = own["isobar"]["federation"]["regions"]
+            assert len(regions) == len(values["regions"]), f"{pod['name']} has other regions"
+            assert all(given.items() <= found.items() for given, found in zip(values["regions"], regions)), regions
             continue
         found = {job["job_name"] for job in own["scrape_configs"]}
         assert found == {"isobar"} | jobs, f"{pod['name']} scrapes {found}"
@@ -318,6 +321,73 @@ def check_upgrades(program):
         refused(program, "earlier version of the chart", *there, "--set=replicas=3")
 
 
+def check_web(program):
+    """Every client of the pods follows `web`, and no other host gets its credentials."""
+    secure = ("--values", str(CHART / "ci/secure-values.yaml"))
+    things = render(program, *secure)
+    files = only(things, "ConfigMap", "isobar")["data"]
+    client = yaml.safe_load(files["http-client.yml"])
+    assert client.keys() == {"authorization", "tls_config"} and client["tls_config"]["server_name"] == "isobar.monitoring.svc"
+    assert (client | {"scheme": "https"}).items() <= yaml.safe_load(files["prometheus.yml"])["scrape_configs"][0].items()
+    own, other = yaml.safe_load(files["frontend.yml"])["isobar"]["federation"]["regions"]
+    assert client.items() <= own.items() and "/etc/isobar/client" not in str(other), (own, other)
+    for host in ("isobar.example.org", "isobar.monitoring.example.org", "isobar:9090@example.org", "isobar-us"):
+        rendered = render(program, *secure, f"--set=regions[0].endpoints={{https://{host}}}")
+        assert "/etc/isobar/client" not in only(rendered, "ConfigMap", "isobar")["data"]["frontend.yml"], host
+    for spec in [only(things, "Pod")["spec"]] + [workload["spec"]["template"]["spec"] for workload in workloads(things)]:
+        volume = next(volume for volume in spec["volumes"] if volume["name"] == "client")
+        mounted = {item["path"] for source in volume["projected"]["sources"] for one in source.values() for item in one["items"]}
+        assert mounted == {"http-client.yml", *re.findall(r"/etc/isobar/client/(\S+)", files["http-client.yml"])}, mounted
+    endpoint = only(things, "ServiceMonitor")["spec"]["endpoints"][0]
+    assert endpoint["scheme"] == "https" and endpoint["tlsConfig"].keys() == {"serverName", "ca", "cert", "keySecret"}
+    source = yaml.safe_load(only(things, "ConfigMap", "isobar-grafana-datasource")["data"]["isobar.yaml"])["datasources"][0]
+    assert source["url"] == "https://isobar-query.monitoring:9090", source
+    assert source["secureJsonData"]["httpHeaderValue1"] == "Bearer $ISOBAR_TOKEN", source
+    render(program, "--set=web=null,ingress.frontends=null,httpRoute.frontends=null")
+    refused(program, "web.configSecret is missing", "--set=web.client.tokenSecret=a")
+    refused(program, "not both", *secure, "--set=web.client.basicAuthSecret=a")
+
+    admin, ingress = "--set=extraArgs={--web.enable-admin-api}", "--set=ingress.enabled=true,ingress.host=a"
+    for exposure in (ingress, "--set=service.type=NodePort", "--set=httpRoute.enabled=true,httpRoute.parentRefs[0].name=a"):
+        refused(program, "would let anyone export and delete", admin, exposure, "--set=web.configSecret=a,web.tlsSecret=a")
+        render(program, admin, exposure, *secure)
+        render(program, admin, exposure, "--set=web.allowUnauthenticatedAdminApi=true")
+    render(program, admin, ingress, r"--set=ingress.annotations.nginx\.ingress\.kubernetes\.io/auth-type=basic")
+
+    def place_web_config(text):
+        data = {"web.yml": base64.b64encode(text.encode()).decode()}
+        place({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "web"}, "data": data})
+
+    with api_server() as there:
+        web = (*there, "--set=web.configSecret=web")
+        assert "web-config" not in str(render(program, *web)), "a hook would wait for a Secret that the release creates"
+        place_web_config("basic_auth_users: {alice: hash}")
+        refused(program, "web.yml has users or tokens", *web)
+        assert "web-config" in str(render(program, *web, "--set=web.client.basicAuthSecret=a"))
+        place_web_config("tls_server_config: {cert_file: tls.crt, client_auth_type: RequireAndVerifyClientCert}")
+        refused(program, "web.tlsSecret must be set", *web)
+        refused(program, "web.yml requires client certificates", *web, "--set=web.tlsSecret=a")
+        place_web_config("{}")
+        refused(program, "would let anyone export and delete", *web, admin, ingress, "--set=web.client.tokenSecret=a")
+
+
+def check_routes(program):
+    def find_backends(*flags):
+        things = render(program, "--values", str(CHART / "ci/exposed-values.yaml"), "--set=frontends.enabled=true", *flags)
+        rules = {kind: [t["spec"]["rules"][0] for t in things if t["kind"] == kind] for kind in ("Ingress", "HTTPRoute")}
+        backends = [rule["http"]["paths"][0]["backend"]["service"]["name"] for rule in rules["Ingress"]]
+        assert backends == [rule["backendRefs"][0]["name"] for rule in rules["HTTPRoute"]], rules
+        assert backends == [t["spec"]["targetRefs"][0]["name"] for t in things if t["kind"] == "BackendTLSPolicy"]
+        assert all(only(things, "Service", name)["spec"]["ports"][0]["appProtocol"] == "https" for name in backends)
+        return backends
+
+    frontends = "--set=ingress.frontends.host=global,httpRoute.frontends.hostnames={global}"
+    assert find_backends() == ["isobar"]
+    assert find_backends(frontends) == ["isobar", "isobar-query"]
+    assert find_backends(frontends, "--set=ingress.host=,httpRoute.hostnames=null") == ["isobar-query"]
+    refused(program, "need frontends.enabled", frontends, "--set=ingress.enabled=true")
+
+
 def refused(program, reason, *words):
     try:
         render(program, *words)
@@ -355,7 +425,7 @@ def check(program, isobar):
     refused(program, "needs `regions`", "--set", "standaloneFrontend=true")
     refused(program, "backup", "--set", "backup.interval=daily")
     refused(program, "the chart sets --node.name itself", "--set", "extraArgs={--node.name=a}")
-    refused(program, "put TLS and passwords in front", "--set", "extraArgs={--web.config.file=web.yml}")
+    refused(program, "use web.configSecret", "--set", "extraArgs={--web.config.file=web.yml}")
     refused(program, "ingress.host is missing", "--set", "ingress.enabled=true")
     refused(program, "httpRoute.parentRefs is missing", "--set", "httpRoute.enabled=true")
     scales = "scrapers.enabled=true,scrapers.autoscaling.enabled=true"
@@ -364,6 +434,8 @@ def check(program, isobar):
     extras = [t for t in render(program, "--values", str(CHART / "ci/extras-values.yaml")) if "template" in t.get("spec", {})]
     pools = {t["kind"]: t["spec"]["template"]["spec"]["nodeSelector"]["pool"] for t in extras}
     assert pools == {"StatefulSet": "nvme", "Deployment": "general", "Job": "general"}, pools
+    check_web(program)
+    check_routes(program)
     check_upgrades(program)
     print("upgrades keep secret and certificates, and take no node away without a drain")
 

@@ -159,6 +159,28 @@ externalUrl: ""
 # Further flags of `isobar serve`, such as --web.enable-admin-api.
 extraArgs: []
 
+# TLS and authentication on the HTTP port: docs/operate/kubernetes.md. The chart only refers to these Secrets.
+web:
+  # A Secret with the web configuration in the key web.yml. Its other keys are files beside it.
+  configSecret: ""
+  # A Secret with tls.crt, tls.key and ca.crt, which are files beside web.yml too. Set it if web.yml turns on TLS.
+  tlsSecret: ""
+  # A DNS name of that certificate, which the clients below expect from every pod. NAME.NAMESPACE.svc when empty.
+  serverName: ""
+  # The certificate is from a public CA, and the Secret needs no ca.crt.
+  publicCa: false
+  # The credentials of the self-scrape, the ServiceMonitor, the frontends, `helm test` and commands in the pods. They need the
+  # role `read`, and no restriction to tenants.
+  client:
+    # A Secret with username and password.
+    basicAuthSecret: ""
+    # Or a Secret with a bearer token in the key `token`.
+    tokenSecret: ""
+    # A Secret with tls.crt and tls.key, if web.yml requires client certificates.
+    certificateSecret: ""
+  # Allows --web.enable-admin-api behind an Ingress, HTTPRoute, NodePort or LoadBalancer, although the nodes require no credentials.
+  allowUnauthenticatedAdminApi: false
+
 service:
   type: ClusterIP
   port: 9090
@@ -170,15 +192,25 @@ ingress:
   enabled: false
   className: ""
   annotations: {}
+  # Leads to the storage pods, which take writes and query only their own region.
   host: ""
   # A Secret with the host's certificate.
   tlsSecret: ""
+  # Another host, which leads to the frontends and so to all regions. Either host may be empty.
+  frontends:
+    host: ""
+    tlsSecret: ""
 
 # Gateway API.
 httpRoute:
   enabled: false
   parentRefs: []
+  # These lead to the storage pods, and those of `frontends` to the frontends. With neither, all names lead to the storage pods.
   hostnames: []
+  frontends:
+    hostnames: []
+  # With web.tlsSecret, a ConfigMap with its ca.crt. When empty, the gateway reads that Secret, which not every gateway supports.
+  caConfigMap: ""
 
 # Restricts the peer port to the nodes. The HTTP port is open to all clients, or only to those in `from`.
 networkPolicy:
@@ -211,6 +243,8 @@ grafanaDatasource:
   namespace: ""
   labels: {grafana_datasource: "1"}
   isDefault: false
+  # With `web`, Grafana reads its credentials from its own variables PREFIX_USERNAME, PREFIX_PASSWORD and so on.
+  envPrefix: ISOBAR
 
 # Dashboards for Isobar itself, in a ConfigMap that the same sidecar finds. They expect the nodes to be scraped as job `isobar`.
 grafanaDashboards:

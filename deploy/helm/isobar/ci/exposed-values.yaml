@@ -1,8 +1,9 @@
-# Reached from outside under a path, by Ingress and Gateway API.
+# Reached from outside under a path, by Ingress and Gateway API, with TLS and passwords.
 externalUrl: https://metrics.example.org/isobar
 config: {storage: {tsdb: {retention: {size: 40GB}}}}
-extraArgs: [--web.enable-admin-api, --log.format=json]
-service: {type: LoadBalancer, port: 80, annotations: {example.org/internal: "true"}}
+web: {configSecret: isobar-web, tlsSecret: isobar-tls, client: {basicAuthSecret: isobar-client}}
+extraArgs: [--log.format=json]
+service: {type: LoadBalancer, port: 443, annotations: {example.org/internal: "true"}}
 ingress: {enabled: true, className: nginx, host: metrics.example.org, tlsSecret: metrics-tls}
 httpRoute:
   enabled: true

@@ -13,3 +13,9 @@ region: eu
 regions:
 - {name: eu, endpoints: ['http://isobar:9090']}
 - {name: us, endpoints: ['https://isobar.us.example.org'], required: false}
+# Browsers get the frontends, and so both regions. The annotation makes an oauth2-proxy authenticate them.
+ingress:
+  enabled: true
+  className: nginx
+  annotations: {nginx.ingress.kubernetes.io/auth-url: "https://login.example.org/oauth2/auth"}
+  frontends: {host: metrics.example.org, tlsSecret: metrics-tls}

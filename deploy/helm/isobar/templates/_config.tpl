@@ -15,6 +15,10 @@
 {{- end }}
 {{- with $services }}{{ $_ := set $self "dns_sd_configs" (list (dict "names" . "type" "A" "port" 9090) (dict "names" . "type" "AAAA" "port" 9090)) }}{{ end }}
 {{- with include "isobar.prefix" . }}{{ $_ := set $self "metrics_path" (printf "%s/metrics" .) }}{{ end }}
+{{- $web := include "isobar.web" . | fromYaml }}
+{{- $client := include "isobar.httpClient" . | fromYaml }}
+{{- $self = merge $self $client }}
+{{- if $web.tlsSecret }}{{ $_ := set $self "scheme" "https" }}{{ end }}
 {{- $config := deepCopy .Values.config }}
 {{- if not (dig "storage" "tsdb" "retention" false $config) }}
 {{- $config = merge $config (dict "storage" (dict "tsdb" (dict "retention" .Values.retention))) }}
@@ -42,7 +46,7 @@
 {{- $frontend := omit (deepCopy $config) "scrape_configs" "scrape_config_files" "rule_files" "alerting" }}
 {{- with $frontend.isobar }}{{ $_ := unset . "prometheus_operator" }}{{ $_ := unset . "slo_files" }}{{ with .federation }}{{ $_ := unset . "slo_files" }}{{ $_ := unset . "rule_files" }}{{ end }}{{ end }}
 {{- if .Values.standaloneFrontend }}{{ $config = deepCopy .Values.config }}{{ $own = dict }}{{ end }}
-{{- with .Values.regions }}
+{{- with include "isobar.regions" . | fromYamlArray }}
 {{- $_ := merge $frontend (dict "isobar" (dict "federation" (dict "regions" .))) }}
 {{- if or $.Values.standaloneFrontend (not $.Values.frontends.enabled) (dig "isobar" "federation" "rule_files" false $config) (dig "isobar" "federation" "slo_files" false $config) }}
 {{- $_ := merge $config (dict "isobar" (dict "federation" (dict "regions" .))) }}
@@ -66,6 +70,10 @@ data:
   {{- if .Values.frontends.enabled }}
   frontend.yml: |
     {{- $frontend | toYaml | nindent 4 }}
+  {{- end }}
+  {{- if $web.configSecret }}
+  http-client.yml: |
+    {{- $client | toYaml | nindent 4 }}
   {{- end }}
   {{- range $name, $text := merge $own .Values.files }}
   {{ $name }}: {{ $text | quote }}

@@ -99,11 +99,11 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- define "isobar.check" -}}
 {{- range .Values.extraArgs }}
 {{- $flag := (splitList "=" .) | first }}
-{{- if has $flag (list "--role" "--region" "--config.file" "--storage.tsdb.path" "--web.listen-address" "--web.external-url" "--web.route-prefix" "--node.name" "--node.zone" "--cluster.name" "--cluster.secret-file" "--cluster.listen-address" "--cluster.advertise-address" "--cluster.join" "--cluster.bootstrap-expect" "--cluster.shards" "--cluster.replication-factor" "--cluster.statefulset") }}
+{{- if has $flag (list "--role" "--region" "--config.file" "--storage.tsdb.path" "--web.listen-address" "--web.external-url" "--web.route-prefix" "--web.probe-address" "--node.name" "--node.zone" "--cluster.name" "--cluster.secret-file" "--cluster.listen-address" "--cluster.advertise-address" "--cluster.join" "--cluster.bootstrap-expect" "--cluster.shards" "--cluster.replication-factor" "--cluster.statefulset") }}
 {{- fail (printf "extraArgs: the chart sets %s itself; use the value for it" $flag) }}
 {{- end }}
 {{- if eq $flag "--web.config.file" }}
-{{- fail "extraArgs: with --web.config.file the probes would be rejected; put TLS and passwords in front, at the ingress" }}
+{{- fail "extraArgs: use web.configSecret instead of --web.config.file, so that the probes and clients follow it" }}
 {{- end }}
 {{- end }}
 {{- if .Values.standaloneFrontend }}
@@ -115,7 +115,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- fail "standaloneFrontend would delete the storage nodes of this release; install it as another release" }}
 {{- end }}
 {{- end }}
-{{- if and .Values.ingress.enabled (not .Values.ingress.host) }}
+{{- include "isobar.checkWeb" . }}
+{{- $frontendHosts := or (and .Values.ingress.enabled (.Values.ingress.frontends).host) (and .Values.httpRoute.enabled (.Values.httpRoute.frontends).hostnames) }}
+{{- if and $frontendHosts (not (or .Values.frontends.enabled .Values.standaloneFrontend)) }}
+{{- fail "ingress.frontends and httpRoute.frontends need frontends.enabled" }}
+{{- end }}
+{{- if and .Values.ingress.enabled (not (or .Values.ingress.host (.Values.ingress.frontends).host)) }}
 {{- fail "ingress.host is missing: the name under which the ingress is reached" }}
 {{- end }}
 {{- if and .Values.httpRoute.enabled (not .Values.httpRoute.parentRefs) }}

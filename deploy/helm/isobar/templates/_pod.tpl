@@ -14,6 +14,7 @@
 {{- with $root }}
 {{- $name := include "isobar.fullname" . }}
 {{- $tls := .Values.cluster.tls }}
+{{- $web := include "isobar.web" . | fromYaml }}
 {{- $usesApi := or (.Values.dashboardConfigMaps).enabled (and (or $stores .Values.kubernetesDiscovery .Values.operatorObjects.enabled) (ne $component "query")) -}}
 metadata:
   labels:
@@ -41,6 +42,10 @@ spec:
     - --config.auto-reload
     - --storage.tsdb.path=/var/lib/isobar/data
     - --web.listen-address=:9090
+    {{- if $web.configSecret }}
+    - --web.config.file=/etc/isobar/web/web.yml
+    - --web.probe-address=:9091
+    {{- end }}
     {{- with .Values.externalUrl }}
     - --web.external-url={{ . }}
     {{- end }}
@@ -81,6 +86,11 @@ spec:
     # Not an argument, so that scaling restarts no pod.
     - name: REPLICAS
       valueFrom: {configMapKeyRef: {name: {{ $name }}, key: replicas}}
+    {{- if $web.configSecret }}
+    # For commands in `kubectl exec`.
+    - {name: ISOBAR_SERVER, value: "{{ $web.scheme }}://localhost:9090{{ include "isobar.prefix" . }}"}
+    - {name: ISOBAR_HTTP_CONFIG_FILE, value: /etc/isobar/client/http-client.yml}
+    {{- end }}
     {{- with $own.extraEnv }}{{ toYaml . | nindent 4 }}{{ end }}
     {{- with $own.extraEnvFrom }}
     envFrom: {{ toJson . }}
@@ -88,20 +98,23 @@ spec:
     ports:
     - {name: http, containerPort: 9090}
     - {name: peers, containerPort: 9095}
+    {{- if $web.configSecret }}
+    - {name: probes, containerPort: 9091}
+    {{- end }}
     # No probe depends on a quorum, so a partitioned node is not restarted.
     startupProbe:
-      httpGet: {path: {{ include "isobar.prefix" . }}/-/healthy, port: http}
+      httpGet: {{ include "isobar.probe" (list . "/-/healthy") }}
       periodSeconds: 2
       failureThreshold: 300
       terminationGracePeriodSeconds: 60
     livenessProbe:
-      httpGet: {path: {{ include "isobar.prefix" . }}/-/healthy, port: http}
+      httpGet: {{ include "isobar.probe" (list . "/-/healthy") }}
       periodSeconds: 10
       timeoutSeconds: 5
       failureThreshold: 6
       terminationGracePeriodSeconds: 60
     readinessProbe:
-      httpGet: {path: {{ include "isobar.prefix" . }}/-/ready, port: http}
+      httpGet: {{ include "isobar.probe" (list . "/-/ready") }}
       periodSeconds: 5
       timeoutSeconds: 3
     {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
@@ -122,6 +135,10 @@ spec:
     - {name: config, mountPath: /etc/isobar/config, readOnly: true}
     {{- if not .Values.standaloneFrontend }}
     - {name: peers, mountPath: /etc/isobar/peers, readOnly: true}
+    {{- end }}
+    {{- if $web.configSecret }}
+    - {name: web, mountPath: /etc/isobar/web, readOnly: true}
+    - {name: client, mountPath: /etc/isobar/client, readOnly: true}
     {{- end }}
     {{- if .Values.filesSecret }}
     - {name: secrets, mountPath: /etc/isobar/secrets, readOnly: true}
@@ -149,6 +166,10 @@ spec:
           name: {{ $tls.existingSecret | default (printf "%s-peers%s" $name (ternary "" "-tls" (empty $tls.issuerRef))) }}
           items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}, {key: ca.crt, path: ca.crt}]
       {{- end }}
+  {{- end }}
+  {{- if $web.configSecret }}
+  - {{ include "isobar.webVolume" . | nindent 4 | trim }}
+  - {{ include "isobar.clientVolume" . | nindent 4 | trim }}
   {{- end }}
   {{- with .Values.filesSecret }}
   - name: secrets

@@ -1,5 +1,9 @@
 {{- if .Values.grafanaDatasource.enabled }}
 {{- $name := include "isobar.fullname" . }}
+{{- $web := include "isobar.web" . | fromYaml }}
+{{- /* Grafana expands these variables when it reads the file, so the ConfigMap holds no secret. */}}
+{{- $variable := print "$" (.Values.grafanaDatasource.envPrefix | default "ISOBAR") }}
+{{- $secure := dict }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -16,13 +20,37 @@ data:
       uid: {{ $name }}
       type: prometheus
       access: proxy
-      url: http://{{ include "isobar.queries" . }}.{{ .Release.Namespace }}:{{ .Values.service.port }}{{ include "isobar.prefix" . }}
+      url: {{ include "isobar.url" (list . (print (include "isobar.queries" .) "." .Release.Namespace)) }}
       isDefault: {{ .Values.grafanaDatasource.isDefault }}
+      {{- if $web.basicAuthSecret }}
+      basicAuth: true
+      basicAuthUser: {{ $variable }}_USERNAME
+      {{- $_ := set $secure "basicAuthPassword" (print $variable "_PASSWORD") }}
+      {{- end }}
       jsonData:
         httpMethod: POST
         prometheusType: Prometheus
         prometheusVersion: 3.16.0
         timeInterval: 15s
+        {{- if $web.tokenSecret }}
+        httpHeaderName1: Authorization
+        {{- $_ := set $secure "httpHeaderValue1" (print "Bearer " $variable "_TOKEN") }}
+        {{- end }}
+        {{- if $web.tlsSecret }}
+        serverName: {{ $web.serverName | quote }}
+        {{- end }}
+        {{- if $web.hasCa }}
+        tlsAuthWithCACert: true
+        {{- $_ := set $secure "tlsCACert" (print $variable "_CA") }}
+        {{- end }}
+        {{- if $web.certificateSecret }}
+        tlsAuth: true
+        {{- $_ := merge $secure (dict "tlsClientCert" (print $variable "_CLIENT_CERT") "tlsClientKey" (print $variable "_CLIENT_KEY")) }}
+        {{- end }}
+      {{- with $secure }}
+      secureJsonData:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
 {{- end }}
 {{- if .Values.grafanaDashboards.enabled }}
 ---

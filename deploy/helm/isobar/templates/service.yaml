@@ -19,7 +19,7 @@ spec:
   selector:
     {{- include "isobar.selectorOf" (list . (include "isobar.components" . | splitList "," | first)) | nindent 4 }}
   ports:
-  - {name: http, port: {{ .Values.service.port }}, targetPort: http}
+  - {{ include "isobar.httpPort" (list . .Values.service.port) }}
 {{- if not .Values.standaloneFrontend }}
 ---
 # Lets nodes find each other, even before they are ready.
@@ -68,5 +68,5 @@ spec:
   selector:
     {{- include "isobar.selectorOf" (list $ (ternary "query" "store" (contains "query" (include "isobar.components" $)))) | nindent 4 }}
   ports:
-  - {name: http, port: {{ $.Values.service.port }}, targetPort: http}
+  - {{ include "isobar.httpPort" (list $ $.Values.service.port) }}
 {{- end }}

@@ -38,7 +38,7 @@ spec:
   selector:
     {{- $selector | nindent 4 }}
   ports:
-  - {name: http, port: 9090, targetPort: http}
+  - {{ include "isobar.httpPort" (list $ 9090) }}
 {{- if eq $component "query" }}
 ---
 apiVersion: v1
@@ -52,7 +52,7 @@ spec:
   selector:
     {{- $selector | nindent 4 }}
   ports:
-  - {name: http, port: {{ $.Values.service.port }}, targetPort: http}
+  - {{ include "isobar.httpPort" (list $ $.Values.service.port) }}
 {{- end }}
 {{- if $scales }}
 ---
