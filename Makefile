@@ -3,8 +3,11 @@
 SHELL := /bin/bash
 
 RUN_FLAGS ?=
+# An existing binary for package, image, dist and test-kubernetes, which then compile nothing.
+BINARY =
+packaged_binary = "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/release/isobar)"
 
-.PHONY: help run quick build package image check test test-kubernetes soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
+.PHONY: help run quick build packaged-binary package image dist check test test-kubernetes soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -14,8 +17,10 @@ deps: ## install build dependencies and compile RocksDB and jemalloc once, for a
 	@scripts/deps.sh build
 	@scripts/native.sh
 
-build: deps ## build target/release/isobar, as it is packaged
-	cargo build --release --locked -p isobar
+build: ## build target/release/isobar, as it is packaged
+	@scripts/deps.sh build
+	@source scripts/release-env.sh && scripts/native.sh
+	source scripts/release-env.sh && cargo build --release --locked -p isobar
 
 # Compiled for a quick start: see the profile in Cargo.toml.
 quick: deps
@@ -24,11 +29,19 @@ quick: deps
 run: quick ## build target/quick/isobar, then start one node on port 9090 that scrapes itself
 	@scripts/run.sh $(RUN_FLAGS)
 
-package: build ## a Debian package, in target/package
-	@scripts/package.sh "$${CARGO_TARGET_DIR:-target}/release/isobar" target/package
+# Reports missing tools before the long build.
+packaged-binary:
+	@scripts/deps.sh dist
+	$(if $(BINARY),,@$(MAKE) --no-print-directory build)
 
-image: build ## a container image without a container engine, in target/image
-	@scripts/image.sh "$${CARGO_TARGET_DIR:-target}/release/isobar" target/image
+package: packaged-binary ## a Debian package, in target/package
+	@scripts/package.sh $(packaged_binary) target/package
+
+image: packaged-binary ## a container image without a container engine, in target/image
+	@scripts/image.sh $(packaged_binary) target/image
+
+dist: packaged-binary ## the files of a release, in target/dist: tarball, Debian package, image, chart, SBOM and checksums
+	@scripts/dist.sh $(packaged_binary) target/dist
 
 check: ## quick checks: format, word list, clippy and the tests that start no Isobar process
 	@scripts/deps.sh check

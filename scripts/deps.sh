@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Installs what a stage needs from Debian's packages, or says what command would, when not root.
-# Usage: scripts/deps.sh build | check | test | demo | kubernetes
+# Usage: scripts/deps.sh build | check | test | demo | dist | kubernetes
 set -euo pipefail
 
-stage=${1:?usage: scripts/deps.sh build|check|test|demo|kubernetes}
+stage=${1:?usage: scripts/deps.sh build|check|test|demo|dist|kubernetes}
 # Debian's default PATH has these only for root.
 PATH=$PATH:/usr/sbin:/sbin
 missing=()
@@ -23,7 +23,20 @@ command -v cargo >/dev/null 2>&1 || {
 }
 want g++ command -v g++
 want make command -v make
-want ca-certificates test -d /usr/share/ca-certificates/mozilla
+if [ "$stage" = dist ]; then
+    command -v dpkg-deb >/dev/null || {
+        echo "packages and images are made on Debian or Ubuntu; elsewhere, use \`docker build .\` or \`make build\`" >&2
+        exit 1
+    }
+    want binutils command -v strip
+    want python3 command -v python3
+    # The revision of a clone comes from git, and that of a source archive from a file.
+    [ ! -e "$(dirname "$0")/../.git" ] || want git command -v git
+fi
+# Cargo and the image need these. Other systems keep them elsewhere.
+if command -v apt-get >/dev/null; then
+    want ca-certificates test -d /usr/share/ca-certificates/mozilla
+fi
 if [ "$stage" = test ] || [ "$stage" = demo ]; then
     want curl command -v curl
 fi
@@ -44,19 +57,25 @@ if [ "$stage" = test ]; then
     want_optional python3-venv python3 -c 'import ensurepip, venv'
 fi
 if [ "$stage" = kubernetes ]; then
+    want apache2-utils command -v htpasswd
     want iproute2 command -v ip
     want openssl command -v openssl
     want procps command -v pgrep
     want python3 command -v python3
     want skopeo command -v skopeo
 fi
-if [ "$(id -u)" -eq 0 ]; then
+if [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
     missing+=("${optional[@]}")
 elif [ ${#optional[@]} -gt 0 ]; then
     echo "some tests will be skipped; to install their tools:  sudo apt-get install -y ${optional[*]}" >&2
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0
 
+if ! command -v apt-get >/dev/null; then
+    echo "missing: ${missing[*]}" >&2
+    echo "install them with this system's package manager; these are their names in Debian" >&2
+    exit 1
+fi
 if [ "$(id -u)" -ne 0 ]; then
     echo "missing: ${missing[*]}" >&2
     echo "install them with:  sudo apt-get update && sudo apt-get install -y ${missing[*]}" >&2

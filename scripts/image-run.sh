@@ -4,7 +4,9 @@
 # Usage: scripts/image-run.sh unpack ARCHIVE IMAGE
 #        scripts/image-run.sh IMAGE POD
 #   IMAGE  directory for the image's files; its configuration is IMAGE.json
-#   POD    directory with what the engine adds: `files` (a tree), `hosts`, `volume`, and `arguments`, one a line
+#   POD    directory with what the engine adds: `files` (a tree), `hosts`, `volume`, and `arguments`, one a line, if they
+#          replace the image's. Optionally `user` (UID:GID), and `mounts` with lines of SOURCE TARGET [ro], where SOURCE is
+#          relative to POD. A volume that does not exist is created from the image's directory.
 set -euo pipefail
 
 if [ "${1:-}" = unpack ]; then
@@ -31,11 +33,20 @@ if [ -z "${ISOBAR_OWN_MOUNTS:-}" ]; then
 fi
 unset ISOBAR_OWN_MOUNTS
 
-{ read -r user; read -r program; read -r folder; } < <(python3 -c '
+read_setting() { # read_setting KEY: prints a setting of the image, or each of its items on a line
+    python3 -c '
 import json, sys
-config = json.load(open(sys.argv[1]))["config"]
-print(config["User"], config["Entrypoint"][0], config["WorkingDir"], sep="\n")' "$image.json")
-mapfile -t arguments <"$pod/arguments"
+value = json.load(open(sys.argv[1]))["config"][sys.argv[2]]
+print("\n".join(value) if isinstance(value, list) else value)' "$image.json" "$1"
+}
+mount_volume() { # mount_volume SOURCE TARGET [ro]
+    [ -e "$pod/$1" ] || cp -a "$image$2" "$pod/$1"
+    mount --bind -o "${3:-rw}" "$pod/$1" "merged$2"
+}
+user=$(if [ -e "$pod/user" ]; then cat "$pod/user"; else read_setting User; fi)
+program=$(read_setting Entrypoint) folder=$(read_setting WorkingDir)
+mapfile -t environment < <(read_setting Env)
+mapfile -t arguments < <(if [ -s "$pod/arguments" ]; then cat "$pod/arguments"; else read_setting Cmd; fi)
 
 mkdir -p "$pod/root"
 mount -t tmpfs none "$pod/root"
@@ -46,9 +57,16 @@ cp -a "$pod/files/." merged/
 mkdir -p merged/proc merged/dev
 touch merged/etc/hosts
 mount --bind "$pod/hosts" merged/etc/hosts
-mount --bind "$pod/volume" "merged$folder"
+mount_volume volume "$folder"
+if [ -s "$pod/mounts" ]; then
+    mapfile -t mounts <"$pod/mounts"
+    for line in "${mounts[@]}"; do
+        read -ra words <<<"$line"
+        mount_volume "${words[@]}"
+    done
+fi
 mount -t proc proc merged/proc
 mount --rbind /dev merged/dev
 mount -o remount,bind,ro merged
-exec setpriv --no-new-privs unshare --root=merged --wd="$folder" --setgid="${user#*:}" --setuid="${user%:*}" \
+exec env "${environment[@]}" setpriv --no-new-privs unshare --root=merged --wd="$folder" --setgid="${user#*:}" --setuid="${user%:*}" \
     "$program" "${arguments[@]}"

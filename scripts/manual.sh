@@ -5,7 +5,7 @@ set -euo pipefail
 
 program=${1:?usage: scripts/manual.sh BINARY}
 plain() { sed -E 's/\\/\\e/g; s/^([.'"'"'])/\\\&\1/; s/-/\\-/g'; }
-version=$("$program" version | cut -d' ' -f2)
+version=$("$program" version | sed -nE '1s/^isobar ([^ ]+).*/\1/p')
 
 cat <<HEAD
 .TH ISOBAR 1 "" "isobar $version" ""

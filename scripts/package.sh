@@ -2,12 +2,15 @@
 # Makes a Debian package of a built binary and prints its path.
 # Usage: scripts/package.sh BINARY DIRECTORY [REVISION]     e.g. scripts/package.sh target/release/isobar target/package
 set -euo pipefail
+umask 022
 
 program=$(realpath "${1:?usage: scripts/package.sh BINARY DIRECTORY [REVISION]}")
 out=${2:?usage: scripts/package.sh BINARY DIRECTORY [REVISION]}
 root=$(cd "$(dirname "$0")/.." && pwd)
+# shellcheck source=scripts/release-env.sh
+source "$root/scripts/release-env.sh"
 from=$root/deploy/package
-version=$("$program" version | sed -nE 's/^isobar ([^ ]+).*/\1/p')-${3:-1}
+version=$(binary_version "$program")-${3:-1}
 architecture=$(dpkg --print-architecture)
 mkdir -p "$out"
 work=$(mktemp -d)
@@ -58,8 +61,6 @@ Description: metrics cluster compatible with Prometheus
  are several nodes.
 CONTROL
 (cd "$tree" && find . -path ./DEBIAN -prune -o -type f -printf '%P\0' | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
-SOURCE_DATE_EPOCH=$(git -C "$root" log -1 --format=%ct)
-export SOURCE_DATE_EPOCH
 file=$out/isobar_${version}_$architecture.deb
 dpkg-deb --root-owner-group --build "$tree" "$file" >/dev/null
 echo "$file"

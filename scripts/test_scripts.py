@@ -1,5 +1,7 @@
-"""Tests of summary.py, words.py and deps.sh."""
+"""Tests of summary.py, words.py, deps.sh and release-env.sh, and of the pinned Rust version."""
 
+import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -9,6 +11,7 @@ from pathlib import Path
 from summary import Results, summarize
 from words import WordList
 
+ROOT = Path(__file__).resolve().parent.parent
 LOG = """\
      Running tests/crash.rs (target/debug/deps/crash-0123abcd)
 test slow ... ignored, takes an hour
@@ -56,6 +59,30 @@ class DepsTest(unittest.TestCase):
         result = self.run_as_ordinary_user([])
         self.assertEqual(result.returncode, 1)
         self.assertIn("missing: zstd", result.stderr)
+
+
+class ReleaseTest(unittest.TestCase):
+    def test_workflows_and_dockerfile_use_the_pinned_rust_version(self) -> None:
+        pinned = re.findall(r'channel = "([0-9.]+)"', (ROOT / "rust-toolchain.toml").read_text())
+        for file in [ROOT / "Dockerfile", *ROOT.glob(".github/workflows/*.yml")]:
+            self.assertEqual(set(re.findall(r" rust:([^-\s]+)", file.read_text())), set(pinned), file)
+
+    def read_revision(self, revision_file: str, **variables: str) -> list[str]:
+        """The revision and date of a source archive that is unpacked inside another repository."""
+        with tempfile.TemporaryDirectory() as directory:
+            subprocess.run(["git", "init", "--quiet", directory], check=True)
+            archive = Path(directory, "archive")
+            (archive / "scripts").mkdir(parents=True)
+            shutil.copy(ROOT / "scripts/release-env.sh", archive / "scripts")
+            (archive / ".revision").write_text(revision_file)
+            script = "source scripts/release-env.sh && printenv ISOBAR_REVISION SOURCE_DATE_EPOCH"
+            environment = {"PATH": os.environ["PATH"], **variables}
+            return subprocess.check_output(["bash", "-euc", script], cwd=archive, env=environment, text=True).split()
+
+    def test_the_revision_of_a_source_archive(self) -> None:
+        self.assertEqual(self.read_revision("0a1b\n17\n"), ["0a1b", "17"])
+        self.assertEqual(self.read_revision("0a1b\n17\n", ISOBAR_REVISION="ff", SOURCE_DATE_EPOCH=""), ["ff", "17"])
+        self.assertEqual(self.read_revision("$Format:%H$\n$Format:%ct$\n")[0], "unknown")
 
 
 class Summary(unittest.TestCase):

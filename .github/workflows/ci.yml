@@ -4,6 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 
 permissions:
   contents: read
@@ -18,7 +19,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The scripts install Debian packages. The root tier needs loop devices, cgroups and network namespaces.
-      image: rust:1-bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init --cgroupns=host --volume /dev:/dev
     env:
       ISOBAR_CACHE: /var/cache/isobar

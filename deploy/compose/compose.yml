@@ -4,8 +4,12 @@ name: isobar
 
 services:
   isobar:
-    # Built by `make image`.
+    # Built on the first start, unless the archive of `make image` is loaded. `up --build` rebuilds it.
     image: isobar:0.1.0
+    pull_policy: never
+    build:
+      context: ../..
+      args: [ISOBAR_REVISION, SOURCE_DATE_EPOCH]
     command:
       - serve
       - --config.file=/etc/isobar/prometheus.yml
@@ -14,8 +18,14 @@ services:
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./isobar:/etc/isobar:ro
-      - ../rules:/etc/isobar-rules:ro
+      - ../helm/isobar/rules:/etc/isobar-rules:ro
       - data:/var/lib/isobar
+    # With umask 027, only the group of the clone can read the mounted files.
+    group_add: ["${CLONE_GID:-1000}"]
+    healthcheck:
+      test: [CMD, isobar, check, ready]
+      interval: 10s
+      start_period: 1m
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
@@ -31,8 +41,9 @@ services:
     ports: ["127.0.0.1:3000:3000"]
     volumes:
       - ./grafana:/etc/grafana/provisioning:ro
-      - ../grafana:/etc/isobar-dashboards:ro
+      - ../helm/isobar/dashboards:/etc/isobar-dashboards:ro
       - grafana:/var/lib/grafana
+    group_add: ["${CLONE_GID:-1000}"]
     depends_on: [isobar]
     restart: unless-stopped
 

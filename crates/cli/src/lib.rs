@@ -15,6 +15,7 @@ pub mod backfill;
 pub mod check;
 pub mod cluster;
 mod connection;
+mod container;
 mod dump;
 mod logging;
 pub mod query;
@@ -156,8 +157,8 @@ pub fn run_command_line(args: &[String], revision: &str, run_node: Serve) -> Exi
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 fn run_serve_command(args: Vec<String>, run_node: Serve) -> ExitCode {
-    let (kept_args, warnings) = normalize_prometheus_args(args);
-    let flags: ServeFlags = match parse_command_args("isobar serve", kept_args.clone(), 2) {
+    let (mut kept_args, warnings) = normalize_prometheus_args(args);
+    let mut flags: ServeFlags = match parse_command_args("isobar serve", kept_args.clone(), 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -167,8 +168,8 @@ fn run_serve_command(args: Vec<String>, run_node: Serve) -> ExitCode {
         tracing::warn!("{warning}");
     }
 
-    match merge_flags_from_config_file(flags, &kept_args)
-        .map_err(anyhow::Error::msg)
+    match container::apply_image_defaults(&mut flags, &mut kept_args)
+        .and_then(|()| merge_flags_from_config_file(flags, &kept_args).map_err(anyhow::Error::msg))
         .and_then(run_node)
     {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,0 +1,139 @@
+//! Tests the paths of the container image: Compose services that were written for Prometheus's image
+//! work with it, and those for its own layout keep their data and configuration.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use tests::has_test_prerequisites;
+use tests::node::{LaunchOptions, Node, binary_path};
+use tests::packets::{self, PacketNetwork};
+use tests::peer::script_path;
+
+const CONFIG_FLAG: &str = "--config.file=/etc/prometheus/prometheus.yml";
+const VOLUME_MOUNT: &str = "named /prometheus";
+const CONFIG_MOUNT: &str = "mine.yml /etc/prometheus/prometheus.yml ro";
+
+/// The job of the configuration file `mine.yml`, and that of the default configurations.
+const MY_JOB: &str = "job_name: mine";
+const DEFAULT_JOB: &str = "job_name: isobar";
+
+fn run_script(name: &str, args: &[&Path]) -> Result<String> {
+    let output = Command::new(script_path(name)).args(args).output()?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{name}: {stderr}");
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+/// A Compose service, whose volumes outlive its containers. `scripts/image-run.sh` describes the
+/// files in `dir`.
+struct Service<'a> {
+    dir: PathBuf,
+    image: &'a Path,
+    network: &'a PacketNetwork,
+}
+
+impl<'a> Service<'a> {
+    fn new(name: &str, image: &'a Path, network: &'a PacketNetwork) -> Result<Self> {
+        let dir = image.with_file_name(name);
+        std::fs::create_dir_all(dir.join("files"))?;
+        std::fs::write(dir.join("hosts"), "127.0.0.1 localhost\n")?;
+        std::fs::write(dir.join("mine.yml"), "scrape_configs: [{job_name: mine}]")?;
+        Ok(Self {
+            dir,
+            image,
+            network,
+        })
+    }
+
+    fn spawn(&self, mounts: &[&str], command: &[&str]) -> Result<Node> {
+        std::fs::write(self.dir.join("mounts"), mounts.join("\n"))?;
+        std::fs::write(self.dir.join("arguments"), command.join("\n"))?;
+        let mut wrapper = self.network.launch_options(0).wrapper;
+        let words = [
+            script_path("image-run.sh"),
+            self.image.to_owned(),
+            self.dir.clone(),
+        ];
+        wrapper.extend(words.map(|word| word.display().to_string()));
+        let options = LaunchOptions {
+            wrapper,
+            ..LaunchOptions::default()
+        };
+        Node::spawn_with_options(&self.dir.join("volume"), &[], &options)
+    }
+
+    /// Runs a container, checks that its configuration has `job`, and returns its log.
+    fn run(&self, mounts: &[&str], command: &[&str], job: &str) -> Result<String> {
+        let mut node = self.spawn(mounts, command)?;
+        node.wait_until_ready()?;
+        node.address = self.network.client_and_peer_addresses(0).0;
+        let config = node.get_api_data("/api/v1/status/config")?.to_string();
+        ensure!(config.contains(job), "{mounts:?} {command:?}: {config}");
+        Ok(node.kill_and_take_log()?.join("\n"))
+    }
+
+    /// Checks that the container's only data directory is `expected`.
+    fn check_data_dir(&self, expected: &str) -> Result<()> {
+        let mut found = vec!["volume", "volume/data", "named", "named/data"];
+        found.retain(|dir| self.dir.join(dir).join("NODE").is_file());
+        ensure!(found == [expected], "{}: {found:?}", self.dir.display());
+        Ok(())
+    }
+}
+
+#[test]
+fn the_image_supports_its_own_paths_and_those_of_prometheus() -> Result<()> {
+    if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let image = dir.path().join("image");
+    let archive = run_script("image.sh", &[&binary_path(), dir.path()])?;
+    run_script(
+        "image-run.sh",
+        &[Path::new("unpack"), Path::new(&archive), &image],
+    )?;
+    let network = PacketNetwork::new(1)?;
+
+    // A command that is added later does not move the data.
+    let service = Service::new("no-command", &image, &network)?;
+    service.run(&[VOLUME_MOUNT, CONFIG_MOUNT], &[], MY_JOB)?;
+    service.run(&[VOLUME_MOUNT], &[CONFIG_FLAG], DEFAULT_JOB)?;
+    service.check_data_dir("named")?;
+
+    // Neither does one that is removed.
+    let service = Service::new("nobody", &image, &network)?;
+    std::fs::write(service.dir.join("user"), "65534:65534")?;
+    service.run(&[VOLUME_MOUNT, CONFIG_MOUNT], &[CONFIG_FLAG], MY_JOB)?;
+    service.run(&[VOLUME_MOUNT], &[], DEFAULT_JOB)?;
+    service.check_data_dir("named/data")?;
+
+    let service = Service::new("relative-path", &image, &network)?;
+    service.run(&[VOLUME_MOUNT], &["--storage.tsdb.path", "."], DEFAULT_JOB)?;
+    service.check_data_dir("named")?;
+
+    // A read-only volume is the source of an import, and existing files win over a writable one.
+    let service = Service::new("own-layout", &image, &network)?;
+    let log = service.run(&["named /prometheus ro"], &[], DEFAULT_JOB)?;
+    ensure!(log.contains("config_file=built-in"), "{log}");
+    let own_config = "scrape_configs: [{job_name: own}]";
+    std::fs::write(service.dir.join("volume/prometheus.yml"), own_config)?;
+    let log = service.run(&[VOLUME_MOUNT, CONFIG_MOUNT], &[], "job_name: own")?;
+    ensure!(
+        log.contains("the volume at /prometheus is not used"),
+        "{log}"
+    );
+    service.check_data_dir("volume/data")?;
+
+    let service = Service::new("prometheus-data", &image, &network)?;
+    std::fs::create_dir_all(service.dir.join("named/wal"))?;
+    let (status, log) = service
+        .spawn(&[VOLUME_MOUNT], &[CONFIG_FLAG])?
+        .wait_for_exit()?;
+    ensure!(!status.success(), "{log:?}");
+    log.iter()
+        .find(|line| line.ends_with("isobar tsdb import --server=URL /prometheus"))
+        .with_context(|| format!("no import command in {log:?}"))?;
+    Ok(())
+}
