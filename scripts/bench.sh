@@ -18,7 +18,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | cluster | rules | scrape | regions | stores | ha | import | history | cardinality | all) ;; *) sed -n '2,15p' "$0" >&2; exit 2 ;; esac
+case $what in peers | cluster | rules | scrape | regions | stores | ha | relabel | import | history | cardinality | all) ;; *) sed -n '2,16p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins

@@ -10,6 +10,7 @@ use model::TenantId;
 
 use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, path_param};
 use crate::error::ApiError;
+use crate::http::audit::AuditedParams;
 use crate::http::body::read_body_limited;
 use crate::params::resolve_request_tenant;
 use crate::state::{ApiState, Namespaces, RuleStore, SharedState};
@@ -194,6 +195,11 @@ pub(crate) async fn set_rule_group(
             ));
         }
     };
+
+    let audited = AuditedParams::of_request(&parts.extensions);
+    audited.record("namespace", format_args!("{namespace:?}"));
+    audited.record("group", format_args!("{:?}", group.name));
+    audited.record("rules", group.rules.len());
 
     validate_namespace_or_group_name("groupname", &group.name)?;
     if let Some(sources) = group.source_tenant_union().map_err(ApiError::bad_data)? {
