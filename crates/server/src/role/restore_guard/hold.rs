@@ -210,6 +210,7 @@ mod tests {
             [(
                 "Down".to_owned(),
                 RuleDelays {
+                    sources: [shop.clone()].into(),
                     to_resolve: 5,
                     to_fire: 100,
                     fires_on_undercount: false,
@@ -271,10 +272,34 @@ mod tests {
     }
 
     #[test]
+    fn rule_across_tenants_waits_for_its_sources_and_not_for_its_owner() {
+        let text =
+            "groups: [{name: g, source_tenants: [a, b], rules: [{alert: Down, expr: up == 0}]}]";
+        let defaults = ruler::Defaults {
+            interval: 10,
+            query_offset: 0,
+        };
+        let groups = ruler::load_rule_groups_from_text("f", text, defaults, &Default::default());
+        let mut hold = NotificationHold::new(TenantId::anonymous(), true, 1000);
+        hold.compute_hold_delays_from_alerting_rules(&groups.unwrap(), 10);
+
+        hold.resumed_at.insert(TenantId::new("a").unwrap(), 2000);
+        assert!(
+            hold.tenants_awaiting_samples()
+                .map(TenantId::as_str)
+                .eq(["b"])
+        );
+        assert!(!hold.can_release_all_notifications(9000));
+        hold.resumed_at.insert(TenantId::new("b").unwrap(), 2000);
+        assert!(hold.can_release_all_notifications(9000));
+    }
+
+    #[test]
     fn low_traffic_alert_is_held_after_restore_until_its_range_has_samples() {
         let tenant = TenantId::anonymous();
         let mut hold = NotificationHold::new(tenant.clone(), false, 1000);
         let delays = RuleDelays {
+            sources: [tenant.clone()].into(),
             to_resolve: 600,
             to_fire: 600,
             fires_on_undercount: true,
