@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
+use crate::pages::take_page_items;
 use crate::retry;
 
 /// The number of VMs whose network interfaces are fetched concurrently.
@@ -145,9 +146,7 @@ impl Azure {
         let mut url = format!("{}{path}", self.cloud.manager);
         while !url.is_empty() {
             let mut page = self.get_json(api, token, &url).await?;
-            if let Value::Array(more) = page["value"].take() {
-                items.extend(more);
-            }
+            items.extend(take_page_items(&mut page, "value")?);
             url = json_scalar_to_string(&page["nextLink"]);
             // The access token must not be sent to another server. Compare origins, because Azure's
             // next-page links sometimes include the default port.

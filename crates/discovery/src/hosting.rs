@@ -13,14 +13,7 @@ use http_client::api::{Api, ApiError};
 use serde_json::Value;
 
 use crate::meta_labels::{MetaLabels, join_with_enclosing_separators, json_array_to_strings};
-
-/// Removes the array `name` from a response page and returns its items.
-fn take_items_from_response_page(page: &mut Value, name: &str) -> Vec<Value> {
-    match page[name].take() {
-        Value::Array(items) => items,
-        _ => Vec::new(),
-    }
-}
+use crate::pages::take_page_items;
 
 /// Fetches all pages and returns the items of their array `name`. The page number is appended to
 /// `url`. `has_next_page` receives a page and its item count.
@@ -33,7 +26,7 @@ async fn fetch_paginated_api_items(
     let mut items = Vec::new();
     for number in 1_u32.. {
         let mut page: Value = api.get_json(&format!("{url}{number}")).await?;
-        let page_items = take_items_from_response_page(&mut page, name);
+        let page_items = take_page_items(&mut page, name)?;
         let count = page_items.len();
         items.extend(page_items);
         if count == 0 || !has_next_page(&page, count) {

@@ -22,6 +22,7 @@ mod meta_labels;
 mod metrics;
 pub mod nomad;
 pub mod openstack;
+mod pages;
 mod refresh;
 pub mod registries;
 mod retry;

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port, json_array_to_strings};
+use crate::pages::take_page_items;
 use identity::Project;
 
 const PREFIX: &str = "__meta_openstack_";
@@ -301,9 +302,7 @@ async fn fetch_paginated_openstack_list(
         let mut page: Value = api
             .send_for_json(Request::get(&url).with_header("x-auth-token", &project.token)?)
             .await?;
-        if let Value::Array(more) = page[name].take() {
-            items.extend(more);
-        }
+        items.extend(take_page_items(&mut page, name)?);
         let links = page[format!("{name}_links")]
             .as_array()
             .into_iter()

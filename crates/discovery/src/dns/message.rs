@@ -61,7 +61,8 @@ pub(crate) enum Record {
 pub(crate) struct DnsResponse {
     /// The response code: 0 is success, 3 means that the name does not exist.
     pub(crate) code: u8,
-    /// Whether the response was truncated because it did not fit in a datagram.
+    /// Whether the response was truncated because it did not fit in a datagram. It then has no
+    /// records.
     pub(crate) truncated: bool,
     pub(crate) records: Vec<Record>,
 }
@@ -136,8 +137,10 @@ pub(crate) fn decode_dns_response(
         query_reader.position = 12;
     }
 
+    // A server may cut a truncated response in the middle of a record.
+    let truncated = flags & 0x0200 != 0;
     let mut records = Vec::new();
-    for _ in 0..answer_count {
+    for _ in 0..if truncated { 0 } else { answer_count } {
         reader.read_domain_name()?;
         let kind = reader.read_u16()?;
         reader.skip_bytes(6)?;
@@ -153,7 +156,7 @@ pub(crate) fn decode_dns_response(
     let code = u8::try_from(flags & 0xf).unwrap_or_default();
     Ok(Some(DnsResponse {
         code,
-        truncated: flags & 0x0200 != 0,
+        truncated,
         records,
     }))
 }

@@ -192,6 +192,9 @@ async fn query_server(
         .map_err(to_message)?;
     let mut bytes = vec![0; usize::from(stream.read_u16().await.map_err(to_message)?)];
     stream.read_exact(&mut bytes).await.map_err(to_message)?;
-    decode_dns_response(&bytes, &query)?
-        .ok_or_else(|| "the response does not match the query".to_owned())
+    match decode_dns_response(&bytes, &query)? {
+        Some(reply) if reply.truncated => Err("the response is too large even for TCP".to_owned()),
+        Some(reply) => Ok(reply),
+        None => Err("the response does not match the query".to_owned()),
+    }
 }

@@ -225,6 +225,20 @@ fn resolv_conf_is_parsed() {
 }
 
 #[test]
+fn response_that_is_cut_within_a_record_counts_as_truncated() {
+    let query = encode_dns_query(7, "web.x.org", RecordType::Srv, true).unwrap();
+    let mut response = encode_dns_response(&query, 0, &[srv_record(1, "a.b")]);
+    response[2] |= 0x02;
+    response.truncate(response.len() - 3);
+    assert!(
+        decode_dns_response(&response, &query)
+            .unwrap()
+            .unwrap()
+            .truncated
+    );
+}
+
+#[test]
 fn malformed_dns_responses_do_not_panic() {
     let query = encode_dns_query(7, "web.x.org", RecordType::Srv, true).unwrap();
     assert!(encode_dns_query(7, "a..b", RecordType::A, true).is_err());

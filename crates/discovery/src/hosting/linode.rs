@@ -3,11 +3,11 @@
 use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use serde_json::{Value, json};
 
-use super::take_items_from_response_page;
 use crate::config::TargetGroup;
 use crate::meta_labels::{
     MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
 };
+use crate::pages::take_page_items;
 
 /// The base URL of the Linode API.
 pub const SERVER: &str = "https://api.linode.com";
@@ -54,7 +54,7 @@ impl Linode {
                     request.with_header("x-filter", &json!({"region": self.region}).to_string())?;
             }
             let mut page: Value = api.send_for_json(request).await?;
-            items.extend(take_items_from_response_page(&mut page, "data"));
+            items.extend(take_page_items(&mut page, "data")?);
             if page["pages"].as_u64().unwrap_or(1) <= number {
                 break;
             }

@@ -3,9 +3,10 @@
 use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
-use super::{set_comma_separated_label, take_items_from_response_page};
+use super::set_comma_separated_label;
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
+use crate::pages::take_page_items;
 
 /// The base URL of the Vultr API.
 pub const SERVER: &str = "https://api.vultr.com";
@@ -36,7 +37,7 @@ impl Vultr {
                 ))
                 .await?;
             targets.extend(
-                take_items_from_response_page(&mut page, "instances")
+                take_page_items(&mut page, "instances")?
                     .iter()
                     .map(|machine| self.build_vultr_instance_target(machine)),
             );

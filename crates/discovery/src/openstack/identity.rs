@@ -41,8 +41,8 @@ impl Project {
             .ok_or_else(|| ApiError::from_message(format!("{url}: the response has no token")))?
             .to_owned();
 
-        let mut response: Value = parse_json_response(&url, &page.body)?;
-        let catalog = response["token"]["catalog"].take();
+        let response: Value = parse_json_response(&url, &page.body)?;
+        let catalog = response["token"]["catalog"].clone();
         Ok(Self {
             token,
             region: region.to_owned(),
