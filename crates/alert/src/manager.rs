@@ -106,6 +106,11 @@ impl Alerting {
         config: Config,
         templates: NotificationTemplates,
     ) {
+        for receiver in config.receivers.values() {
+            for integration in &receiver.integrations {
+                self.shared.metrics.init_integration(integration);
+            }
+        }
         self.update_config(|old| ActiveConfig {
             config: Config {
                 tenants: old.config.tenants.clone(),
@@ -345,9 +350,20 @@ impl Alerting {
         self.with_tenant_visible_config(|config| config.masked_yaml.clone())
     }
 
-    /// Returns the settings of the configuration that are accepted but have no effect yet.
+    /// Returns the settings that are accepted but have no effect, each with the configuration that
+    /// has it: the file or a tenant's own.
     pub fn inactive_settings(&self) -> Vec<String> {
-        self.shared.loaded.lock().config.inactive_settings.clone()
+        let loaded = Arc::clone(&self.shared.loaded.lock());
+        let in_file = loaded.config.inactive_settings.iter();
+        let mut settings: Vec<String> = in_file
+            .map(|setting| format!("{setting} (alertmanager file)"))
+            .collect();
+        for (tenant, own) in &loaded.config.tenants.configs {
+            settings.extend(own.config.inactive_settings.iter().map(|setting| {
+                format!("{setting} (Alertmanager configuration of tenant {tenant})")
+            }));
+        }
+        settings
     }
 
     /// Returns the names and labels of the receivers, in configuration order.

@@ -10,6 +10,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
+use crate::Integration;
 use crate::dropped::DropCounters;
 
 /// The version of Alertmanager that Isobar follows. The karma dashboard selects its API client by
@@ -24,6 +25,15 @@ pub(crate) static TEMPLATE_FAILURES: LazyLock<Counter> = LazyLock::new(Counter::
 pub(crate) struct IntegrationLabel {
     /// The type of the integration, such as `slack`.
     pub(crate) integration: String,
+}
+
+impl IntegrationLabel {
+    pub(crate) fn new(integration: &Integration) -> Self {
+        let kind = integration.name.split('[').next().unwrap_or_default();
+        Self {
+            integration: kind.to_owned(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -44,7 +54,7 @@ pub(crate) struct Metrics {
     /// Failed notifications to tenants' own receivers, by tenant and integration.
     pub(crate) tenant_failures: Family<[(&'static str, String); 2], Counter>,
     pub(crate) requests: Family<IntegrationLabel, Counter>,
-    pub(crate) latency: Histogram,
+    pub(crate) latency: Family<IntegrationLabel, Histogram, fn() -> Histogram>,
     pub(crate) received: Family<StatusLabel, Counter>,
     pub(crate) invalid: Counter,
     pub(crate) alerts: Family<StateLabel, Gauge>,
@@ -56,6 +66,15 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
+    /// Exports the metrics of an integration from 0, so that `rate` sees its first failure.
+    pub(crate) fn init_integration(&self, integration: &Integration) {
+        let label = IntegrationLabel::new(integration);
+        for family in [&self.notifications, &self.failed, &self.requests] {
+            drop(family.get_or_create(&label));
+        }
+        drop(self.latency.get_or_create(&label));
+    }
+
     /// Creates the metrics and registers them in `registry`.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
@@ -63,7 +82,7 @@ impl Metrics {
             failed: Family::default(),
             tenant_failures: Family::default(),
             requests: Family::default(),
-            latency: Histogram::new([1.0, 5.0, 10.0, 15.0, 20.0]),
+            latency: Family::new_with_constructor(|| Histogram::new([1.0, 5.0, 10.0, 15.0, 20.0])),
             received: Family::default(),
             invalid: Counter::default(),
             alerts: Family::default(),
@@ -73,6 +92,10 @@ impl Metrics {
             fallback_deliveries: Counter::default(),
             dropped: Arc::new(DropCounters::new(registry)),
         };
+
+        for status in ["firing", "resolved"] {
+            drop(metrics.received.get_or_create(&StatusLabel { status }));
+        }
 
         let counters = [
             (

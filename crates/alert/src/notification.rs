@@ -215,21 +215,14 @@ async fn deliver_notification_and_update_metrics(
     let started = shared.clock.monotonic_time();
     let outcome = shared.delivery.deliver_with_retries(job).await;
 
-    let kind = job
-        .integration
-        .name
-        .split('[')
-        .next()
-        .unwrap_or_default()
-        .to_owned();
-    let label = IntegrationLabel { integration: kind };
+    let label = IntegrationLabel::new(job.integration);
     shared.metrics.notifications.get_or_create(&label).inc();
     shared
         .metrics
         .requests
         .get_or_create(&label)
         .inc_by(u64::from(outcome.attempts));
-    shared.metrics.latency.observe(
+    shared.metrics.latency.get_or_create(&label).observe(
         shared
             .clock
             .monotonic_time()

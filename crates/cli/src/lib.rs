@@ -164,9 +164,7 @@ fn run_serve_command(args: Vec<String>, run_node: Serve) -> ExitCode {
     };
 
     logging::init_logging(&flags.log_level, &flags.log_format);
-    for warning in warnings {
-        tracing::warn!("{warning}");
-    }
+    flags.inactive = warnings;
 
     match container::apply_image_defaults(&mut flags, &mut kept_args)
         .and_then(|()| merge_flags_from_config_file(flags, &kept_args).map_err(anyhow::Error::msg))

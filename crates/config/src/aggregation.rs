@@ -150,9 +150,10 @@ fn read_stream_aggregation_config(item: &mut Section<'_>) -> Aggregation {
         item.report_validation_error("without", "at most one of by and without may be configured");
     }
 
-    // `enable_windows` is accepted and ignored: a sample is always aggregated in the interval that
-    // contains its timestamp.
-    item.read_bool("enable_windows");
+    // A sample is always aggregated in the interval that contains its timestamp.
+    if item.read_bool("enable_windows") == Some(false) {
+        item.record_key_without_effect("enable_windows");
+    }
     if item.read_bool("keep_metric_names") == Some(true) {
         item.report_validation_error(
             "keep_metric_names",

@@ -27,13 +27,13 @@ pub fn load_alertmanager_config_with_cached_files(
     parts: &[String],
 ) -> Result<(Config, NotificationTemplates), String> {
     let read = |path: &Path| sources.read_file_cached(path, Config::read_config_text);
-    let config =
+    let mut config =
         Config::load_with_fragments(file, parts, read).map_err(|error| error.to_string())?;
     config
         .templates
         .iter()
         .try_for_each(|pattern| patterns::check_glob_pattern(pattern))?;
-    check_http_configs(&config)?;
+    check_http_configs(&mut config)?;
     let templates = load_templates(sources, &config.templates)?;
     Ok((config, templates))
 }
@@ -72,13 +72,16 @@ fn read_template_file(path: &Path) -> Result<String, String> {
     }))
 }
 
-/// Validates every `http_config`, without opening the files that it refers to.
-fn check_http_configs(config: &Config) -> Result<(), String> {
-    http_configs(config).try_for_each(|(name, http)| {
-        parse_http_config(http)
-            .map(drop)
-            .map_err(|error| format!("{name}: {error}"))
-    })
+/// Validates every `http_config`, without opening the files that it refers to, and adds its keys
+/// that have no effect to the inactive settings.
+fn check_http_configs(config: &mut Config) -> Result<(), String> {
+    let mut inactive = Vec::new();
+    for (name, http) in http_configs(config) {
+        let (_, keys) = read_http_config(http).map_err(|error| format!("{name}: {error}"))?;
+        inactive.extend(keys.iter().map(|key| format!("{name}: http_config.{key}")));
+    }
+    config.inactive_settings.extend(inactive);
+    Ok(())
 }
 
 /// Returns the name and the `http_config` of each HTTP-based integration.
@@ -100,18 +103,30 @@ pub fn http_configs(config: &Config) -> impl Iterator<Item = (String, &alert::Ht
 
 /// Parses an `http_config` into HTTP client settings.
 pub fn parse_http_config(http: &alert::HttpConfigYaml) -> Result<http_client::HttpConfig, String> {
+    read_http_config(http).map(|(client, _)| client)
+}
+
+/// Returns the HTTP client settings of an `http_config`, and its keys that have no effect.
+fn read_http_config(
+    http: &alert::HttpConfigYaml,
+) -> Result<(http_client::HttpConfig, Vec<String>), String> {
     #[allow(
         clippy::disallowed_methods,
         reason = "configuration comes from the environment"
     )]
     let env = |name: &str| std::env::var(name).ok();
-    let client = crate::load_http_client(http.http_config_yaml(), Path::new(""), &env)
+    let text = http.http_config_yaml();
+    let (client, inactive_keys) =
+        crate::read_standalone_yaml_mapping(text, "http_config", Path::new(""), &env, |section| {
+            crate::http::read_http_client_config(section, true)
+        })
         .map_err(|error| error.to_string())?;
     let Some(sigv4) = http.sigv4_yaml() else {
-        return Ok(client);
+        return Ok((client, inactive_keys));
     };
     crate::load_standalone_yaml_mapping(sigv4, "sigv4", Path::new(""), &env, |section| {
         crate::cloud_auth::read_sns_auth(section, client)
     })
+    .map(|client| (client, inactive_keys))
     .map_err(|error| error.to_string())
 }

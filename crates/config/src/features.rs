@@ -12,6 +12,12 @@ pub struct EnabledFeatures {
     pub engine: engine::Features,
     /// Whether the query limits of the `global` section apply.
     pub query_cost: bool,
+    /// The features that change which samples a scrape yields.
+    pub scrape: scrape::Features,
+    /// The defaults that the features give to the `global` section.
+    pub defaults: FeatureDefaults,
+    /// Whether new and reset counters get a zero at their start timestamp.
+    pub zero_at_start: bool,
     /// Whether the configuration is reloaded when it changes.
     pub auto_reload: bool,
     /// Whether `otlp-deltatocumulative` was given, which converts OTLP deltas to cumulative values.
@@ -19,6 +25,15 @@ pub struct EnabledFeatures {
     pub otlp_accumulate: bool,
     /// Whether `otlp-native-delta-ingestion` was given, which ingests OTLP deltas unconverted.
     pub otlp_native_delta: bool,
+}
+
+/// The defaults of the `global` section that feature flags change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FeatureDefaults {
+    /// The default of `extra_scrape_metrics`.
+    pub extra_scrape_metrics: bool,
+    /// Whether `scrape_protocols` prefers protobuf, in which start timestamps are cheapest.
+    pub prefer_protobuf: bool,
 }
 
 impl EnabledFeatures {
@@ -36,36 +51,49 @@ impl EnabledFeatures {
     }
 }
 
-/// Features that are always enabled, both in Prometheus 3.16 and in Isobar.
+/// Features that Isobar has without a flag.
 const ALWAYS_ON: &[&str] = &[
     "promql-duration-expr",
     "promql-extended-range-selectors",
     "ooo-native-histograms",
-    "native-histograms",
+    "concurrent-rule-eval",
+    "exemplar-storage",
+    "metadata-wal-records",
+    "promql-per-step-stats",
+    "search-api",
 ];
 
 /// Prometheus feature names that are accepted without effect, because Isobar implements the
 /// affected components differently.
 const WITHOUT_EFFECT: &[&str] = &[
     "delayed-compaction",
-    "exemplar-storage",
-    "extra-scrape-metrics",
     "fast-startup",
     "histograms-st-encoding",
     "old-ui",
-    "search-api",
-    "st-synthesis",
     "xor2-encoding",
     "memory-snapshot-on-shutdown",
-    "concurrent-rule-eval",
-    "created-timestamp-zero-ingestion",
-    "st-storage",
-    "metadata-wal-records",
-    "promql-per-step-stats",
     "zstd-scrape",
     "openmetrics2",
     "use-uncached-io",
 ];
+
+/// Returns a warning for each of `names` that has an effect only on a node that stores samples.
+pub(crate) fn features_without_effect_on_agents(names: &[String]) -> Vec<String> {
+    let warning = |name: &String| match name.trim() {
+        "otlp-deltatocumulative" => {
+            Some("feature otlp-deltatocumulative has no effect on an agent: it rejects OTLP deltas")
+        }
+        "created-timestamp-zero-ingestion" => Some(
+            "feature created-timestamp-zero-ingestion adds no zeros on an agent: it forwards start timestamps with remote write 2.0, and the receiver adds them",
+        ),
+        _ => None,
+    };
+    names
+        .iter()
+        .filter_map(warning)
+        .map(str::to_owned)
+        .collect()
+}
 
 /// Returns the features that `names` enable, and a warning for each name that is unknown or has no
 /// effect.
@@ -82,21 +110,26 @@ pub fn parse_feature_flags(names: &[String]) -> (EnabledFeatures, Vec<String>) {
             "promql-binop-fill-modifiers" => enabled.parser.fill_modifiers = true,
             "promql-unquoted-utf8-names" => enabled.parser.unquoted_utf8_names = true,
             "promql-delayed-name-removal" => enabled.engine.delayed_name_removal = true,
-            "type-and-unit-labels" => enabled.engine.type_and_unit_labels = true,
+            "type-and-unit-labels" => {
+                enabled.engine.type_and_unit_labels = true;
+                enabled.scrape.type_and_unit_labels = true;
+            }
+            "st-storage" | "created-timestamp-zero-ingestion" => {
+                enabled.scrape.created_lines_as_starts = true;
+                enabled.defaults.prefer_protobuf = true;
+                enabled.zero_at_start |= name != "st-storage";
+            }
+            "st-synthesis" => enabled.scrape.synthesize_starts = true,
+            "extra-scrape-metrics" => enabled.defaults.extra_scrape_metrics = true,
+            "native-histograms" => warnings.push(
+                "feature native-histograms has no effect: to scrape native histograms, set scrape_native_histograms: true".into(),
+            ),
             "use-start-timestamps" => enabled.engine.use_start_timestamps = true,
             "query-cost" => enabled.query_cost = true,
             "otlp-deltatocumulative" => enabled.otlp_accumulate = true,
             "otlp-native-delta-ingestion" => enabled.otlp_native_delta = true,
-            "auto-reload-config" => {
-                enabled.auto_reload = true;
-                warnings
-                    .push("feature auto-reload-config is now a flag: --config.auto-reload".into());
-            }
-            feature if ALWAYS_ON.contains(&feature) => {
-                warnings.push(format!(
-                    "feature {feature} is always enabled: the name has no effect"
-                ));
-            }
+            "auto-reload-config" => enabled.auto_reload = true,
+            feature if ALWAYS_ON.contains(&feature) => {}
             feature if WITHOUT_EFFECT.contains(&feature) => {
                 warnings.push(format!("feature {feature} has no effect"));
             }
@@ -135,12 +168,27 @@ mod tests {
     }
 
     #[test]
+    fn reference_says_which_features_have_no_effect() {
+        let page = include_str!("../../../docs/reference/feature-flags.md");
+        let (effective, rest) = page.split_once("## Without effect").unwrap();
+        for (section, has_warning) in [(effective, false), (rest, true)] {
+            let cells = section.lines().filter(|line| line.starts_with("| `"));
+            let cells = cells.filter_map(|row| row.split('|').nth(1));
+            for name in cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)) {
+                let (_, warnings) = parse_feature_flags(&[name.to_owned()]);
+                assert!(!warnings.concat().contains("unknown"), "{name}");
+                assert_eq!(!warnings.is_empty(), has_warning, "{name}");
+            }
+        }
+    }
+
+    #[test]
     fn known_feature_names_are_enabled_and_others_cause_warnings() {
         let names = |list: &[&str]| list.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
         let (enabled, warnings) = parse_feature_flags(&names(&[
             "promql-experimental-functions",
             "promql-duration-expr",
-            "exemplar-storage",
+            "old-ui",
             "no-such-thing",
             "",
         ]));
@@ -149,8 +197,7 @@ mod tests {
         assert_eq!(
             warnings,
             [
-                "feature promql-duration-expr is always enabled: the name has no effect",
-                "feature exemplar-storage has no effect",
+                "feature old-ui has no effect",
                 "unknown option for --enable-feature: no-such-thing",
             ]
         );

@@ -18,6 +18,7 @@ pub use sizes::{NodeSizes, SizeFlags};
 
 mod cluster;
 mod from_file;
+mod inactive;
 mod prometheus_compat;
 mod sizes;
 
@@ -206,6 +207,9 @@ pub struct ServeFlags {
     /// overrides them.
     #[arg(skip)]
     pub file_values: BTreeMap<&'static str, String>,
+    /// A warning for each flag or feature name that was accepted but has no effect.
+    #[arg(skip)]
+    pub inactive: Vec<String>,
 }
 
 impl ServeFlags {

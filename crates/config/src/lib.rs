@@ -61,6 +61,7 @@ pub use watch::{config_fingerprint, reload_config_on_change};
 pub use web::{load_web_config, web_config_files};
 
 use effective::EffectiveValue;
+use features::FeatureDefaults;
 use section::{Reader, Section, parse_yaml};
 
 /// The maximum size of a configuration file in bytes.
@@ -181,7 +182,7 @@ impl LoadedConfig {
         let added = top.into_effective_config();
 
         let mut errors = reader.take_unsupported_messages();
-        let (problems, ..) = reader.into_diagnostics_and_files();
+        let (problems, inactive_keys, _) = reader.into_diagnostics_and_files();
         errors.extend(problems.into_iter().map(|problem| problem.message));
         let duplicates = job_yaml
             .keys()
@@ -199,6 +200,7 @@ impl LoadedConfig {
             }
         }
 
+        self.inactive_keys.extend(inactive_keys);
         self.scrape.jobs.extend(jobs);
         self.job_yaml.extend(job_yaml);
         self.effective.append_lists(added);
@@ -217,22 +219,33 @@ pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Loads the configuration file `path` and the files listed in its `scrape_config_files`.
 pub fn load_config_file(path: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
-    load_config_using_cached_files(ConfigSources::default(), path, env)
+    load_config_using_cached_files(
+        ConfigSources::default(),
+        path,
+        env,
+        FeatureDefaults::default(),
+    )
 }
 
 /// Loads the configuration like [`load_config_file`], but takes files that are cached in `sources`
-/// from there instead of from disk.
+/// from there instead of from disk, and applies the `defaults` of feature flags.
 pub fn load_config_using_cached_files(
     sources: ConfigSources,
     path: &Path,
     env: Env<'_>,
+    defaults: FeatureDefaults,
 ) -> Result<LoadedConfig, ConfigError> {
     let file = path.to_string_lossy();
     let text = sources
         .read_file_cached(path, read_text_file)
         .map_err(|message| ConfigError::without_line_position(&file, message))?;
-    let (mut loaded, patterns) =
-        parse_main_config_file(&text, &file, path.parent().unwrap_or(Path::new("")), env)?;
+    let (mut loaded, patterns) = parse_main_config_file(
+        &text,
+        &file,
+        path.parent().unwrap_or(Path::new("")),
+        env,
+        defaults,
+    )?;
     loaded.sources = sources;
     patterns
         .iter()
@@ -251,7 +264,7 @@ pub fn load_config_from_str(
     dir: &Path,
     env: Env<'_>,
 ) -> Result<LoadedConfig, ConfigError> {
-    let mut loaded = parse_main_config_file(text, file, dir, env)?;
+    let mut loaded = parse_main_config_file(text, file, dir, env, FeatureDefaults::default())?;
     let patterns = loaded.1;
     for pattern in patterns {
         load_scrape_config_files(&pattern, file, &mut loaded.0, env)?;
@@ -268,7 +281,7 @@ pub fn load_http_client(text: &str, dir: &Path, env: Env<'_>) -> Result<HttpConf
 }
 
 /// Parses a standalone YAML mapping that is not part of `prometheus.yml`, and reads it with `read`.
-/// `name` identifies the mapping in messages.
+/// `name` identifies the mapping in messages. Logs the keys that have no effect.
 fn load_standalone_yaml_mapping<T>(
     text: &str,
     name: &str,
@@ -276,6 +289,21 @@ fn load_standalone_yaml_mapping<T>(
     env: Env<'_>,
     read: impl FnOnce(&mut Section<'_>) -> T,
 ) -> Result<T, ConfigError> {
+    let (value, inactive_keys) = read_standalone_yaml_mapping(text, name, dir, env, read)?;
+    for key in inactive_keys {
+        tracing::warn!(block = name, key, "this key has no effect");
+    }
+    Ok(value)
+}
+
+/// Like [`load_standalone_yaml_mapping`], but returns the keys that have no effect.
+fn read_standalone_yaml_mapping<T>(
+    text: &str,
+    name: &str,
+    dir: &Path,
+    env: Env<'_>,
+    read: impl FnOnce(&mut Section<'_>) -> T,
+) -> Result<(T, Vec<String>), ConfigError> {
     let error = |problems| ConfigError {
         file: name.to_owned(),
         problems,
@@ -287,11 +315,8 @@ fn load_standalone_yaml_mapping<T>(
     section.into_effective_config();
 
     let (problems, inactive_keys, _) = reader.into_diagnostics_and_files();
-    for key in inactive_keys {
-        tracing::warn!(block = name, key, "this key has no effect");
-    }
     if problems.is_empty() {
-        Ok(value)
+        Ok((value, inactive_keys))
     } else {
         Err(error(problems))
     }
@@ -311,7 +336,11 @@ pub fn load_http_client_file(path: &Path) -> Result<HttpConfig, ConfigError> {
 /// Returns the configuration of a node without a configuration file: every 5 s the node scrapes
 /// itself, at `scheme` and `port`. The metrics are collected in-process, so passwords and client
 /// certificates of the web configuration do not matter.
-pub fn builtin_config(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigError> {
+pub fn builtin_config(
+    scheme: &str,
+    port: u16,
+    defaults: FeatureDefaults,
+) -> Result<LoadedConfig, ConfigError> {
     let scheme = if scheme == "http" {
         String::new()
     } else {
@@ -320,8 +349,13 @@ pub fn builtin_config(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigErr
     let text = format!(
         "global:\n  scrape_interval: 5s\n  scrape_timeout: 5s\nscrape_configs:\n  - job_name: isobar\n{scheme}    static_configs:\n      - targets: ['localhost:{port}']\n"
     );
-    let mut loaded =
-        load_config_from_str(&text, "built-in configuration", Path::new(""), &|_| None)?;
+    let (mut loaded, _) = parse_main_config_file(
+        &text,
+        "built-in configuration",
+        Path::new(""),
+        &|_| None,
+        defaults,
+    )?;
     for job in &mut loaded.scrape.jobs {
         job.own = true;
     }
@@ -346,6 +380,7 @@ fn parse_main_config_file(
     file: &str,
     dir: &Path,
     env: Env<'_>,
+    defaults: FeatureDefaults,
 ) -> Result<(LoadedConfig, Vec<String>), ConfigError> {
     let error = |problems| ConfigError {
         file: file.to_owned(),
@@ -355,7 +390,7 @@ fn parse_main_config_file(
     let reader = Reader::new(dir, env);
     let mut top = Section::new(&reader, &tree, "");
 
-    let global = scrape_job::read_global_section(&mut top, env);
+    let global = scrape_job::read_global_section(&mut top, env, defaults);
     engine::read_runtime_section(&mut top);
     let rule_files = read_file_globs_from_config(&mut top, "rule_files", "rule");
     let scrape_config_patterns =

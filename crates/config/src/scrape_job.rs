@@ -8,6 +8,7 @@ use model::relabel::NameScheme;
 use scrape::{Escaping, JobConfig, ScrapeProtocol};
 
 use crate::effective::EffectiveValue;
+use crate::features::FeatureDefaults;
 use crate::relabel::read_relabel_rules;
 use crate::sd_configs::{duration_from_ms, read_discovery_configs};
 use crate::section::Section;
@@ -53,6 +54,7 @@ pub struct Global {
 pub(crate) fn read_global_section(
     top: &mut Section<'_>,
     env: &dyn Fn(&str) -> Option<String>,
+    features: FeatureDefaults,
 ) -> Global {
     let mut section = top
         .nullable_subsection("global")
@@ -69,7 +71,11 @@ pub(crate) fn read_global_section(
     }
     let scrape_timeout = timeout.unwrap_or_else(|| defaults.scrape_timeout.min(scrape_interval));
     section.put_effective_duration("scrape_timeout", scrape_timeout);
-    let scrape_protocols = read_scrape_protocols(&mut section);
+    let scrape_protocols = read_scrape_protocols(&mut section).or_else(|| {
+        features
+            .prefer_protobuf
+            .then(|| ScrapeProtocol::PROTOBUF_FIRST.to_vec())
+    });
     let evaluation_interval =
         section.read_duration_or("evaluation_interval", defaults.evaluation_interval);
 
@@ -108,7 +114,9 @@ pub(crate) fn read_global_section(
     }
     let escaping = read_escaping_scheme(&mut section);
     let histograms = HistogramOptions::from_config_section(&mut section);
-    let extra_metrics = section.read_bool("extra_scrape_metrics").unwrap_or(false);
+    let extra_metrics = section
+        .read_bool("extra_scrape_metrics")
+        .unwrap_or(features.extra_scrape_metrics);
     top.record_effective_value("global", section.into_effective_config());
 
     Global {

@@ -792,7 +792,7 @@ fn scrape_config_files_add_jobs() {
 
 #[test]
 fn the_builtin_configuration_scrapes_the_node_itself() {
-    let loaded = builtin_config("http", 9091).unwrap();
+    let loaded = builtin_config("http", 9091, FeatureDefaults::default()).unwrap();
     assert_eq!(loaded.scrape.jobs[0].interval, Duration::from_secs(5));
     assert!(loaded.inactive_keys.is_empty());
     let Discovery::Static(groups) = &loaded.scrape.jobs[0].discovery[0] else {

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use http_client::ClientContext;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
+use crate::config::Discovery;
 use crate::kubernetes::Clusters;
-use crate::metrics::Metrics;
+use crate::metrics::{MechanismLabel, Metrics};
 
 /// The HTTP resources, metrics and Kubernetes watches that all discovery sources use. Clones share
 /// them.
@@ -15,6 +17,8 @@ pub struct Context {
     pub(crate) client: ClientContext,
     pub(crate) metrics: Metrics,
     pub(crate) clusters: Arc<Clusters>,
+    /// The value of the metric label `config`; see [`Context::for_config`].
+    config: String,
 }
 
 impl Context {
@@ -24,6 +28,45 @@ impl Context {
             client,
             metrics: Metrics::new(registry),
             clusters: Arc::default(),
+            config: String::new(),
+        }
+    }
+
+    /// Returns a context for the sources of the scrape job or set of Alertmanagers called `name`.
+    #[must_use]
+    pub fn for_config(&self, name: &str) -> Self {
+        Self {
+            config: name.to_owned(),
+            ..self.clone()
+        }
+    }
+
+    fn mechanism_label(&self, mechanism: &'static str) -> MechanismLabel {
+        MechanismLabel {
+            mechanism,
+            config: self.config.clone(),
+        }
+    }
+
+    /// Returns the counter of the failed refreshes of `mechanism`, which is exported from now on.
+    pub(crate) fn refresh_failures(&self, mechanism: &'static str) -> Counter {
+        let family = &self.metrics.refresh_failures;
+        family.get_or_create_owned(&self.mechanism_label(mechanism))
+    }
+
+    /// Stops exporting the metrics of the mechanisms in `removed` that are not in `kept`.
+    pub fn remove_refresh_metrics(&self, removed: &[Discovery], kept: &[Discovery]) {
+        let polled_mechanism = |source: &Discovery| match source {
+            Discovery::Http { .. } => Some(crate::http::MECHANISM),
+            Discovery::Refreshed(service) => Some(service.kind.name()),
+            Discovery::Static(_) | Discovery::File { .. } | Discovery::Kubernetes(_) => None,
+        };
+        let kept: Vec<&str> = kept.iter().filter_map(polled_mechanism).collect();
+        for mechanism in removed.iter().filter_map(polled_mechanism) {
+            if !kept.contains(&mechanism) {
+                let label = self.mechanism_label(mechanism);
+                self.metrics.refresh_failures.remove(&label);
+            }
         }
     }
 

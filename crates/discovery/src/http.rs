@@ -13,12 +13,16 @@ use crate::config::TargetGroup;
 use crate::groups::{MAX_BYTES, label_target_groups_with_origin, parse_target_groups_json};
 use crate::{Sender, SourceHealth};
 
+/// The value of the metric label `mechanism`.
+pub(crate) const MECHANISM: &str = "http";
+
 /// A source that polls an HTTP server for target groups.
 pub(crate) struct HttpSource {
     url: Secret,
     refresh_interval: Duration,
     client: HttpClient,
-    failures: Counter,
+    /// The failure counters of all HTTP discovery, and of the job that has this source.
+    failures: [Counter; 2],
     pub(crate) health: SourceHealth,
 }
 
@@ -27,7 +31,7 @@ impl HttpSource {
         url: &Secret,
         refresh_interval: Duration,
         client: HttpClient,
-        failures: Counter,
+        failures: [Counter; 2],
     ) -> Self {
         let refresh_interval = refresh_interval.max(Duration::from_millis(100));
         Self {
@@ -66,7 +70,9 @@ impl HttpSource {
                     sender.send_target_groups(groups).await;
                 }
                 Err(error) => {
-                    self.failures.inc();
+                    for counter in &self.failures {
+                        counter.inc();
+                    }
                     let url = http_client::redact_url(self.url.expose());
                     let error = http_client::Redactor::new(
                         [self.url.expose()],

@@ -257,6 +257,7 @@ impl KubernetesSource {
             client,
             clusters,
             metrics,
+            ..
         } = &self.context;
         loop {
             let outcome = clusters

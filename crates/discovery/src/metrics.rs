@@ -5,11 +5,13 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
-/// The label of metrics that are kept per discovery mechanism.
+/// The labels of metrics that are kept per discovery mechanism and configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct MechanismLabel {
     /// The discovery mechanism: `dns`, `consul`, ….
     pub(crate) mechanism: &'static str,
+    /// The name of the scrape job or of the set of Alertmanagers.
+    pub(crate) config: String,
 }
 
 /// The labels of the counter of Kubernetes watch events.

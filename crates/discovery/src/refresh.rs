@@ -11,10 +11,10 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http_client::HttpConfig;
 use http_client::api::{Api, ApiError};
+use prometheus_client::metrics::counter::Counter;
 
 use crate::config::TargetGroup;
 use crate::context::Context;
-use crate::metrics::MechanismLabel;
 use crate::{
     Sender, SourceHealth, aws, azure, consul, dns, docker, gce, hosting, nomad, openstack,
     registries,
@@ -155,7 +155,7 @@ impl Kind {
 pub(crate) struct RefreshedSource {
     config: Refreshed,
     api: Api,
-    context: Context,
+    failures: Counter,
     pub(crate) health: SourceHealth,
 }
 
@@ -186,8 +186,8 @@ impl RefreshedSource {
 
         Self {
             api: Api::new(&http, &context.client.connection, refresh),
+            failures: context.refresh_failures(config.kind.name()),
             config,
-            context: context.clone(),
             health: SourceHealth::default(),
         }
     }
@@ -244,11 +244,7 @@ impl RefreshedSource {
     async fn report_discovery_failure_and_clear_cached_credentials(&self, error: &ApiError) {
         self.api.clear_credentials().await;
         let mechanism = self.config.kind.name();
-        self.context
-            .metrics
-            .refresh_failures
-            .get_or_create(&MechanismLabel { mechanism })
-            .inc();
+        self.failures.inc();
         let error = http_client::Redactor::new(self.config.kind.server_urls(), &self.config.http)
             .redact_secrets(&error.to_string());
         tracing::error!(%mechanism, %error, "unable to refresh target groups; keeping the known targets");
@@ -343,10 +339,7 @@ pub(crate) mod tests {
             "a container without a network is none"
         );
 
-        let label = MechanismLabel {
-            mechanism: "docker",
-        };
-        let failures = || context.metrics.refresh_failures.get_or_create(&label).get();
+        let failures = || context.refresh_failures("docker").get();
         for error_status in [429, 500, 503] {
             status.store(error_status, Ordering::SeqCst);
             let before = failures();

@@ -42,7 +42,10 @@ impl Source {
                 url,
                 *refresh,
                 HttpClient::new(http, &context.client),
-                context.metrics.http_failures.clone(),
+                [
+                    context.metrics.http_failures.clone(),
+                    context.refresh_failures(http::MECHANISM),
+                ],
             ))),
             Discovery::Kubernetes(config) => {
                 Kind::Kubernetes(Box::new(kubernetes::KubernetesSource::new(config, context)))

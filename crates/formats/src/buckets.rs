@@ -3,6 +3,8 @@
 //!
 //! Quantiles and sums of histograms are in `engine`, and validation is in `ingest`.
 
+use std::collections::BTreeMap;
+
 use model::Histogram;
 use model::histogram::Span;
 
@@ -105,6 +107,55 @@ pub fn reduce_histogram_to_bucket_limit(histogram: &mut Histogram, limit: usize)
         reduce_histogram_resolution(histogram, histogram.schema - 1);
     }
     true
+}
+
+/// Returns the observations that `histogram` has in addition to `earlier`. Returns `None` if it
+/// does not continue `earlier`: a count has decreased, the resolution has increased, or the zero
+/// bucket or the custom bounds differ.
+pub fn histogram_increase(histogram: &Histogram, earlier: &Histogram) -> Option<Histogram> {
+    let mut earlier = earlier.clone();
+    if histogram.custom_values != earlier.custom_values {
+        return None;
+    }
+    reduce_histogram_resolution(&mut earlier, histogram.schema);
+    if histogram.schema != earlier.schema
+        || histogram.zero_threshold.to_bits() != earlier.zero_threshold.to_bits()
+        || histogram.count < earlier.count
+        || histogram.zero_count < earlier.zero_count
+    {
+        return None;
+    }
+
+    let subtract = |later: (&[Span], &[f64]), earlier: (&[Span], &[f64])| {
+        let mut counts: BTreeMap<i64, f64> =
+            iter_bucket_indexes_and_counts(later.0, later.1).collect();
+        for (index, count) in iter_bucket_indexes_and_counts(earlier.0, earlier.1) {
+            *counts.entry(index).or_default() -= count;
+        }
+        if counts.values().any(|count| *count < 0.0) {
+            return None;
+        }
+        build_histogram_bucket_spans(counts)
+    };
+    let (positive_spans, positive_buckets) = subtract(
+        (&histogram.positive_spans, &histogram.positive_buckets),
+        (&earlier.positive_spans, &earlier.positive_buckets),
+    )?;
+    let (negative_spans, negative_buckets) = subtract(
+        (&histogram.negative_spans, &histogram.negative_buckets),
+        (&earlier.negative_spans, &earlier.negative_buckets),
+    )?;
+    Some(Histogram {
+        count: histogram.count - earlier.count,
+        zero_count: histogram.zero_count - earlier.zero_count,
+        sum: histogram.sum - earlier.sum,
+        positive_spans,
+        positive_buckets,
+        negative_spans,
+        negative_buckets,
+        custom_values: histogram.custom_values.clone(),
+        ..*histogram
+    })
 }
 
 /// Returns the finest schema whose bucket growth factor is at least `factor`. A factor of up to 1

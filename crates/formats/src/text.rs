@@ -10,8 +10,9 @@
 //! [`prometheus`] and [`openmetrics`] implement the grammars on top of `scan`. [`labels`] decodes
 //! series text into labels, and [`custom`] converts classic histograms to custom buckets.
 //! [`Template`] reads only the values of an otherwise unchanged exposition, and [`mod@write`]
-//! writes expositions.
+//! writes expositions. [`CreatedLines`] finds the start timestamps of an OpenMetrics text.
 
+mod created;
 pub mod custom;
 pub mod labels;
 mod openmetrics;
@@ -27,6 +28,7 @@ use model::{Exemplar, Labels, LabelsBuilder, MetricKind};
 use crate::DecodeError;
 use scan::Cursor;
 
+pub use created::CreatedLines;
 pub use labels::decode_series_labels;
 pub use template::Template;
 

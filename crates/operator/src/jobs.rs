@@ -13,7 +13,7 @@ use crate::relabel::{
 };
 
 /// The fields that configure the HTTP client and its authentication, in any kind of object.
-const CLIENT_FIELDS: [&str; 13] = [
+pub(crate) const CLIENT_FIELDS: [&str; 13] = [
     "authorization",
     "basicAuth",
     "bearerTokenFile",
@@ -29,7 +29,7 @@ const CLIENT_FIELDS: [&str; 13] = [
     "tlsConfig",
 ];
 /// The fields of monitors and probes that apply to all their jobs.
-const SHARED_JOB_FIELDS: [&str; 14] = [
+pub(crate) const SHARED_JOB_FIELDS: [&str; 14] = [
     "bodySizeLimit",
     "convertClassicHistogramsToNHCB",
     "fallbackScrapeProtocol",
@@ -46,7 +46,7 @@ const SHARED_JOB_FIELDS: [&str; 14] = [
     "targetLimit",
 ];
 /// The fields of an endpoint that have the same name in a scrape job, apart from the case.
-const ENDPOINT_FIELDS: [&str; 6] = [
+pub(crate) const ENDPOINT_FIELDS: [&str; 6] = [
     "honorLabels",
     "honorTimestamps",
     "params",

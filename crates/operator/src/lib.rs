@@ -16,6 +16,7 @@ mod relabel;
 mod secrets;
 #[cfg(test)]
 mod tests;
+mod unused_fields;
 mod watcher;
 
 use serde_json::{Value, json};

@@ -34,9 +34,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// are applied.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
 
-/// Each Prometheus Operator object with the configuration that it was converted to, or the
-/// conversion error.
-type ConvertedObjects = Vec<(ObjectRef, Result<ConvertedObject, String>)>;
+/// Each Prometheus Operator object with the configuration that it was converted to or the
+/// conversion error, and with its fields that have no effect.
+type ConvertedObjects = Vec<(ObjectRef, Result<ConvertedObject, String>, Vec<String>)>;
 
 /// The contents of Secrets and ConfigMaps as they were last read.
 type SecretCache = BTreeMap<SecretRef, BTreeMap<String, String>>;
@@ -106,29 +106,37 @@ impl Operator {
 
     /// Passes each converted Prometheus Operator object, with its display name, to `add_object`. An
     /// object that is invalid, or that `add_object` rejects, is skipped and logged. Without a
-    /// `config`, all objects are forgotten.
+    /// `config`, all objects are forgotten. Returns the fields of the added objects that have no
+    /// effect.
     pub fn merge_operator_objects_into_config(
         &self,
         config: Option<&OperatorConfig>,
         mut add_object: impl FnMut(&str, ConvertedObject, &Access) -> Result<(), String>,
-    ) {
+    ) -> Vec<String> {
         let Some(config) = config else {
             self.objects.lock().clear();
             self.rejected.send_replace(Rejections::new());
             self.object_counts.clear();
-            return;
+            return Vec::new();
         };
 
         let objects = self.objects.lock().clone();
         let count = objects.len();
         let mut rejected = BTreeMap::new();
-        for (object, converted) in objects {
+        let mut inactive = Vec::new();
+        for (object, converted, unused_fields) in objects {
             let title = object.to_string();
             let outcome =
                 converted.and_then(|converted| add_object(&title, converted, &config.access));
             if let Err(reason) = outcome {
                 let reason = self.redact_secrets(&object.namespace, reason);
                 rejected.insert(object, reason);
+            } else {
+                inactive.extend(
+                    unused_fields
+                        .iter()
+                        .map(|field| format!("{field} ({title})")),
+                );
             }
         }
 
@@ -150,6 +158,7 @@ impl Operator {
             }
             std::mem::replace(before, rejected) != *before
         });
+        inactive
     }
 
     /// Redacts Secret values from `reason`. An error can quote them, and more users can read events
@@ -335,6 +344,7 @@ impl Operator {
                         config.allow_files,
                         config.kubelet_service.as_ref(),
                     ),
+                    object.unused_fields(),
                 )
             });
             let converted = converted.collect();

@@ -692,6 +692,10 @@ impl Frontend {
         };
 
         inner.metrics.samples.inc_by(call.budget.samples_read());
+        inner
+            .metrics
+            .stages
+            .observe([queue_time, preparation_time, evaluation_time]);
         let stats = QueryStats {
             timings: Timings {
                 eval_total: (parse_time + preparation_time + evaluation_time).as_secs_f64(),

@@ -54,6 +54,7 @@ mod metrics;
 mod raw;
 mod scheduler;
 mod select_cache;
+mod stage_durations;
 mod stats;
 mod syntax_tree;
 mod tenant_usage;

@@ -7,6 +7,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
+use crate::stage_durations::StageDurations;
+
 /// The metric label for the kind of request, such as `instant`, `range` or `labels`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct KindLabel {
@@ -24,6 +26,7 @@ pub(crate) struct ErrorLabel {
 pub(crate) struct Metrics {
     pub(crate) duration: Family<KindLabel, Histogram, fn() -> Histogram>,
     pub(crate) queue: Histogram,
+    pub(crate) stages: StageDurations,
     pub(crate) failures: Family<ErrorLabel, Counter>,
     pub(crate) samples: Counter,
     pub(crate) running: Gauge,
@@ -44,6 +47,7 @@ impl Metrics {
         let metrics = Self {
             duration: Family::new_with_constructor(new_query_duration_histogram),
             queue: new_query_duration_histogram(),
+            stages: StageDurations::default(),
             failures: Family::default(),
             samples: Counter::default(),
             running: Gauge::default(),
@@ -66,6 +70,7 @@ impl Metrics {
             "Time that queries waited in the queue",
             metrics.queue.clone(),
         );
+        registry.register_collector(Box::new(metrics.stages.clone()));
         registry.register(
             "isobar_query_failures",
             "Failed queries and label requests",

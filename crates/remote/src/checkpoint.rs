@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::cursor::{self, QueueMark};
+use crate::lag::LagMeter;
 use crate::sender::Sender;
 
 /// How often a remote write endpoint's queue position is persisted, unless a flush or another node
@@ -33,6 +34,7 @@ pub(crate) async fn persist_remote_write_cursor_periodically(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_last_checkpoint = false;
     let mut has_failed = false;
+    let mut lag_meter = LagMeter::default();
 
     while !is_last_checkpoint {
         tokio::select! {
@@ -42,13 +44,11 @@ pub(crate) async fn persist_remote_write_cursor_periodically(
         }
 
         let mark = outstanding.progress.queue_resume_position();
-        metrics.set_unacknowledged_samples(
-            outstanding
-                .end
-                .borrow()
-                .samples
-                .saturating_sub(mark.samples),
-        );
+        let end = *outstanding.end.borrow();
+        metrics.set_unacknowledged_samples(end.samples.saturating_sub(mark.samples));
+        let lag = lag_meter.measure(end.samples, mark.samples, Instant::now());
+        let is_behind = lag > destination.settings.batch_send_deadline + CHECKPOINT_INTERVAL;
+        metrics.set_lag(lag, is_behind.then_some(end.max_timestamp));
         if mark != stored {
             let path = cursor::remote_write_cursor_file_path(&dir, &destination.settings.name);
             let written =

@@ -24,6 +24,7 @@ mod config;
 mod cursor;
 mod intake;
 mod journal;
+mod lag;
 mod last_scrape;
 mod lookahead;
 mod metrics;

@@ -1,7 +1,9 @@
 //! Remote write metrics. They have the same names as in Prometheus, because existing alerts use
 //! those names.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -63,6 +65,7 @@ pub(crate) struct Metrics {
     shards: [Family<EndpointLabels, Gauge>; 5],
     desired_shards: Family<EndpointLabels, FloatGauge>,
     unacknowledged: Family<EndpointLabels, Gauge>,
+    lag: Family<EndpointLabels, FloatGauge>,
     order_lost: Family<EndpointReasonLabels, Counter>,
 }
 
@@ -87,6 +90,7 @@ impl Metrics {
             shards: Default::default(),
             desired_shards: Family::default(),
             unacknowledged: Family::default(),
+            lag: Family::default(),
             order_lost: Family::default(),
         };
         metrics.register_metrics(registry);
@@ -108,6 +112,11 @@ impl Metrics {
             "isobar_remote_queue_samples",
             "Samples and histograms that an endpoint has not acknowledged, on disk and in memory",
             self.unacknowledged.clone(),
+        );
+        root.register(
+            "isobar_remote_queue_lag_seconds",
+            "Time for which the oldest sample that an endpoint has not acknowledged has been queued",
+            self.lag.clone(),
         );
         root.register(
             "isobar_remote_queue_order_lost",
@@ -178,7 +187,7 @@ impl Metrics {
         );
         registry.register(
             "queue_highest_timestamp_seconds",
-            "Highest timestamp added to a request",
+            "Highest timestamp that was queued for an endpoint",
             self.highest_queued.clone(),
         );
         registry.register(
@@ -226,6 +235,7 @@ impl Metrics {
         let metrics = EndpointMetrics {
             families: self.clone(),
             labels,
+            highest_batched: Arc::default(),
         };
         for family in metrics
             .families
@@ -235,6 +245,15 @@ impl Metrics {
             .chain(&metrics.families.retried)
         {
             drop(family.get_or_create(&metrics.labels));
+        }
+        drop(self.highest_sent.get_or_create(&metrics.labels));
+        for family in &self.pending {
+            drop(family.get_or_create(&metrics.labels));
+        }
+        for family in &self.dropped {
+            for reason in crate::sender::DROP_REASONS {
+                drop(family.get_or_create(&metrics.labels_with_reason(reason)));
+            }
         }
         for reason in crate::order::ORDER_LOST_REASONS {
             drop(
@@ -251,6 +270,8 @@ impl Metrics {
 pub(crate) struct EndpointMetrics {
     families: Metrics,
     labels: EndpointLabels,
+    /// The highest timestamp that was put into a request, in milliseconds.
+    highest_batched: Arc<AtomicI64>,
 }
 
 impl EndpointMetrics {
@@ -340,11 +361,29 @@ impl EndpointMetrics {
         }
     }
 
-    pub(crate) fn set_highest_queued_timestamp(&self, max_timestamp: i64) {
-        self.families
+    /// Records the highest timestamp of a new request, in milliseconds.
+    pub(crate) fn record_batched_timestamp(&self, max_timestamp: i64) {
+        self.highest_batched
+            .fetch_max(max_timestamp, Ordering::Relaxed);
+        let highest = self.families.highest_queued.get_or_create(&self.labels);
+        highest.set(highest.get().max(max_timestamp as f64 / 1000.0));
+    }
+
+    /// Sets the endpoint's lag. While it is behind, `highest_on_disk` is the highest timestamp in
+    /// the queue, which then counts as queued: alerts written for Prometheus compare it with the
+    /// highest one sent. At other times it does not, because relabelling may drop those samples.
+    pub(crate) fn set_lag(&self, lag: Duration, highest_on_disk: Option<i64>) {
+        let families = &self.families;
+        families
+            .lag
+            .get_or_create(&self.labels)
+            .set(lag.as_secs_f64());
+        let batched = self.highest_batched.load(Ordering::Relaxed);
+        let highest = batched.max(highest_on_disk.unwrap_or(0));
+        families
             .highest_queued
             .get_or_create(&self.labels)
-            .set(max_timestamp as f64 / 1000.0);
+            .set(highest as f64 / 1000.0);
     }
 
     /// Sets the number of samples that the endpoint has not acknowledged, on disk and in memory.
@@ -393,6 +432,7 @@ impl EndpointMetrics {
             &families.highest_queued,
             &families.highest_sent,
             &families.desired_shards,
+            &families.lag,
         ] {
             family.remove(&self.labels);
         }

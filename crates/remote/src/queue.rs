@@ -388,7 +388,7 @@ impl Queue {
         self.sender.metrics.adjust_pending_data_gauges(counts, 1);
         self.sender
             .metrics
-            .set_highest_queued_timestamp(shard.max_timestamp);
+            .record_batched_timestamp(shard.max_timestamp);
         Some(OutgoingRequest {
             body: shard.builder.take_encoded_request(),
             counts,

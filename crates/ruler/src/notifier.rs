@@ -12,7 +12,7 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use discovery::TargetGroup;
+use discovery::{Discovery, TargetGroup};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
 use http_client::{OutboundRequest, RequestClient, Secret};
@@ -37,6 +37,9 @@ const PATH_LABEL: &str = "__alerts_path__";
 const JSON_CONTENT_TYPE: &str = "application/json";
 /// How long a node keeps sending queued alerts during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the metrics of an Alertmanager outlive its sender. When a reload changes its set,
+/// service discovery finds it again within this time, and its counters continue.
+const METRICS_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The maximum number of response bytes that are read, so that the connection can be reused.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
@@ -187,6 +190,15 @@ fn relabel_alertmanagers(
     (kept, dropped)
 }
 
+/// Returns whether `set` is more than the empty list of targets in Prometheus's example
+/// configuration.
+fn may_find_alertmanagers(set: &AlertmanagerSet) -> bool {
+    set.discovery.iter().any(|source| match source {
+        Discovery::Static(groups) => groups.iter().any(|group| !group.targets.is_empty()),
+        _ => true,
+    })
+}
+
 /// Applies `rules` to the labels of an alert. Returns `None` if the alert is dropped.
 fn relabel_alert(rules: &[model::relabel::Rule], labels: &Labels) -> Option<Labels> {
     if rules.is_empty() {
@@ -256,14 +268,20 @@ impl Alertmanagers {
         let mut old: Vec<Arc<RunningSet>> = previous.sets.clone();
         let mut sets = Vec::new();
 
-        for (config, client) in prepared.config.sets.into_iter().zip(prepared.clients) {
+        let is_expected = prepared.config.sets.iter().any(may_find_alertmanagers);
+        self.metrics.expected.set(i64::from(is_expected));
+
+        let configs = prepared.config.sets.into_iter().zip(prepared.clients);
+        for (number, (config, client)) in configs.enumerate() {
             if let Some(index) = old.iter().position(|set| set.config == config) {
                 sets.push(old.swap_remove(index));
                 continue;
             }
 
             let stop = CancellationToken::new();
-            let groups = discovery.subscribe_to_discovered_targets(&config.discovery, stop.clone());
+            let groups = discovery
+                .for_config(&format!("config-{number}"))
+                .subscribe_to_discovered_targets(&config.discovery, stop.clone());
             let set = Arc::new(RunningSet {
                 config,
                 client,
@@ -345,7 +363,13 @@ impl Alertmanagers {
         let task_endpoint = Arc::clone(&endpoint);
         self.tasks.spawn(async move {
             this.send_queued_alerts_until_stopped(&set, &task_endpoint)
-                .await
+                .await;
+            // A task of its own, because a shutdown waits for the senders.
+            tokio::spawn(async move {
+                tokio::time::sleep(METRICS_GRACE_PERIOD).await;
+                this.metrics
+                    .release_alertmanager_metrics(&task_endpoint.display_url);
+            });
         });
         endpoint
     }
@@ -511,9 +535,6 @@ impl Alertmanagers {
                 }
             }
         }
-
-        self.metrics
-            .remove_alertmanager_metrics(&endpoint.display_url);
     }
 
     /// Returns the URLs of the active Alertmanagers, and of those that relabelling dropped.

@@ -13,7 +13,9 @@ use formats::buckets::{
 use formats::negotiate::ExpositionFormat;
 use formats::protobuf::{self, HistogramOptions, Item, ParsedExemplar, Value};
 use formats::text::custom::{ConvertedEntry, CustomBucketsParser};
-use formats::text::{Entry, ExemplarEntry, Parser, SeriesEntry, TextFormat, decode_series_labels};
+use formats::text::{
+    CreatedLines, Entry, ExemplarEntry, Parser, SeriesEntry, TextFormat, decode_series_labels,
+};
 use model::relabel::{NameScheme, apply_relabel_rules};
 use model::seam::{BatchSeries, Shared};
 use model::{
@@ -24,6 +26,7 @@ use model::{
 use crate::cache::{MAX_LABEL_BYTES, SeriesCache, SeriesResolution};
 use crate::config::JobConfig;
 use crate::fast_path::{CachedBody, SampleLines};
+use crate::options::Features;
 
 /// How far a sample's timestamp may be ahead of the scrape time, in milliseconds. Later samples are
 /// rejected.
@@ -109,8 +112,8 @@ pub(crate) struct ScrapeInput<'a> {
     pub(crate) histograms: HistogramOptions,
     /// The target's labels.
     pub(crate) target: &'a Labels,
-    /// Whether series get the labels `__type__` and `__unit__`.
-    pub(crate) type_and_unit_labels: bool,
+    /// The feature flags that change which samples the body yields.
+    pub(crate) features: Features,
 }
 
 /// Parses a scraped body into samples. Starts a new scrape in the target's series `cache`, unless
@@ -134,6 +137,8 @@ pub(crate) fn parse_scrape_into_samples(
         samples: Vec::with_capacity(capacity),
         ..AppendStats::default()
     };
+    let has_created_lines =
+        input.features.created_lines_as_starts && input.format == ExpositionFormat::OpenMetrics;
     let mut reader = BodyReader {
         job,
         input,
@@ -143,7 +148,10 @@ pub(crate) fn parse_scrape_into_samples(
         series: Vec::with_capacity(capacity),
         lines: None,
         builder: LabelsBuilder::new(),
-        family: input.type_and_unit_labels.then(Family::default),
+        family: input.features.type_and_unit_labels.then(Family::default),
+        created: has_created_lines
+            .then(|| CreatedLines::collect(input.body))
+            .flatten(),
         limit_error: None,
     };
 
@@ -182,6 +190,8 @@ struct BodyReader<'a> {
     builder: LabelsBuilder,
     /// The metric family of the latest metadata; `None` unless type and unit labels are enabled.
     family: Option<Family>,
+    /// The body's `_created` lines; `None` if it has none, or if they count as samples.
+    created: Option<CreatedLines>,
     /// The error of a sample or bucket limit that was exceeded. It fails the scrape, but the body
     /// is still parsed to the end.
     limit_error: Option<AppendError>,
@@ -257,7 +267,9 @@ impl BodyReader<'_> {
         }
 
         let mut parser = parser;
-        self.lines = Some(SampleLines::default());
+        // The fast path reads only values, so it would lose start timestamps.
+        let has_starts = self.created.is_some() || self.input.features.synthesize_starts;
+        self.lines = (!has_starts).then(SampleLines::default);
         while let Some(entry) = parser.next()? {
             let samples_before = self.out.samples.len();
             self.append_exposition_entry(&entry)?;
@@ -284,14 +296,19 @@ impl BodyReader<'_> {
                     histogram,
                     timestamp,
                     exemplars,
-                } => self.append_sample(ScrapedSample {
-                    series: &series,
-                    kind: MetricKind::Unknown,
-                    value: Value::Histogram(Arc::new(histogram)),
-                    timestamp,
-                    start: 0,
-                    exemplars: Exemplars::Texts(exemplars),
-                })?,
+                } => {
+                    let start = self.created.as_mut().map_or(0, |created| {
+                        created.start_timestamp(&series, MetricKind::Histogram)
+                    });
+                    self.append_sample(ScrapedSample {
+                        series: &series,
+                        kind: MetricKind::Unknown,
+                        value: Value::Histogram(Arc::new(histogram)),
+                        timestamp,
+                        start,
+                        exemplars: Exemplars::Texts(exemplars),
+                    })?;
+                }
             }
         }
         Ok(())
@@ -299,24 +316,12 @@ impl BodyReader<'_> {
 
     fn append_exposition_entry(&mut self, entry: &Entry<'_>) -> Result<(), AppendError> {
         match entry {
-            Entry::Series(SeriesEntry {
-                series,
-                kind,
-                value,
-                timestamp,
-                exemplar,
-            }) => {
-                return self.append_sample(ScrapedSample {
-                    series,
-                    kind: *kind,
-                    value: Value::Float(*value),
-                    timestamp: *timestamp,
-                    start: 0,
-                    exemplars: Exemplars::Text(*exemplar),
-                });
-            }
+            Entry::Series(entry) => return self.append_sample_line(entry),
             Entry::Type { family, kind } => {
                 let name = family.to_unescaped();
+                if self.input.features.synthesize_starts {
+                    self.cache.start_synthesis.begin_family(&name, *kind);
+                }
                 if let Some(family) = &mut self.family {
                     family.switch_to_metric_family(&name).kind = *kind;
                 }
@@ -352,6 +357,24 @@ impl BodyReader<'_> {
         Ok(())
     }
 
+    fn append_sample_line(&mut self, entry: &SeriesEntry<'_>) -> Result<(), AppendError> {
+        let mut start = 0;
+        if let Some(created) = &mut self.created {
+            if created.is_created_line(entry) {
+                return Ok(());
+            }
+            start = created.start_timestamp(entry.series, entry.kind);
+        }
+        self.append_sample(ScrapedSample {
+            series: entry.series,
+            kind: entry.kind,
+            value: Value::Float(entry.value),
+            timestamp: entry.timestamp,
+            start,
+            exemplars: Exemplars::Text(entry.exemplar),
+        })
+    }
+
     fn append_protobuf_body(&mut self) -> Result<(), AppendError> {
         protobuf::parse_exposition(self.input.body, self.input.histograms, |item| match item {
             Item::Family {
@@ -360,6 +383,9 @@ impl BodyReader<'_> {
                 help,
                 unit,
             } => {
+                if self.input.features.synthesize_starts {
+                    self.cache.start_synthesis.begin_family(name, kind);
+                }
                 if let Some(family) = &mut self.family {
                     family.switch_to_metric_family(name).kind = kind;
                     unit.clone_into(&mut family.unit);
@@ -485,16 +511,25 @@ impl BodyReader<'_> {
             }
         };
 
+        let (value, start) = if self.input.features.synthesize_starts && sample.start == 0 {
+            match self.cache.synthesize_start(&labels, timestamp, value) {
+                Some(adjusted) => adjusted,
+                None => return Ok(()),
+            }
+        } else {
+            (value, sample.start)
+        };
+
         let first_sample = self.out.samples.len();
         let first_histogram = self.out.histograms.len();
         match value {
             Value::Float(value) => {
                 self.out.samples.push(Sample { timestamp, value });
-                self.out.starts.push(sample.start);
+                self.out.starts.push(start);
             }
             Value::Histogram(histogram) => {
                 self.out.histograms.push((timestamp, histogram));
-                self.out.histogram_starts.push(sample.start);
+                self.out.histogram_starts.push(start);
             }
         }
 

@@ -11,11 +11,13 @@ use std::hash::BuildHasher as _;
 use std::ops::Range;
 use std::sync::Arc;
 
+use formats::protobuf::Value;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use model::seam::{BatchSeries, Shared};
 use model::{Labels, MetricKind, MetricMetadata};
 
 use crate::fast_path::{CachedBody, FastPathTemplate};
+use crate::start_synthesis::StartSynthesis;
 
 /// The maximum total size in bytes of the labels of one target's series. Target labels are added to
 /// every series, so without this limit a hostile target could exhaust the node's memory with a body
@@ -76,6 +78,8 @@ pub(crate) struct SeriesCache {
     /// The body and series of the previous scrape, if they can be reused so that only the sample
     /// values of the next scrape need parsing.
     previous_scrape_for_fast_parsing: Option<FastPathTemplate>,
+    /// The synthesized start timestamps; empty unless that feature is enabled.
+    pub(crate) start_synthesis: StartSynthesis,
 }
 
 struct Metadata {
@@ -267,6 +271,7 @@ impl SeriesCache {
 
         if flush || forced {
             std::mem::swap(&mut self.order, &mut self.new_order);
+            self.start_synthesis.evict_unseen_series();
             let scrape = self.scrape_number;
             self.metadata
                 .retain(|_, metadata| scrape - metadata.last_scrape <= METADATA_RETENTION_SCRAPES);
@@ -311,6 +316,17 @@ impl SeriesCache {
             self.index.insert_unique(rehash(&slot), slot, rehash);
         }
         self.index.shrink_to_fit(rehash);
+    }
+
+    /// Calls [`StartSynthesis::adjust_sample`] for the series whose labels are at `labels`.
+    pub(crate) fn synthesize_start(
+        &mut self,
+        labels: &Range<u32>,
+        timestamp: i64,
+        value: Value,
+    ) -> Option<(Value, i64)> {
+        let labels = &self.label_bytes[labels.start as usize..labels.end as usize];
+        self.start_synthesis.adjust_sample(labels, timestamp, value)
     }
 
     /// Records that the scrape exposed metadata for the metric `family`. Calls `update` on the

@@ -168,7 +168,7 @@ mod tests {
                 timestamp,
                 histograms: HistogramOptions::default(),
                 target: &self.target,
-                type_and_unit_labels: false,
+                features: crate::Features::default(),
             };
 
             let (mut appended, result) =

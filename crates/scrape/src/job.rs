@@ -6,6 +6,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use discovery::Discovery;
 use http_client::HttpClient;
 use model::text::mask_url_passwords;
+use prometheus_client::metrics::gauge::Gauge;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::JobConfig;
@@ -53,6 +54,8 @@ pub(crate) struct PoolShared {
     pub(crate) name: String,
     pub(crate) runtime: ArcSwap<JobRuntime>,
     pub(crate) job_wide_scrape_error: ArcSwapOption<String>,
+    /// The number of metric families with metadata, summed over the targets of this node.
+    pub(crate) metadata_entries: Gauge,
 }
 
 impl PoolShared {
@@ -62,6 +65,7 @@ impl PoolShared {
             name: job.job_name.clone(),
             runtime: ArcSwap::from_pointee(JobRuntime::new(job, shared)),
             job_wide_scrape_error: ArcSwapOption::empty(),
+            metadata_entries: Gauge::default(),
         })
     }
 

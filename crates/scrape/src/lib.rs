@@ -46,6 +46,7 @@ mod schedule;
 mod self_scrape;
 mod sharding;
 mod shared;
+mod start_synthesis;
 mod target;
 mod target_loop;
 
@@ -53,7 +54,7 @@ pub use config::{Config, DEFAULT_BODY_LIMIT, Escaping, JobConfig};
 pub use error::ScrapeError;
 pub use formats::negotiate::ScrapeProtocol;
 pub use manager::Manager;
-pub use options::{ExternalUrl, Options};
+pub use options::{ExternalUrl, Features, Options};
 pub use self_scrape::{OwnMetrics, SelfScrapeResponse};
 pub use sharding::CoordinationStore;
 pub use target::build_and_relabel_target_labels;

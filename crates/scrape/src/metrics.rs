@@ -1,5 +1,7 @@
 //! Scrape metrics, with upstream's names where dashboards use them.
 
+use std::time::Duration;
+
 use model::seam::{RejectReason, WriteReport};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -13,6 +15,62 @@ use prometheus_client::registry::Registry;
 pub(crate) struct JobLabel {
     /// The name of the scrape job.
     pub(crate) scrape_job: String,
+}
+
+impl JobLabel {
+    /// Returns the labels by which Prometheus's discovery metrics name the job.
+    fn as_discovery_labels(&self) -> [(&'static str, String); 2] {
+        [
+            ("config", self.scrape_job.clone()),
+            ("name", "scrape".into()),
+        ]
+    }
+}
+
+/// One target's part of a gauge that is a sum over targets. Dropping it subtracts the part.
+pub(crate) struct GaugeShare {
+    gauge: Gauge,
+    value: i64,
+}
+
+impl GaugeShare {
+    pub(crate) fn new(gauge: &Gauge) -> Self {
+        Self {
+            gauge: gauge.clone(),
+            value: 0,
+        }
+    }
+
+    pub(crate) fn set(&mut self, value: usize) {
+        let previous = std::mem::replace(&mut self.value, value as i64);
+        self.gauge.inc_by(self.value - previous);
+    }
+}
+
+impl Drop for GaugeShare {
+    fn drop(&mut self) {
+        self.gauge.dec_by(self.value);
+    }
+}
+
+/// Durations of which only the sum and the count are exported. Prometheus has summaries for them,
+/// of which its dashboards read no quantiles.
+type Durations<Labels> = Family<Labels, Histogram, fn() -> Histogram>;
+
+fn histogram_without_buckets() -> Histogram {
+    Histogram::new([])
+}
+
+/// Formats a scrape interval as Go formats a duration: `500ms`, `15s`, `1m0s`.
+fn format_interval_label(interval: Duration) -> String {
+    let ms = interval.as_millis() as u64;
+    let seconds = (ms % 60_000) as f64 / 1000.0;
+    match (ms / 3_600_000, ms / 60_000 % 60) {
+        _ if ms < 1000 => format!("{ms}ms"),
+        (0, 0) => format!("{seconds}s"),
+        (0, minutes) => format!("{minutes}m{seconds}s"),
+        (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
+    }
 }
 
 /// The reason why a scrape was dropped without being stored.
@@ -59,6 +117,11 @@ pub(crate) struct Metrics {
     pub(crate) targets: Family<JobLabel, Gauge>,
     pub(crate) syncs: Family<JobLabel, Counter>,
     pub(crate) sync_failures: Family<JobLabel, Counter>,
+    pub(crate) sync_lengths: Durations<JobLabel>,
+    interval_lengths: Durations<[(&'static str, String); 1]>,
+    pub(crate) metadata_entries: Family<JobLabel, Gauge>,
+    discovered_targets: Family<[(&'static str, String); 2], Gauge>,
+    target_limit_exceeded: Family<JobLabel, Gauge>,
 }
 
 impl Metrics {
@@ -86,9 +149,15 @@ impl Metrics {
             targets: Family::default(),
             syncs: Family::default(),
             sync_failures: Family::default(),
+            sync_lengths: Family::new_with_constructor(histogram_without_buckets),
+            interval_lengths: Family::new_with_constructor(histogram_without_buckets),
+            metadata_entries: Family::default(),
+            discovered_targets: Family::default(),
+            target_limit_exceeded: Family::default(),
         };
 
         metrics.register_scrape_metrics(registry);
+        metrics.register_job_metrics(registry);
         for reason in [
             DropReason::BufferFull,
             DropReason::Rejected,
@@ -193,6 +262,14 @@ impl Metrics {
             self.duration.clone(),
         );
         registry.register(
+            "prometheus_target_interval_length_seconds",
+            "Actual intervals between scrapes",
+            self.interval_lengths.clone(),
+        );
+    }
+
+    fn register_job_metrics(&self, registry: &mut Registry) {
+        registry.register(
             "prometheus_target_scrape_pool_targets",
             "Current number of targets in this scrape pool",
             self.targets.clone(),
@@ -207,6 +284,58 @@ impl Metrics {
             "Total number of target sync failures",
             self.sync_failures.clone(),
         );
+        registry.register(
+            "prometheus_target_sync_length_seconds",
+            "Time taken to apply the results of service discovery to a scrape pool",
+            self.sync_lengths.clone(),
+        );
+        registry.register(
+            "prometheus_target_metadata_cache_entries",
+            "Metric families with metadata, summed over the targets of a scrape pool",
+            self.metadata_entries.clone(),
+        );
+        registry.register(
+            "prometheus_sd_discovered_targets",
+            "Current number of discovered targets, before relabelling",
+            self.discovered_targets.clone(),
+        );
+        registry.register(
+            "isobar_scrape_target_limit_exceeded",
+            "Whether all scrapes of a job fail because it has more targets than target_limit",
+            self.target_limit_exceeded.clone(),
+        );
+    }
+
+    /// Returns the histogram of the actual intervals of the targets with the configured `interval`.
+    pub(crate) fn interval_lengths(&self, interval: Duration) -> Histogram {
+        self.interval_lengths
+            .get_or_create_owned(&[("interval", format_interval_label(interval))])
+    }
+
+    /// Sets the gauges of a job whose service discovery runs on this node.
+    pub(crate) fn set_discovery_gauges(&self, job: &JobLabel, targets: usize, exceeds_limit: bool) {
+        self.discovered_targets
+            .get_or_create(&job.as_discovery_labels())
+            .set(targets as i64);
+        self.target_limit_exceeded
+            .get_or_create(job)
+            .set(i64::from(exceeds_limit));
+    }
+
+    /// Removes the gauges of a job whose service discovery no longer runs on this node.
+    pub(crate) fn remove_discovery_gauges(&self, job: &JobLabel) {
+        self.discovered_targets.remove(&job.as_discovery_labels());
+        self.target_limit_exceeded.remove(job);
+    }
+
+    /// Removes all series of a job that is no longer configured.
+    pub(crate) fn remove_job(&self, job: &JobLabel) {
+        self.remove_discovery_gauges(job);
+        self.targets.remove(job);
+        self.syncs.remove(job);
+        self.sync_failures.remove(job);
+        self.sync_lengths.remove(job);
+        self.metadata_entries.remove(job);
     }
 
     pub(crate) fn dropped_scrapes_counter(&self, reason: DropReason) -> Counter {
@@ -215,10 +344,13 @@ impl Metrics {
             .clone()
     }
 
-    /// Counts the samples of a scrape that storage rejected.
+    /// Counts the samples of a scrape that storage rejected. Exemplars do not count, because
+    /// healthy targets keep exposing old ones.
     pub(crate) fn count_rejections(&self, written: &WriteReport) {
         for (reason, count) in &written.rejected {
-            self.rejected.inc_by(*count);
+            if !reason.is_exemplar_reason() {
+                self.rejected.inc_by(*count);
+            }
             match reason {
                 RejectReason::DuplicateTimestamp => self.duplicates.inc_by(*count),
                 RejectReason::OutOfOrder => self.out_of_order.inc_by(*count),
@@ -228,5 +360,19 @@ impl Metrics {
                 _ => 0,
             };
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interval_labels_are_formatted_as_in_prometheus() {
+        let label = |ms| format_interval_label(Duration::from_millis(ms));
+        assert_eq!(
+            [500, 1500, 15_000, 60_000, 3_630_000].map(label),
+            ["500ms", "1.5s", "15s", "1m0s", "1h0m30s"]
+        );
     }
 }

@@ -24,14 +24,25 @@ pub struct Options {
     pub external_url: Option<ExternalUrl>,
     /// Value of the `User-Agent` header.
     pub user_agent: String,
-    /// Whether series get the labels `__type__` and `__unit__` of their family.
-    pub type_and_unit_labels: bool,
+    /// The feature flags that change which samples a scrape yields.
+    pub features: Features,
     /// The source of this node's metrics, for jobs that set [`crate::JobConfig::own`].
     pub own_metrics: Option<OwnMetrics>,
     /// The remote write queue. It receives each scrape once, whether or not storage is available.
     pub forward: Option<Arc<dyn SampleSink>>,
     /// The memory limit in bytes for scrapes that wait for storage.
     pub buffer_bytes: usize,
+}
+
+/// The feature flags that change which samples a scrape yields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Features {
+    /// Whether series get the labels `__type__` and `__unit__` of their family.
+    pub type_and_unit_labels: bool,
+    /// Whether the `_created` lines of OpenMetrics are start timestamps instead of samples.
+    pub created_lines_as_starts: bool,
+    /// Whether counters without a start timestamp get one, and count from their first scrape.
+    pub synthesize_starts: bool,
 }
 
 /// The scheme, host and port under which a node is reachable from outside.
@@ -54,7 +65,7 @@ impl Default for Options {
             offset_seed: 0,
             external_url: None,
             user_agent: http_client::USER_AGENT.into(),
-            type_and_unit_labels: false,
+            features: Features::default(),
             own_metrics: None,
             forward: None,
             buffer_bytes: DEFAULT_BUFFER_BYTES,

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use discovery::{Source, SourceHealth, TargetGroup, Update};
+use discovery::{Discovery, Source, SourceHealth, TargetGroup, Update};
 use model::{Labels, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -39,10 +39,11 @@ impl PreparedJob {
     /// job does not stop the others.
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
         let runtime = JobRuntime::new(job, shared);
+        let context = shared.discovery.for_config(&job.job_name);
         let sources: Vec<Source> = job
             .discovery
             .iter()
-            .map(|d| Source::new(d, &shared.discovery))
+            .map(|d| Source::new(d, &context))
             .collect();
         let checks = sources.iter().map(Source::check_client_config);
         for error in std::iter::once(runtime.client.check_config_is_usable())
@@ -123,7 +124,13 @@ impl Pool {
     /// Creates the pool of a job and starts its background tasks.
     pub(crate) fn start_scrape_pool(prepared: PreparedJob, shared: &Arc<Shared>) -> Arc<Self> {
         let PreparedJob { runtime, sources } = prepared;
+        let label = JobLabel {
+            scrape_job: runtime.job.job_name.clone(),
+        };
+        // Export the counter from 0, so that `increase` sees its first failure.
+        drop(shared.metrics.sync_failures.get_or_create(&label));
         let pool_shared = Arc::new(PoolShared {
+            metadata_entries: shared.metrics.metadata_entries.get_or_create_owned(&label),
             name: runtime.job.job_name.clone(),
             runtime: ArcSwap::from_pointee(runtime),
             job_wide_scrape_error: ArcSwapOption::empty(),
@@ -186,6 +193,7 @@ impl Pool {
         let old = self.job_config();
         let new = Arc::clone(&runtime.job);
         self.pool_shared.runtime.store(Arc::new(runtime));
+        self.remove_discovery_metrics(&old, &new.discovery);
 
         // Unchanged discovery sources are restarted too, but keep their target groups until they
         // deliver new ones.
@@ -220,10 +228,14 @@ impl Pool {
         let mut state = self.state.lock();
         state.stop_discovery.cancel();
         self.retain_targets(&mut state, |_, _| false);
-        let label = self.job_label();
-        self.shared.metrics.targets.remove(&label);
-        self.shared.metrics.syncs.remove(&label);
-        self.shared.metrics.sync_failures.remove(&label);
+        self.shared.metrics.remove_job(&self.job_label());
+        self.remove_discovery_metrics(&self.job_config(), &[]);
+    }
+
+    /// Removes the metrics of the discovery mechanisms of `job`, except those in `kept`.
+    fn remove_discovery_metrics(&self, job: &JobConfig, kept: &[Discovery]) {
+        let context = self.shared.discovery.for_config(&job.job_name);
+        context.remove_refresh_metrics(&job.discovery, kept);
     }
 
     /// Replaces the running discovery sources with `sources`, whose initial groups are `groups`.
@@ -281,11 +293,12 @@ impl Pool {
         let label = self.job_label();
         let metrics = &self.shared.metrics;
         let mut state = self.state.lock();
-        if state.discovery_fingerprint.is_none() {
-            // Another node has taken over service discovery for this job.
+        if state.discovery_fingerprint.is_none() || self.stopped.is_cancelled() {
+            // Another node has taken over service discovery for this job, or the job was removed.
             return;
         }
 
+        let started = self.shared.clock.monotonic_time();
         let mut wanted: HashMap<u64, Arc<Target>> = HashMap::new();
         let mut dropped = Vec::new();
         let mut dropped_count = 0usize;
@@ -317,6 +330,9 @@ impl Pool {
         if exceeds_limit {
             metrics.target_limit.inc();
         }
+        let groups = state.groups.iter().flatten().flatten();
+        let discovered = groups.map(|group| group.targets.len()).sum();
+        metrics.set_discovery_gauges(&label, discovered, exceeds_limit);
         let limit = job.target_limit;
         let limit_error = || {
             Arc::new(format!(
@@ -349,6 +365,11 @@ impl Pool {
 
         self.update_target_gauge(&state);
         metrics.syncs.get_or_create(&label).inc();
+        let length = self.shared.clock.monotonic_time().saturating_sub(started);
+        metrics
+            .sync_lengths
+            .get_or_create(&label)
+            .observe(length.as_secs_f64());
         drop(state);
         self.changes.send_modify(|count| *count += 1);
     }

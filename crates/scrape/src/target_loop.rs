@@ -25,6 +25,7 @@ use crate::buffer::{Delivery, store_and_forward_scraped_samples};
 use crate::cache::SeriesCache;
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
 use crate::job::{JobRuntime, PoolShared};
+use crate::metrics::GaugeShare;
 use crate::report::{
     ExtraReport, Report, ReportLabels, build_scrape_batch, build_target_staleness_batch,
 };
@@ -227,6 +228,8 @@ impl TargetLoop {
         // If the target can move between nodes, its series must be marked stale on its removal even
         // if this loop never scrapes it, because another node may have scraped it before.
         let mut needs_end_marker = self.ownership.bucket.is_some();
+        let intervals = self.shared.metrics.interval_lengths(self.target.interval);
+        let mut last_started = None;
         loop {
             tokio::select! {
                 biased;
@@ -241,6 +244,11 @@ impl TargetLoop {
             if self.ownership.has_ownership_ended_by(due) || self.shared.pending_writes.is_closed()
             {
                 return;
+            }
+
+            let started = clock.monotonic_time();
+            if let Some(last) = last_started.replace(started) {
+                intervals.observe(started.saturating_sub(last).as_secs_f64());
             }
 
             let timestamp = schedule.aligned_scrape_timestamp(now);
@@ -348,6 +356,8 @@ pub(crate) struct Scraper {
     oversize_backoff: OversizeBackoff,
     /// The reasons why samples of the last scrape were rejected. A change is logged.
     last_reject_reasons: Vec<RejectReason>,
+    /// This target's part of the job's number of metadata entries.
+    metadata_entries: GaugeShare,
 }
 
 /// The parsed samples or the error of one fetch, and the size of the body.
@@ -374,6 +384,7 @@ impl Scraper {
             report_labels,
             oversize_backoff: OversizeBackoff::default(),
             last_reject_reasons: Vec::new(),
+            metadata_entries: GaugeShare::new(&target_loop.pool.metadata_entries),
             runtime,
         })
     }
@@ -459,6 +470,7 @@ impl Scraper {
             || self.health.lock().metadata.len() != self.cache.metadata_family_count()
         {
             let metadata = self.cache.all_metadata();
+            self.metadata_entries.set(metadata.len());
             self.health.lock().metadata = metadata;
         }
 
@@ -636,7 +648,7 @@ impl Scraper {
         }
 
         let metrics = self.shared.metrics.clone();
-        let type_and_unit_labels = self.shared.options.type_and_unit_labels;
+        let features = self.shared.options.features;
         let parse = move |cache: &mut SeriesCache, target: &Target, response: &FetchResponse| {
             let input = ScrapeInput {
                 body: &response.body,
@@ -644,7 +656,7 @@ impl Scraper {
                 timestamp,
                 histograms: target.histograms,
                 target: &target.labels,
-                type_and_unit_labels,
+                features,
             };
             let (appended, result) = parse_scrape_into_samples(&input, &job, cache);
             let error = result.err().map(|error| {

@@ -1,5 +1,8 @@
-//! Storage metrics, all prefixed with `isobar_storage_`.
+//! Storage metrics, and the names that Prometheus's TSDB has for some of them.
 
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -199,5 +202,48 @@ impl Metrics {
             sub.register(name, help, counter.clone());
         }
         metrics
+    }
+
+    /// Registers the metrics that Prometheus's dashboards and alerts read a second time, under
+    /// their names there.
+    pub(crate) fn register_tsdb_names(&self, registry: &mut Registry) {
+        registry.register(
+            "prometheus_tsdb_head_series",
+            "Active series in the replicas on this node",
+            self.series.clone(),
+        );
+        registry.register(
+            "prometheus_tsdb_head_series_created",
+            "Series created in the replicas on this node",
+            self.series_created.clone(),
+        );
+        registry.register(
+            "prometheus_tsdb_compactions_failed",
+            "Attempts to write a day file that failed",
+            self.day_file_failures.clone(),
+        );
+        registry.register_collector(Box::new(AppendedSamples([
+            ("float", self.samples.clone()),
+            ("histogram", self.histograms.clone()),
+        ])));
+    }
+}
+
+/// Exports the counters of stored floats and histograms as one family with the label `type`.
+#[derive(Debug)]
+struct AppendedSamples([(&'static str, Counter); 2]);
+
+impl Collector for AppendedSamples {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let mut family = encoder.encode_descriptor(
+            "prometheus_tsdb_head_samples_appended",
+            "Samples stored in the replicas on this node",
+            None,
+            MetricType::Counter,
+        )?;
+        for (kind, counter) in &self.0 {
+            counter.encode(family.encode_family(&[("type", *kind)])?)?;
+        }
+        Ok(())
     }
 }

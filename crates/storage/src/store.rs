@@ -44,6 +44,12 @@ pub struct StoreConfig {
     /// The value of `--query.lookback-delta` in ms. A series counts as continued after a staleness
     /// marker if a sample follows within this time. Default 5 min.
     pub lookback_ms: i64,
+    /// Whether the shards that this node leads add a zero at the start timestamp of each new or
+    /// reset counter. Default false.
+    pub adds_zeros_at_start: bool,
+    /// Whether the store also exports its metrics under the names of Prometheus's TSDB. On a node
+    /// that stores no samples, they would look like stalled ingestion. Default false.
+    pub exports_tsdb_metrics: bool,
     /// How long after the end of a day its label index is sealed, in ms. Default 2 h.
     pub late_window_ms: i64,
     /// The maximum number of exemplars kept for queries, shared fairly among the node's shards.
@@ -65,6 +71,8 @@ impl Default for StoreConfig {
             max_out_of_order_samples: 1_000_000,
             out_of_order_window_ms: None,
             lookback_ms: 300_000,
+            adds_zeros_at_start: false,
+            exports_tsdb_metrics: false,
             late_window_ms: 2 * 3_600_000,
             max_exemplars: 100_000,
             log: None,
@@ -169,6 +177,9 @@ impl Store {
         // failure does not register them twice.
         let meta = MetaTable::open(Arc::clone(&kv))?;
         let metrics = Metrics::new(registry);
+        if config.exports_tsdb_metrics {
+            metrics.register_tsdb_names(registry);
+        }
         let shared = SharedResources {
             page_cache: PageCache::new(config.cache_bytes / 2),
             day_cache: DayCache::new(config.index_cache_bytes, config.cache_bytes / 2, &metrics),

@@ -276,7 +276,10 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
     assert!(metrics.contains(
         r#"isobar_alerting_tenant_notifications_failed_total{tenant="a",integration="webhook"}"#
     ));
-    assert!(!metrics.contains("alertmanager_notifications_failed_total{"));
+    let counts_operator_failure = |line: &str| {
+        line.starts_with("alertmanager_notifications_failed_total{") && !line.ends_with(" 0")
+    };
+    assert!(!metrics.lines().any(counts_operator_failure));
     Ok(())
 }
 

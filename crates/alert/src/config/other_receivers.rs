@@ -429,7 +429,11 @@ pub(super) fn read_rocketchat_config(
     );
     let short = fields.read_bool("short_fields").unwrap_or(false);
     // Alertmanager also accepts and ignores `link_names`.
-    fields.take_non_null_value("link_names");
+    if fields.take_non_null_value("link_names").is_some() {
+        fields
+            .reader
+            .record_setting_without_effect("rocketchat_configs: link_names");
+    }
 
     let actions = read_yaml_list_of_mappings(fields, "actions", |inner| {
         // Accept and ignore these keys of a Rocket.Chat action, as Alertmanager does. Its
@@ -442,8 +446,12 @@ pub(super) fn read_rocketchat_config(
             "msg_in_chat_window",
             "msg_processing_type",
         ] {
-            inner.take_non_null_value(key);
-            inner.take_non_null_value(&key.replace('_', ""));
+            for key in [key, &key.replace('_', "")] {
+                if inner.take_non_null_value(key).is_some() {
+                    let setting = format!("rocketchat_configs: actions.{key}");
+                    inner.reader.record_setting_without_effect(setting);
+                }
+            }
         }
         RocketAction(TemplateFields::read_with_defaults(
             inner,
@@ -691,7 +699,11 @@ pub(super) fn read_sns_config(
     }
 
     // `use_aws_http_client` is accepted and ignored, since Isobar has only one HTTP client.
-    fields.take_non_null_value("use_aws_http_client");
+    if fields.take_non_null_value("use_aws_http_client").is_some() {
+        fields
+            .reader
+            .record_setting_without_effect("sns_configs: use_aws_http_client");
+    }
     let sigv4 = fields.take_non_null_value("sigv4");
     options.http.enable_sigv4(sigv4);
     if sigv4.is_some_and(|sigv4| sigv4.get("service_name").is_some()) {

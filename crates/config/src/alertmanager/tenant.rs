@@ -46,7 +46,7 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
         }
     }
 
-    let config = Config::parse(&text, Path::new("")).map_err(|error| error.to_string())?;
+    let mut config = Config::parse(&text, Path::new("")).map_err(|error| error.to_string())?;
     // HTTP client settings are parsed again from separate YAML text. Check that text for references
     // to the node's files too, in case a value of the original document parses as a key there.
     for text in super::http_configs(&config).flat_map(|(_, http)| {
@@ -60,7 +60,7 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
             &[],
         )?;
     }
-    super::check_http_configs(&config)?;
+    super::check_http_configs(&mut config)?;
 
     let templates = NotificationTemplates::new(
         files

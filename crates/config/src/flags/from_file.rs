@@ -8,7 +8,9 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
 
 use super::ServeFlags;
+use super::inactive::find_inactive_flags;
 use crate::ConfigSources;
+use crate::features::FeatureDefaults;
 
 /// Fails if `value` is not valid for `flag`. Does not resolve host names.
 pub(crate) fn validate_command_line_flag_value(flag: &str, value: &str) -> Result<(), String> {
@@ -33,12 +35,16 @@ pub(crate) fn validate_command_line_flag_value(flag: &str, value: &str) -> Resul
 }
 
 /// Merges the flag values of the configuration file into `flags`, which were parsed from `args`.
-/// Logs the values that have no effect.
+/// Adds the flags and values that have no effect to [`ServeFlags::inactive`].
 pub fn merge_flags_from_config_file(
-    flags: ServeFlags,
+    mut flags: ServeFlags,
     args: &[String],
 ) -> Result<ServeFlags, String> {
     let Some(path) = flags.config_path() else {
+        let is_agent = runs_as_agent(&flags, &BTreeMap::new());
+        flags
+            .inactive
+            .extend(find_inactive_flags(&flags, args, is_agent));
         return Ok(flags);
     };
     let file = path.to_string_lossy();
@@ -52,7 +58,8 @@ pub fn merge_flags_from_config_file(
         let text = sources
             .read_file_cached(&path, crate::read_text_file)
             .map_err(|error| format!("{file}: {error}"))?;
-        crate::parse_main_config_file(&text, &file, dir, &env).map_err(|error| error.to_string())
+        crate::parse_main_config_file(&text, &file, dir, &env, FeatureDefaults::default())
+            .map_err(|error| error.to_string())
     };
 
     // If the file does not load, use the last good configuration. The node reports the error later,
@@ -77,15 +84,20 @@ pub fn check_config_file_flags(values: &BTreeMap<&'static str, String>) -> Resul
     .map(drop)
 }
 
+fn runs_as_agent(command_line: &ServeFlags, file_values: &BTreeMap<&'static str, String>) -> bool {
+    let joins_cluster =
+        !command_line.cluster.join.is_empty() || file_values.contains_key("cluster.join");
+    command_line.agent || (command_line.role == "scrape" && !joins_cluster)
+}
+
 fn merge_config_file_values_with_command_line(
     args: &[String],
     values: BTreeMap<&'static str, String>,
     command_line: &ServeFlags,
 ) -> Result<ServeFlags, String> {
-    let joins_cluster =
-        !command_line.cluster.join.is_empty() || values.contains_key("cluster.join");
-    let is_agent = command_line.agent || (command_line.role == "scrape" && !joins_cluster);
-
+    let is_agent = runs_as_agent(command_line, &values);
+    let mut inactive = command_line.inactive.clone();
+    inactive.extend(find_inactive_flags(command_line, args, is_agent));
     let mut argv = vec!["isobar serve".to_owned()];
     for (flag, value) in &values {
         let long_flag = format!("--{flag}");
@@ -93,15 +105,13 @@ fn merge_config_file_values_with_command_line(
             .iter()
             .any(|arg| arg.split('=').next() == Some(&long_flag))
         {
-            tracing::warn!(
-                flag = long_flag,
-                "the command line overrides this setting of the configuration file"
-            );
+            inactive.push(format!(
+                "the command line overrides the value for {long_flag} in the configuration file"
+            ));
         } else if is_agent && flag.starts_with("cluster.") {
-            tracing::warn!(
-                flag = long_flag,
-                "an agent ignores the cluster settings of the configuration file"
-            );
+            inactive.push(format!(
+                "an agent ignores the value for {long_flag} in the configuration file"
+            ));
         } else if *flag == "cluster.insecure" {
             argv.push(long_flag);
         } else {
@@ -119,6 +129,7 @@ fn merge_config_file_values_with_command_line(
     })?;
     Ok(ServeFlags {
         file_values: values,
+        inactive,
         ..flags
     })
 }

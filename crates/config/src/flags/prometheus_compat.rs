@@ -50,7 +50,7 @@ const IGNORED_FLAGS: &[(&str, &str)] = &[
         "web.enable-remote-write-receiver",
         "the receiver is always enabled",
     ),
-    ("web.enable-otlp-receiver", "the receiver needs no flag"),
+    ("web.enable-otlp-receiver", "the receiver is always enabled"),
     ("web.remote-write-receiver.", "accepted messages are fixed"),
     ("web.page-title", "the title is fixed"),
     (
@@ -63,6 +63,13 @@ const IGNORED_FLAGS: &[(&str, &str)] = &[
     ),
     ("auto-gomaxprocs", "there is no Go runtime"),
     ("auto-gomemlimit", "there is no Go runtime"),
+];
+
+/// Ignored flags that ask for what Isobar always does. Only their `--no-` forms cause a warning.
+const ALWAYS_ON_FLAGS: &[&str] = &[
+    "alertmanager.drain-notification-queue-on-shutdown",
+    "web.enable-otlp-receiver",
+    "web.enable-remote-write-receiver",
 ];
 
 /// Integer flags for which Prometheus also accepts floating-point notation, such as `5e7`.
@@ -120,7 +127,9 @@ pub fn normalize_prometheus_args(args: Vec<String>) -> (Vec<String>, Vec<String>
             continue;
         };
 
-        warnings.push(format!("flag --{name} has no effect: {reason}"));
+        if !ALWAYS_ON_FLAGS.contains(&name) {
+            warnings.push(format!("flag --{name} has no effect: {reason}"));
+        }
         if value.is_none() && args.peek().is_some_and(|next| !next.starts_with('-')) {
             args.next();
         }

@@ -1,5 +1,8 @@
 //! Metrics of external Alertmanagers, named as in Prometheus.
 
+use std::collections::HashMap;
+
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -31,6 +34,10 @@ pub(super) struct Metrics {
     pub(super) queue_length: Family<AlertmanagerLabel, Gauge>,
     pub(super) latency: Latency,
     pub(super) discovered: Gauge,
+    pub(super) expected: Gauge,
+    /// The number of senders that use the metrics of each Alertmanager. There are several while a
+    /// reload replaces a sender, and if several sets contain the Alertmanager.
+    users: Mutex<HashMap<String, usize>>,
 }
 
 impl Metrics {
@@ -42,6 +49,8 @@ impl Metrics {
             queue_length: Family::default(),
             latency: Family::new_with_constructor(|| Histogram::new([0.01, 0.1, 1.0, 10.0])),
             discovered: Gauge::default(),
+            expected: Gauge::default(),
+            users: Mutex::default(),
         };
 
         let counters = [
@@ -78,6 +87,11 @@ impl Metrics {
             "The number of alertmanagers discovered and active",
             metrics.discovered.clone(),
         );
+        registry.register(
+            "isobar_external_alertmanagers_expected",
+            "Whether the configuration lists external Alertmanagers or a way to discover them",
+            metrics.expected.clone(),
+        );
 
         let queue_capacity: Gauge = Gauge::default();
         queue_capacity.set(i64::try_from(capacity).unwrap_or(i64::MAX));
@@ -91,6 +105,8 @@ impl Metrics {
 
     /// Creates the metrics of an Alertmanager, so that they are exposed before the first request.
     pub(super) fn init_alertmanager_metrics(&self, url: &str) {
+        let mut users = self.users.lock();
+        *users.entry(url.to_owned()).or_default() += 1;
         let label = AlertmanagerLabel::from_url(url);
         for family in [&self.sent, &self.errors, &self.dropped] {
             drop(family.get_or_create(&label));
@@ -98,8 +114,14 @@ impl Metrics {
         drop(self.queue_length.get_or_create(&label));
     }
 
-    /// Removes the metrics of an Alertmanager that is no longer discovered.
-    pub(super) fn remove_alertmanager_metrics(&self, url: &str) {
+    /// Removes the metrics of an Alertmanager whose sender has stopped, unless it has another.
+    pub(super) fn release_alertmanager_metrics(&self, url: &str) {
+        let mut users = self.users.lock();
+        if let Some(count @ 2..) = users.get_mut(url) {
+            *count -= 1;
+            return;
+        }
+        users.remove(url);
         let label = AlertmanagerLabel::from_url(url);
         for family in [&self.sent, &self.errors, &self.dropped] {
             family.remove(&label);

@@ -40,7 +40,10 @@ impl Fixture {
             timestamp: NOW,
             histograms: self.histograms,
             target: &self.target,
-            type_and_unit_labels: self.type_and_unit_labels,
+            features: Features {
+                type_and_unit_labels: self.type_and_unit_labels,
+                ..Features::default()
+            },
         };
         let (out, result) = parse_scrape_into_samples(&input, &self.job, &mut self.cache);
 
@@ -420,7 +423,7 @@ fn protobuf_histograms_follow_native_histogram_settings_and_limits() {
         timestamp: NOW,
         histograms: fixture.histograms,
         target: &fixture.target,
-        type_and_unit_labels: false,
+        features: Features::default(),
     };
 
     let (out, result) = parse_scrape_into_samples(&input, &fixture.job, &mut fixture.cache);
@@ -450,7 +453,7 @@ fn each_sample_of_a_scraped_protobuf_histogram_gets_its_start_timestamp() {
         timestamp: NOW,
         histograms: HistogramOptions::default(),
         target: &fixture.target,
-        type_and_unit_labels: false,
+        features: Features::default(),
     };
 
     let (out, result) = parse_scrape_into_samples(&input, &fixture.job, &mut fixture.cache);

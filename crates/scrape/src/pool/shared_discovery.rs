@@ -316,7 +316,7 @@ impl Pool {
 
         tracing::info!(job = %job.job_name, "this node discovers the targets of the job");
         // Creating the service discovery providers reads files, so it runs on a blocking thread.
-        let context = self.shared.discovery.clone();
+        let context = self.shared.discovery.for_config(&job.job_name);
         let runtime = tokio::runtime::Handle::current();
         let sources = tokio::task::spawn_blocking(move || {
             let _entered = runtime.enter();
@@ -340,6 +340,9 @@ impl Pool {
             state.stop_discovery.cancel();
             state.groups.clear();
             state.source_health.clear();
+            self.shared
+                .metrics
+                .remove_discovery_gauges(&self.job_label());
             (state.dropped, state.dropped_count) = (Vec::new(), 0);
         }
         state.discovery_node = Some(discovery_node);

@@ -40,6 +40,11 @@ impl Mode for Agent {
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> Result<(), String> {
         config::check_agent_config(loaded)?;
+        if loaded.storage != config::Storage::default() {
+            loaded
+                .inactive_keys
+                .push("storage (an agent stores no samples)".into());
+        }
         start::merge_prometheus_operator_objects(&self.operator, loaded, &self.parse_options);
         let endpoints = self
             .remote_write
@@ -76,11 +81,6 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
     settings.type_and_unit_labels = enabled.engine.type_and_unit_labels;
     let delta_mode = enabled.otlp_delta_mode(true).map_err(anyhow::Error::msg)?;
     settings.delta_mode = delta_mode;
-    if enabled.otlp_accumulate {
-        tracing::warn!(
-            "feature otlp-deltatocumulative has no effect on an agent: it rejects OTLP deltas"
-        );
-    }
 
     let signals = Signals::install_handlers()?;
     let _lock = lock_agent_dir(&flags)?;
@@ -101,7 +101,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
         // Different agents scrape at different offsets, and each keeps its offsets across restarts.
         offset_seed: scrape::Options::seed_from_node_name(&super::alerting::external_url(&flags)),
         external_url: external_url_for_targets_page(&flags),
-        type_and_unit_labels: settings.type_and_unit_labels,
+        features: enabled.scrape,
         ..scrape::Options::default()
     };
     let scraper = Arc::new(scrape::Manager::new(

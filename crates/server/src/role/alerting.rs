@@ -20,6 +20,7 @@ use config::LoadedConfig;
 use config::flags::ServeFlags;
 use model::seam::Clock;
 use model::{Failure, Labels, NodeId};
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::coordination::Coordinator;
 use tokio_util::sync::CancellationToken;
@@ -37,6 +38,7 @@ pub(super) struct Alerting {
     tenants: Arc<tenants::TenantConfigs>,
     coordinator: Coordinator,
     inbox: Arc<Inbox>,
+    config_hash: Gauge,
     stop: CancellationToken,
     /// Whether this node has the `alert` role.
     pub(super) has_role: bool,
@@ -83,6 +85,12 @@ impl Alerting {
             unlogged: super::has_seeded_bug("unlogged-outcome"),
         };
         let alerting = alert::Alerting::new(&dependencies, registry);
+        let config_hash = Gauge::default();
+        registry.register(
+            "alertmanager_config_hash",
+            "Hash of the loaded Alertmanager configuration and its templates",
+            config_hash.clone(),
+        );
 
         let inbox = Arc::new(Inbox::default());
         let stop = CancellationToken::new();
@@ -115,6 +123,7 @@ impl Alerting {
             tenants,
             coordinator,
             inbox,
+            config_hash,
             stop,
             has_role,
             external_labels,
@@ -129,7 +138,7 @@ impl Alerting {
         global_groups: Arc<GlobalGroups>,
         registry: &mut Registry,
     ) {
-        let standby: prometheus_client::metrics::gauge::Gauge = Default::default();
+        let standby = <Gauge>::default();
         registry.register(
             "isobar_alerting_region_standby",
             "Whether this lease holder leaves the notifications of global alerts to another region",
@@ -215,6 +224,12 @@ impl Alerting {
     /// Activates an alerting configuration that `load_and_validate_alertmanager_config` has
     /// validated.
     pub(super) fn apply_config(&self, prepared: PreparedAlerting) {
+        let digits = prepared
+            .digest
+            .as_ref()
+            .and_then(|digest| digest.strip_prefix("hash "));
+        let hash = digits.and_then(|digits| i64::from_str_radix(digits, 16).ok());
+        self.config_hash.set(hash.unwrap_or(0));
         self.tenants
             .refresh_tenant_alertmanager_configs(Some(&prepared.limits));
         self.senders.set_notification_http_clients(prepared.clients);

@@ -6,6 +6,7 @@ mod alerting;
 mod availability;
 mod build_info;
 mod frontend;
+mod inactive;
 mod no_store;
 mod node;
 mod peering;

@@ -128,7 +128,8 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     );
     let statefulset = connect_to_kubernetes_statefulset(&mut flags.cluster, &mut registry).await?;
     let peering = super::peering::bind_peer_port(&flags).await?;
-    let config = replication_config(&flags, roles, &loaded, &settings.default_tenant)?;
+    let mut config = replication_config(&flags, roles, &loaded, &settings.default_tenant)?;
+    config.store.adds_zeros_at_start = enabled.zero_at_start;
 
     // From here on, a stop signal leads to a clean shutdown.
     let signals = Signals::install_handlers()?;
@@ -211,7 +212,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         tenant: settings.default_tenant.clone(),
         offset_seed: scrape::Options::seed_from_node_name(&replication.node_id().to_string()),
         external_url: external_url_for_targets_page(&flags),
-        type_and_unit_labels,
+        features: enabled.scrape,
         ..scrape::Options::default()
     };
     let scrape_sink = restore_guard.wrap_sink_to_detect_new_samples(Arc::clone(&ingest) as _);
@@ -748,6 +749,7 @@ fn replication_config(
 
     config.store.max_exemplars = loaded.storage.max_exemplars;
     config.store.out_of_order_window_ms = loaded.storage.out_of_order_window_ms;
+    config.store.exports_tsdb_metrics = roles.store;
     config.store.lookback_ms = flags.lookback.0;
     config.store.cache_bytes = sizes.sample_cache as usize;
     config.store.index_cache_bytes = sizes.index_cache as usize;

@@ -109,6 +109,33 @@ impl ReloadState {
     }
 }
 
+/// Exports the outcome of the last reload under Alertmanager's names. A node reloads all its files
+/// together, so a failed reload also leaves the Alertmanager configuration as it was.
+#[derive(Debug)]
+pub(super) struct AlertmanagerReloadMetrics(pub(super) Arc<ReloadState>);
+
+impl Collector for AlertmanagerReloadMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let (successful, last_ms) = self.0.last_reload_status();
+        for (name, help, value) in [
+            (
+                "alertmanager_config_last_reload_successful",
+                "Whether the last configuration reload attempt was successful",
+                f64::from(u8::from(successful)),
+            ),
+            (
+                "alertmanager_config_last_reload_success_timestamp_seconds",
+                "Timestamp of the last successful configuration reload",
+                last_ms as f64 / 1e3,
+            ),
+        ] {
+            let gauge = ConstGauge::new(value);
+            gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
+        }
+        Ok(())
+    }
+}
+
 /// Collects the process metrics, reading `/proc/self` at each scrape.
 pub(super) struct ProcessMetrics {
     /// The start time of the process, in ms.

@@ -353,14 +353,9 @@ impl Rules {
         }
     }
 
-    /// Returns the settings in the active Alertmanager file that have no effect yet.
+    /// Returns the settings in the active Alertmanager configurations that have no effect.
     pub(super) fn settings_without_effect(&self) -> Vec<String> {
-        self.alerting
-            .alerting_api_handle()
-            .inactive_settings()
-            .iter()
-            .map(|setting| format!("{setting} (alertmanager file)"))
-            .collect()
+        self.alerting.alerting_api_handle().inactive_settings()
     }
 
     /// Registers `handler` for the alerting requests that other nodes forward to this one.

@@ -23,7 +23,7 @@ use super::node::{
 };
 use super::process::{ProcessMetrics, ReloadState};
 use super::start::{self, Startup, load_config};
-use super::{systemd, web};
+use super::{inactive, systemd, web};
 
 /// The behaviour that differs between an agent and a standalone frontend.
 pub(super) trait Mode: Send + Sync + 'static {
@@ -92,6 +92,7 @@ impl<M: Mode> Standalone<M> {
                 web::reload_web_config(self.flags.web_config.as_deref(), &self.web).map(drop)
             })
             .await?;
+        inactive::log_new_inactive_settings(&loaded, &self.current.load().inactive_keys);
         self.current.store(Arc::new(loaded));
         Ok(())
     }

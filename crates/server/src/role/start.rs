@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::roles::Roles;
-use super::{process, web};
+use super::{inactive, process, web};
 
 /// The maximum number of connections to `--web.probe-address`.
 const MAX_PROBE_CONNECTIONS: usize = 64;
@@ -47,8 +47,9 @@ pub(super) fn load_config(
 ) -> Result<LoadedConfig, ConfigError> {
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
-    match flags.config_path() {
-        Some(file) => config::load_config_using_cached_files(sources, &file, &env).map(|mut loaded| {
+    let defaults = features::parse_feature_flags(&flags.features).0.defaults;
+    let mut loaded = match flags.config_path() {
+        Some(file) => config::load_config_using_cached_files(sources, &file, &env, defaults).map(|mut loaded| {
             let old = &flags.file_values;
             let new = &loaded.isobar.flags;
             let changed: BTreeSet<_> =
@@ -67,9 +68,11 @@ pub(super) fn load_config(
         }),
         None => {
             let scheme = if web.load().tls_config().is_some() { "https" } else { "http" };
-            config::builtin_config(scheme, flags.listen.first().map_or(9090, SocketAddr::port))
+            config::builtin_config(scheme, flags.listen.first().map_or(9090, SocketAddr::port), defaults)
         }
-    }
+    }?;
+    inactive::add_inactive_flags(&mut loaded, flags);
+    Ok(loaded)
 }
 
 /// Binds the HTTP ports and loads the configuration. The ports come first, so that one in use fails
@@ -77,10 +80,8 @@ pub(super) fn load_config(
 /// enable.
 pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Startup> {
     process::configure_allocators();
-    let (enabled, warnings) = features::parse_feature_flags(&flags.features);
-    for warning in warnings {
-        tracing::warn!("{warning}");
-    }
+    // The warnings are among the inactive settings of the configuration, which are logged below.
+    let (enabled, _) = features::parse_feature_flags(&flags.features);
 
     let web = web::load_initial_web_config(flags.web_config.as_deref())?;
     let bind = |address: &SocketAddr| {
@@ -104,9 +105,7 @@ pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Start
         Ok(loaded) => loaded,
         Err(error) => load_last_good_config(flags, &web, error.to_string())?,
     };
-    for line in &loaded.inactive_keys {
-        tracing::warn!(setting = %line, "not active yet");
-    }
+    inactive::log_new_inactive_settings(&loaded, &[]);
 
     Ok(Startup {
         enabled,
@@ -259,7 +258,9 @@ pub(super) fn merge_prometheus_operator_objects(
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     let config = loaded.isobar.operator.clone();
-    operator.merge_operator_objects_into_config(config.as_ref(), |title, converted, access| {
-        loaded.add_prometheus_operator_object(title, converted, access, options, &env)
-    });
+    let unused_fields =
+        operator.merge_operator_objects_into_config(config.as_ref(), |title, converted, access| {
+            loaded.add_prometheus_operator_object(title, converted, access, options, &env)
+        });
+    loaded.inactive_keys.extend(unused_fields);
 }

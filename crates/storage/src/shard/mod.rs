@@ -323,14 +323,7 @@ impl Shard {
         let head = &state.head;
         let mut lookup = SampleLookup::new(self, head, &state.spans);
         let shared = (&*self.out_of_order, &self.metrics);
-        planner.plan_log_entry_for_batches(
-            head,
-            batches,
-            now_ms,
-            self.config.max_out_of_order_samples,
-            shared,
-            &mut lookup,
-        )
+        planner.plan_log_entry_for_batches(head, batches, now_ms, &self.config, shared, &mut lookup)
     }
 
     /// Returns the status of the HA pairs that wrote while this replica was the leader.

@@ -18,6 +18,7 @@
 //! | `refs.rs` | refs, epochs, ranges |
 //! | `fences.rs` | scrapes of former owners |
 //! | `corruption.rs` | corrupt records, and a database on disk |
+//! | `zeros.rs` | zeros at start timestamps |
 //! | `format.rs` | the examples of FORMAT.md |
 
 mod arrivals;
@@ -38,6 +39,7 @@ mod replacement;
 mod retention;
 mod status;
 mod steps;
+mod zeros;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

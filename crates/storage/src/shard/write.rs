@@ -20,5 +20,6 @@ pub(super) mod plan_deltas;
 pub(super) mod plan_extras;
 mod plan_ha_pairs;
 pub(super) mod plan_order;
+mod plan_zeros;
 pub(super) mod planner;
 pub(super) mod seal;

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{RunningNode, collect_process_runtime_info, external_labels, flag_values};
 use crate::role::build_info;
-use crate::role::process::ProcessMetrics;
+use crate::role::process::{AlertmanagerReloadMetrics, ProcessMetrics};
 
 /// The components that the HTTP API needs in addition to those in [`RunningNode`].
 pub(super) struct ApiComponents {
@@ -55,6 +55,9 @@ impl ApiComponents {
             reload: Arc::clone(&node.reload_state),
             count_inactive_settings: Box::new(move || list_not_active().len()),
         }));
+
+        let reload = Arc::clone(&node.reload_state);
+        registry.register_collector(Box::new(AlertmanagerReloadMetrics(reload)));
 
         let registry = Arc::new(registry);
         let readiness = Arc::clone(&node.readiness);
@@ -130,7 +133,10 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         clock: Arc::clone(&node.clock),
         settings,
         build: build_info(),
-        flags: flag_values(flags),
+        flags: flag_values(&super::retention::flags_with_file_retention(
+            flags,
+            &node.current.load(),
+        )),
         inactive_settings: not_active,
         config_text: build_active_config_getter(node, |loaded| loaded.to_yaml().to_owned()),
         pool_config: {

@@ -9,7 +9,7 @@ use config::{ConfigSources, LoadedConfig};
 
 use super::{RELOAD_FAILED, RunningNode, retention};
 use crate::role::start::{self, load_config};
-use crate::role::web;
+use crate::role::{inactive, web};
 
 impl RunningNode {
     /// Reloads the configuration file, all or nothing. The error names the file, line and column.
@@ -150,6 +150,7 @@ impl RunningNode {
         self.operator.set_config(loaded.isobar.operator.as_ref());
         self.update_settings_for_drift_detection(&loaded);
 
+        inactive::log_new_inactive_settings(&loaded, &self.current.load().inactive_keys);
         self.current.store(Arc::new(loaded));
         if self.roles.store && self.flags.config_path().is_some() {
             self.save_last_good_config().await;

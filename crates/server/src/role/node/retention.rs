@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::LoadedConfig;
-use config::flags::ServeFlags;
+use config::flags::{Bytes, Millis, ServeFlags};
 use ingest::Ingest;
 use model::seam::Clock;
 use model::watermark::Watermark;
@@ -56,6 +56,17 @@ pub(super) fn requested_retention_settings(
     time.into_iter()
         .chain(limit.map(|limit| ("retention-size".to_owned(), limit)))
         .collect()
+}
+
+/// Returns `flags` with the retention of the configuration file in place of their own. Prometheus
+/// reports its flags like this, and tools such as pint read the retention from there.
+pub(super) fn flags_with_file_retention(flags: &ServeFlags, loaded: &LoadedConfig) -> ServeFlags {
+    let mut flags = flags.clone();
+    if let Some(file) = loaded.storage.retention {
+        flags.retention = Some(Millis(file.time_ms));
+        flags.retention_size = Some(Bytes(file.size_bytes));
+    }
+    flags
 }
 
 /// Returns the retention rules of the configuration file.

@@ -8,6 +8,7 @@ use model::{Epoch, MetricMetadata, SeriesRef, TenantId};
 
 use super::lookup::SampleLookup;
 use super::plan_order::{BatchOrder, SampleValue};
+use super::plan_zeros::{may_get_zero_samples, needs_zero_sample};
 use super::planner::{PendingBatch, PlanContext, PlanSample, Planner, Resolved};
 use crate::entry::{BatchHeader, ScrapeMarkRecord, SlotId};
 
@@ -17,6 +18,8 @@ pub(in crate::shard) struct BatchPlan<'b> {
     tenant: &'b TenantId,
     tenant_number: Option<u32>,
     order: BatchOrder,
+    /// Whether new and reset counters get a zero at their start timestamp.
+    adds_zeros: bool,
     /// The numbers of the batch's samples, histograms and exemplars that count as written without
     /// being added to the log entry, such as retries.
     repeated: Counts,
@@ -88,6 +91,7 @@ impl Planner {
             tenant,
             tenant_number,
             order,
+            adds_zeros: context.adds_zeros_at_start && may_get_zero_samples(batch),
             repeated: Counts::default(),
             mark,
             pending: PendingBatch {
@@ -234,6 +238,14 @@ impl Planner {
         for (number, sample) in (floats.start..).zip(samples) {
             let timestamp = sample.timestamp;
             let bits = sample.value.to_bits();
+            if plan.adds_zeros
+                && let Some(&start) = batch.starts.get(number)
+                && needs_zero_sample(start, timestamp, &plan.order, &float_order)
+                && let Some(slot) =
+                    self.get_or_create_series_slot(context, plan, position, &mut series)
+            {
+                self.add_zero_sample(context, slot, start, None, &mut plan.pending.zeros);
+            }
             let verdict = plan.order.admit_sample(
                 context,
                 &mut float_order,
@@ -271,6 +283,17 @@ impl Planner {
             let Some((timestamp, histogram)) = batch.histograms.get(number) else {
                 break;
             };
+            let start = batch.histogram_starts.get(number).copied().unwrap_or(0);
+            let has_zero = plan.adds_zeros
+                && start > float_order.newest
+                && needs_zero_sample(start, *timestamp, &plan.order, &histogram_order);
+            if has_zero
+                && let Some(slot) =
+                    self.get_or_create_series_slot(context, plan, position, &mut series)
+            {
+                let zeros = &mut plan.pending.zeros;
+                self.add_zero_sample(context, slot, start, Some(histogram), zeros);
+            }
             let candidate = SampleValue::Histogram(histogram);
             let verdict = plan.order.admit_sample(
                 context,
@@ -291,7 +314,6 @@ impl Planner {
             else {
                 break;
             };
-            let start = batch.histogram_starts.get(number).copied().unwrap_or(0);
             let is_applied_state_current =
                 !self.touched_sources.contains_key(&slot.0) && !context.sources.contains(&slot.0);
             context.extras.add_histogram(

@@ -19,6 +19,7 @@ use super::outcome::BatchOutcome;
 use super::plan_extras::ExtrasBuffer;
 use super::plan_ha_pairs::Pairs;
 use super::plan_order::PlannedTimes;
+use crate::StoreConfig;
 use crate::entry::{Base, EntryHeader, SeriesDef, SlotId, SourceDef, WriteBuilder};
 use crate::head::Head;
 use crate::head::fences::Fences;
@@ -89,6 +90,9 @@ pub(in crate::shard) struct PendingBatch {
     /// The number of samples, histograms and exemplars dropped as duplicates of the other HA
     /// replica's. They are reported as written, but are not in the log entry.
     pub(in crate::shard) deduplicated: Counts,
+    /// The number of zeros that were added at start timestamps. They are in the log entry, but are
+    /// not reported as written, because the sender compares that number with what it sent.
+    pub(in crate::shard) zeros: Counts,
 }
 
 #[derive(Clone, Debug)]
@@ -258,7 +262,7 @@ impl Planner {
         head: &Head,
         batches: &[Arc<ShardBatch>],
         now_ms: i64,
-        max_out_of_order: usize,
+        config: &StoreConfig,
         (out_of_order, metrics): (&OutOfOrderPolicy, &Metrics),
         lookup: &mut SampleLookup<'_>,
     ) -> Plan {
@@ -273,7 +277,9 @@ impl Planner {
             builder: WriteBuilder::default(),
             sources: BTreeSet::new(),
             defined: BTreeSet::new(),
-            out_of_order_capacity: max_out_of_order
+            adds_zeros_at_start: config.adds_zeros_at_start,
+            out_of_order_capacity: config
+                .max_out_of_order_samples
                 .saturating_sub(head.changes.out_of_order_samples),
             previous_source: None,
             previous: (Vec::new(), Vec::new()),
@@ -673,6 +679,8 @@ pub(in crate::shard) struct PlanContext<'a> {
     /// Whether the current write batch fills gaps in an HA pair's series with samples from the
     /// pair's other replica.
     pub(super) is_filling_ha_gaps: bool,
+    /// See [`StoreConfig::adds_zeros_at_start`].
+    pub(super) adds_zeros_at_start: bool,
     plan: u64,
     pub(in crate::shard) now_ms: i64,
     pub(in crate::shard) builder: WriteBuilder,
@@ -759,7 +767,12 @@ impl PendingBatch {
             return self.report;
         }
 
-        self.report.written = outcome.written;
+        let written = outcome.written;
+        self.report.written = Counts {
+            samples: written.samples.saturating_sub(self.zeros.samples),
+            histograms: written.histograms.saturating_sub(self.zeros.histograms),
+            ..written
+        };
         self.report.written += self.deduplicated;
         for (slot_id, timestamp, reason) in &outcome.rejected {
             let is_listed = self.report.rejections.len() < MAX_LISTED_REJECTIONS
