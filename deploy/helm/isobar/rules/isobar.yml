@@ -215,6 +215,105 @@ groups:
     annotations:
       summary: "{{ $labels.remote_name }} may reject samples as out of order ({{ $labels.reason }})"
       runbook_url: docs/operate/runbooks.md#isobarremotewriteorderlost
+  - alert: IsobarRemoteWriteRejected
+    expr: sum without (instance, pod) (rate(prometheus_remote_storage_samples_failed_total{job="isobar"}[5m]) + rate(prometheus_remote_storage_histograms_failed_total{job="isobar"}[5m])) / sum without (instance, pod) (rate(prometheus_remote_storage_samples_total{job="isobar"}[5m]) + rate(prometheus_remote_storage_histograms_total{job="isobar"}[5m])) > 0.01
+    for: 5m
+    labels: {severity: page}
+    annotations:
+      summary: Remote write endpoint {{ $labels.remote_name }} rejects {{ $value | humanizePercentage }} of the samples, which are dropped
+      runbook_url: docs/operate/runbooks.md#isobarremotewriterejected
+  - alert: IsobarRemoteWriteRejected
+    expr: 0 < sum without (instance, pod) (rate(prometheus_remote_storage_samples_failed_total{job="isobar"}[5m]) + rate(prometheus_remote_storage_histograms_failed_total{job="isobar"}[5m])) / sum without (instance, pod) (rate(prometheus_remote_storage_samples_total{job="isobar"}[5m]) + rate(prometheus_remote_storage_histograms_total{job="isobar"}[5m])) <= 0.01
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: Remote write endpoint {{ $labels.remote_name }} rejects {{ $value | humanizePercentage }} of the samples, which are dropped
+      runbook_url: docs/operate/runbooks.md#isobarremotewriterejected
+  - alert: IsobarRemoteWriteBehind
+    expr: max without (instance, pod) (isobar_remote_queue_lag_seconds) > 300
+    for: 10m
+    labels: {severity: page}
+    annotations:
+      summary: Remote write to {{ $labels.remote_name }} is {{ $value | humanizeDuration }} behind
+      runbook_url: docs/operate/runbooks.md#isobarremotewritebehind
+  # IsobarRemoteWriteBehind or IsobarDiskFull has paged for the cause.
+  - alert: IsobarRemoteWriteDropped
+    expr: sum without (instance, pod) (increase(prometheus_remote_storage_samples_dropped_total{job="isobar", reason!="dropped_series"}[1h]) + increase(prometheus_remote_storage_histograms_dropped_total{job="isobar", reason!="dropped_series"}[1h])) > 0 or sum without (instance, pod) (increase(isobar_remote_queue_lost_writes_total[1h])) > 0
+    labels: {severity: ticket}
+    annotations:
+      summary: Samples were dropped from the remote write queue{{ with $labels.remote_name }} of {{ . }} ({{ $labels.reason }}){{ end }}
+      runbook_url: docs/operate/runbooks.md#isobarremotewritedropped
+  - alert: IsobarDiscoveryFails
+    expr: sum without (instance, pod) (increase(prometheus_sd_refresh_failures_total{job="isobar"}[10m])) > 0
+    for: 20m
+    labels: {severity: ticket}
+    annotations:
+      summary: Service discovery for {{ $labels.config }} fails ({{ $labels.mechanism }}), so its targets are not updated
+      runbook_url: docs/operate/runbooks.md#isobardiscoveryfails
+  - alert: IsobarDiscoveryFails
+    expr: sum without (instance, pod) (increase(prometheus_sd_file_read_errors_total{job="isobar"}[10m])) > 0
+    for: 20m
+    labels: {severity: ticket, mechanism: file}
+    annotations:
+      summary: A file of file_sd_configs is invalid or unreadable, so its targets are not updated
+      runbook_url: docs/operate/runbooks.md#isobardiscoveryfails
+  - alert: IsobarKubernetesWatchFails
+    expr: sum without (instance, pod) (increase(prometheus_sd_kubernetes_failures_total{job="isobar"}[5m])) > 0
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: Requests to list or watch Kubernetes objects fail, so targets are not updated
+      runbook_url: docs/operate/runbooks.md#isobarkuberneteswatchfails
+  # The second term covers targets that are invalid before the counter is first scraped.
+  - alert: IsobarTargetsInvalid
+    expr: max without (instance, pod) (increase(prometheus_target_sync_failed_total{job="isobar"}[30m]) > 0 or prometheus_target_sync_failed_total{job="isobar"} > 0 unless prometheus_target_sync_failed_total{job="isobar"} offset 30m)
+    for: 5m
+    labels: {severity: ticket}
+    annotations:
+      summary: Job {{ $labels.scrape_job }} has invalid targets, which are not scraped
+      runbook_url: docs/operate/runbooks.md#isobartargetsinvalid
+  - alert: IsobarScrapeLimitExceeded
+    expr: sum without (instance, pod) (increase(prometheus_target_scrapes_exceeded_sample_limit_total{job="isobar"}[10m])) > 0
+    for: 15m
+    labels: {severity: ticket, limit: sample_limit}
+    annotations:
+      summary: Scrapes fail because they exceed sample_limit
+      runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+  - alert: IsobarScrapeLimitExceeded
+    expr: sum without (instance, pod) (increase(prometheus_target_scrapes_exceeded_body_size_limit_total{job="isobar"}[10m])) > 0
+    for: 15m
+    labels: {severity: ticket, limit: body_size_limit}
+    annotations:
+      summary: Scrapes fail because they exceed body_size_limit
+      runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+  - alert: IsobarScrapeLimitExceeded
+    expr: sum without (instance, pod) (increase(prometheus_target_scrape_pool_exceeded_label_limits_total{job="isobar"}[10m])) > 0
+    for: 15m
+    labels: {severity: ticket, limit: label_limits}
+    annotations:
+      summary: Scrapes fail because they exceed a label limit
+      runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+  - alert: IsobarScrapeLimitExceeded
+    expr: sum without (instance, pod) (increase(prometheus_target_scrapes_exceeded_native_histogram_bucket_limit_total{job="isobar"}[10m])) > 0
+    for: 15m
+    labels: {severity: ticket, limit: native_histogram_bucket_limit}
+    annotations:
+      summary: Scrapes fail because they exceed native_histogram_bucket_limit
+      runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+  - alert: IsobarScrapeLimitExceeded
+    expr: max without (instance, pod) (isobar_scrape_target_limit_exceeded) == 1
+    for: 5m
+    labels: {severity: ticket, limit: target_limit}
+    annotations:
+      summary: All scrapes of job {{ $labels.scrape_job }} fail because it exceeds target_limit
+      runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+  - alert: IsobarScrapedSamplesRejected
+    expr: sum without (instance, pod) (increase(isobar_scrape_samples_rejected_total[10m])) > 0
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: Some samples of successful scrapes are not stored
+      runbook_url: docs/operate/runbooks.md#isobarscrapedsamplesrejected
   - alert: IsobarConfigurationNotLoaded
     expr: prometheus_config_last_reload_successful{job="isobar"} == 0 or isobar_web_config_last_reload_successful == 0
     for: 5m
@@ -305,6 +404,13 @@ groups:
     annotations:
       summary: Failed to send alerts to {{ $labels.alertmanager }}
       runbook_url: docs/operate/runbooks.md#isobaralertsnottaken
+  - alert: IsobarNoAlertmanagers
+    expr: count without (instance, pod) (prometheus_notifications_alertmanagers_discovered{job="isobar"} == 0 and isobar_external_alertmanagers_expected == 1)
+    for: 10m
+    labels: {severity: page}
+    annotations:
+      summary: External Alertmanagers are configured, but none is discovered
+      runbook_url: docs/operate/runbooks.md#isobarnoalertmanagers
   - alert: IsobarCertificateRunsOut
     expr: 0 < isobar_peer_certificate_not_after_timestamp_seconds < time() + 14 * 24 * 3600
     for: 1h

@@ -167,3 +167,172 @@ tests:
       exp_annotations:
         summary: The aggregation g keeps 2 days of inputs beyond keep_input_for
         runbook_url: docs/operate/runbooks.md#isobaraggregationkeepsinputs
+# Remote write: one alert per endpoint, however many nodes send to it.
+- interval: 1m
+  input_series:
+  - {series: 'prometheus_remote_storage_samples_total{job="isobar", instance="a:9090", remote_name="all"}', values: '0+1000x40'}
+  - {series: 'prometheus_remote_storage_samples_total{job="isobar", instance="b:9090", remote_name="all"}', values: '0+1000x40'}
+  - {series: 'prometheus_remote_storage_samples_failed_total{job="isobar", instance="a:9090", remote_name="all"}', values: '0+1000x40'}
+  - {series: 'prometheus_remote_storage_samples_failed_total{job="isobar", instance="b:9090", remote_name="all"}', values: '0+1000x40'}
+  - {series: 'prometheus_remote_storage_histograms_total{job="isobar", instance="a:9090", remote_name="all"}', values: '0x40'}
+  - {series: 'prometheus_remote_storage_histograms_total{job="isobar", instance="b:9090", remote_name="all"}', values: '0x40'}
+  - {series: 'prometheus_remote_storage_histograms_failed_total{job="isobar", instance="a:9090", remote_name="all"}', values: '0x40'}
+  - {series: 'prometheus_remote_storage_histograms_failed_total{job="isobar", instance="b:9090", remote_name="all"}', values: '0x40'}
+  - {series: 'prometheus_remote_storage_samples_total{job="isobar", instance="a:9090", remote_name="few"}', values: '0+1000x40'}
+  - {series: 'prometheus_remote_storage_samples_failed_total{job="isobar", instance="a:9090", remote_name="few"}', values: '0+1x40'}
+  - {series: 'prometheus_remote_storage_histograms_total{job="isobar", instance="a:9090", remote_name="few"}', values: '0x40'}
+  - {series: 'prometheus_remote_storage_histograms_failed_total{job="isobar", instance="a:9090", remote_name="few"}', values: '0x40'}
+  - {series: 'prometheus_remote_storage_samples_total{job="isobar", instance="a:9090", remote_name="once"}', values: '0+1000x40'}
+  - {series: 'prometheus_remote_storage_samples_failed_total{job="isobar", instance="a:9090", remote_name="once"}', values: '0x3 900x37'}
+  - {series: 'prometheus_remote_storage_histograms_total{job="isobar", instance="a:9090", remote_name="once"}', values: '0x40'}
+  - {series: 'prometheus_remote_storage_histograms_failed_total{job="isobar", instance="a:9090", remote_name="once"}', values: '0x40'}
+  - {series: 'isobar_remote_queue_lag_seconds{job="isobar", instance="a:9090", remote_name="down"}', values: '0+60x40'}
+  - {series: 'isobar_remote_queue_lag_seconds{job="isobar", instance="b:9090", remote_name="down"}', values: '0+60x40'}
+  - {series: 'isobar_remote_queue_lag_seconds{job="isobar", instance="a:9090", remote_name="few"}', values: '5x40'}
+  - {series: 'prometheus_remote_storage_samples_dropped_total{job="isobar", instance="a:9090", remote_name="down", reason="dropped_series"}', values: '0+100x40'}
+  - {series: 'prometheus_remote_storage_histograms_dropped_total{job="isobar", instance="a:9090", remote_name="down", reason="dropped_series"}', values: '0x40'}
+  - {series: 'prometheus_remote_storage_samples_dropped_total{job="isobar", instance="a:9090", remote_name="down", reason="queue_limit"}', values: '0x30 500x10'}
+  - {series: 'prometheus_remote_storage_histograms_dropped_total{job="isobar", instance="a:9090", remote_name="down", reason="queue_limit"}', values: '0x40'}
+  - {series: 'isobar_remote_queue_lost_writes_total{job="isobar", instance="a:9090"}', values: '0x30 1x10'}
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: IsobarRemoteWriteRejected
+    exp_alerts:
+    - exp_labels: {job: isobar, remote_name: all, severity: page}
+      exp_annotations:
+        summary: Remote write endpoint all rejects 100% of the samples, which are dropped
+        runbook_url: docs/operate/runbooks.md#isobarremotewriterejected
+  - eval_time: 20m
+    alertname: IsobarRemoteWriteRejected
+    exp_alerts:
+    - exp_labels: {job: isobar, remote_name: all, severity: page}
+      exp_annotations:
+        summary: Remote write endpoint all rejects 100% of the samples, which are dropped
+        runbook_url: docs/operate/runbooks.md#isobarremotewriterejected
+    - exp_labels: {job: isobar, remote_name: few, severity: ticket}
+      exp_annotations:
+        summary: Remote write endpoint few rejects 0.1% of the samples, which are dropped
+        runbook_url: docs/operate/runbooks.md#isobarremotewriterejected
+  - eval_time: 15m
+    alertname: IsobarRemoteWriteBehind
+  - eval_time: 16m
+    alertname: IsobarRemoteWriteBehind
+    exp_alerts:
+    - exp_labels: {job: isobar, remote_name: down, severity: page}
+      exp_annotations:
+        summary: Remote write to down is 16m 0s behind
+        runbook_url: docs/operate/runbooks.md#isobarremotewritebehind
+  - eval_time: 30m
+    alertname: IsobarRemoteWriteDropped
+  - eval_time: 32m
+    alertname: IsobarRemoteWriteDropped
+    exp_alerts:
+    - exp_labels: {job: isobar, remote_name: down, reason: queue_limit, severity: ticket}
+      exp_annotations:
+        summary: Samples were dropped from the remote write queue of down (queue_limit)
+        runbook_url: docs/operate/runbooks.md#isobarremotewritedropped
+    - exp_labels: {job: isobar, severity: ticket}
+      exp_annotations:
+        summary: Samples were dropped from the remote write queue
+        runbook_url: docs/operate/runbooks.md#isobarremotewritedropped
+# Discovery and scrapes: a single failure raises no alert.
+- interval: 1m
+  input_series:
+  - {series: 'prometheus_sd_refresh_failures_total{job="isobar", instance="a:9090", mechanism="http", config="shop"}', values: '0+1x40'}
+  - {series: 'prometheus_sd_refresh_failures_total{job="isobar", instance="b:9090", mechanism="http", config="shop"}', values: '0+1x40'}
+  - {series: 'prometheus_sd_refresh_failures_total{job="isobar", instance="a:9090", mechanism="dns", config="once"}', values: '0 1x40'}
+  - {series: 'prometheus_sd_file_read_errors_total{job="isobar", instance="a:9090"}', values: '0 1x20 2+1x40'}
+  - {series: 'prometheus_sd_kubernetes_failures_total{job="isobar", instance="a:9090"}', values: '0 1x20 2+1x40'}
+  - {series: 'prometheus_target_scrapes_exceeded_sample_limit_total{job="isobar", instance="a:9090"}', values: '0 1x20 2+1x40'}
+  - {series: 'prometheus_target_scrapes_exceeded_body_size_limit_total{job="isobar", instance="a:9090"}', values: '0 1x20 2+1x40'}
+  - {series: 'prometheus_target_scrape_pool_exceeded_label_limits_total{job="isobar", instance="a:9090"}', values: '0 1x20 2+1x40'}
+  - {series: 'prometheus_target_scrapes_exceeded_native_histogram_bucket_limit_total{job="isobar", instance="a:9090"}', values: '0 1x20 2+1x40'}
+  - {series: 'isobar_scrape_samples_rejected_total{job="isobar", instance="a:9090"}', values: '0 1x20 2+1x40'}
+  - {series: 'isobar_scrape_target_limit_exceeded{job="isobar", instance="a:9090", scrape_job="shop"}', values: '0x20 1x40'}
+  - {series: 'isobar_scrape_target_limit_exceeded{job="isobar", instance="b:9090", scrape_job="shop"}', values: '0x20 1x40'}
+  - {series: 'prometheus_target_sync_failed_total{job="isobar", instance="a:9090", scrape_job="shop"}', values: '1x60'}
+  - {series: 'prometheus_target_sync_failed_total{job="isobar", instance="a:9090", scrape_job="fine"}', values: '0x60'}
+  alert_rule_test:
+  - eval_time: 15m
+    alertname: IsobarDiscoveryFails
+  - eval_time: 25m
+    alertname: IsobarDiscoveryFails
+    exp_alerts:
+    - exp_labels: {job: isobar, mechanism: http, config: shop, severity: ticket}
+      exp_annotations:
+        summary: Service discovery for shop fails (http), so its targets are not updated
+        runbook_url: docs/operate/runbooks.md#isobardiscoveryfails
+  - eval_time: 55m
+    alertname: IsobarDiscoveryFails
+    exp_alerts:
+    - exp_labels: {job: isobar, mechanism: file, severity: ticket}
+      exp_annotations:
+        summary: A file of file_sd_configs is invalid or unreadable, so its targets are not updated
+        runbook_url: docs/operate/runbooks.md#isobardiscoveryfails
+  - eval_time: 20m
+    alertname: IsobarKubernetesWatchFails
+  - eval_time: 40m
+    alertname: IsobarKubernetesWatchFails
+    exp_alerts:
+    - exp_labels: {job: isobar, severity: ticket}
+      exp_annotations:
+        summary: Requests to list or watch Kubernetes objects fail, so targets are not updated
+        runbook_url: docs/operate/runbooks.md#isobarkuberneteswatchfails
+  - eval_time: 10m
+    alertname: IsobarTargetsInvalid
+    exp_alerts:
+    - exp_labels: {job: isobar, scrape_job: shop, severity: ticket}
+      exp_annotations:
+        summary: Job shop has invalid targets, which are not scraped
+        runbook_url: docs/operate/runbooks.md#isobartargetsinvalid
+  - eval_time: 20m
+    alertname: IsobarScrapeLimitExceeded
+  - eval_time: 40m
+    alertname: IsobarScrapeLimitExceeded
+    exp_alerts:
+    - exp_labels: {job: isobar, limit: sample_limit, severity: ticket}
+      exp_annotations:
+        summary: Scrapes fail because they exceed sample_limit
+        runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+    - exp_labels: {job: isobar, limit: body_size_limit, severity: ticket}
+      exp_annotations:
+        summary: Scrapes fail because they exceed body_size_limit
+        runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+    - exp_labels: {job: isobar, limit: label_limits, severity: ticket}
+      exp_annotations:
+        summary: Scrapes fail because they exceed a label limit
+        runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+    - exp_labels: {job: isobar, limit: native_histogram_bucket_limit, severity: ticket}
+      exp_annotations:
+        summary: Scrapes fail because they exceed native_histogram_bucket_limit
+        runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+    - exp_labels: {job: isobar, limit: target_limit, scrape_job: shop, severity: ticket}
+      exp_annotations:
+        summary: All scrapes of job shop fail because it exceeds target_limit
+        runbook_url: docs/operate/runbooks.md#isobarscrapelimitexceeded
+  - eval_time: 20m
+    alertname: IsobarScrapedSamplesRejected
+  - eval_time: 40m
+    alertname: IsobarScrapedSamplesRejected
+    exp_alerts:
+    - exp_labels: {job: isobar, severity: ticket}
+      exp_annotations:
+        summary: Some samples of successful scrapes are not stored
+        runbook_url: docs/operate/runbooks.md#isobarscrapedsamplesrejected
+# A cluster with only the built-in Alertmanager discovers none either.
+- interval: 1m
+  input_series:
+  - {series: 'prometheus_notifications_alertmanagers_discovered{job="isobar", instance="a:9090"}', values: '0x40'}
+  - {series: 'prometheus_notifications_alertmanagers_discovered{job="isobar", instance="b:9090"}', values: '0x40'}
+  - {series: 'isobar_external_alertmanagers_expected{job="isobar", instance="a:9090"}', values: '0x20 1x20'}
+  - {series: 'isobar_external_alertmanagers_expected{job="isobar", instance="b:9090"}', values: '0x20 1x20'}
+  alert_rule_test:
+  - eval_time: 20m
+    alertname: IsobarNoAlertmanagers
+  - eval_time: 35m
+    alertname: IsobarNoAlertmanagers
+    exp_alerts:
+    - exp_labels: {job: isobar, severity: page}
+      exp_annotations:
+        summary: External Alertmanagers are configured, but none is discovered
+        runbook_url: docs/operate/runbooks.md#isobarnoalertmanagers
