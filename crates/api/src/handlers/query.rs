@@ -28,7 +28,7 @@ use crate::options::{
     parse_evaluation_options, parse_query_options, parse_selectors,
     parse_selectors_with_error_style, regions_missing_from_query_result,
 };
-use crate::params::{ReadParams, parse_duration_ns};
+use crate::params::{Params, ReadParams, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
 
 const TRUNCATED: &str = "results truncated due to limit";
@@ -57,7 +57,7 @@ pub(crate) async fn serve_instant_query(
             outcome,
             text,
             limit,
-            params.get("stats"),
+            &params,
             &regions_missing_from_query_result(&options),
         ),
         &options.memory,
@@ -106,7 +106,7 @@ pub(crate) async fn serve_range_query(
             outcome,
             text,
             limit,
-            params.get("stats"),
+            &params,
             &regions_missing_from_query_result(&options),
         ),
         &options.memory,
@@ -118,7 +118,7 @@ fn build_query_response(
     outcome: QueryOutcome,
     text: &str,
     limit: usize,
-    stats: &str,
+    params: &Params,
     missing_regions: &MissingRegions,
 ) -> Response {
     let QueryOutcome {
@@ -138,6 +138,10 @@ fn build_query_response(
     if limit > 0 && truncate_query_result_to_limit(&mut value, limit) {
         warnings.push(TRUNCATED.into());
     }
+    if state.frontend.config().has_cost_limits && params.parse_bool_flag("cost").unwrap_or(true) {
+        warnings.push("the parameter \"cost\" is not supported: use \"stats\"".into());
+    }
+    let stats = params.get("stats");
     if !matches!(stats, "" | "true" | "all") {
         let shown = truncate_for_message(stats);
         warnings.push(format!(

@@ -85,7 +85,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
     let signals = Signals::install_handlers()?;
     let _lock = lock_agent_dir(&flags)?;
 
-    let mut registry = super::new_registry_with_build_info(false);
+    let mut registry = super::new_registry_with_build_info();
     let remote_write = RemoteWriteRole::new(
         &flags,
         (flags.agent_dir.join("queue"), None),

@@ -8,9 +8,6 @@ use prometheus_client::registry::Registry;
 /// The commit that this binary was built from, or `unknown`.
 pub const REVISION: &str = env!("BUILD_REVISION");
 
-/// The Alertmanager version whose configuration and API this release matches.
-const ALERTMANAGER_VERSION: &str = "0.34.1";
-
 /// Returns the time of the commit in the format of Prometheus's `buildDate`, or an empty string if
 /// it is unknown.
 fn build_date() -> String {
@@ -41,9 +38,9 @@ fn register_build_info_metric(registry: &mut Registry, name: &str, help: &str, v
     registry.register(name, help, family);
 }
 
-/// Returns a registry that has only the build information. Dashboards of Prometheus and
-/// Alertmanager find their instances by the metrics with those names.
-pub(super) fn new_registry_with_build_info(runs_alertmanager: bool) -> Registry {
+/// Returns a registry that has only the build information. Prometheus's dashboards find their
+/// instances by `prometheus_build_info`.
+pub(super) fn new_registry_with_build_info() -> Registry {
     let mut registry = Registry::default();
     register_build_info_metric(
         &mut registry,
@@ -57,13 +54,5 @@ pub(super) fn new_registry_with_build_info(runs_alertmanager: bool) -> Registry 
         "The Prometheus version that this binary matches, and Isobar's revision",
         PROMETHEUS_VERSION,
     );
-    if runs_alertmanager {
-        register_build_info_metric(
-            &mut registry,
-            "alertmanager_build_info",
-            "The Alertmanager version that this binary matches, and Isobar's revision",
-            ALERTMANAGER_VERSION,
-        );
-    }
     registry
 }

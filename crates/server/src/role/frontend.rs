@@ -53,7 +53,7 @@ pub(super) async fn run_frontend(mut flags: ServeFlags) -> Result<()> {
     let settings = api_settings(&flags, &url_path(&flags.external_url), &startup.loaded)?;
 
     let signals = Signals::install_handlers()?;
-    let mut registry = super::new_registry_with_build_info(false);
+    let mut registry = super::new_registry_with_build_info();
     let store = || Arc::new(NoStore::Frontend);
     let queries = query::Config {
         active_file: None,

@@ -121,7 +121,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     };
     flags.tenancy = settings.tenancy_enabled;
 
-    let mut registry = super::new_registry_with_build_info(roles.alert);
+    let mut registry = super::new_registry_with_build_info();
     anyhow::ensure!(
         roles.store || flags.cluster.statefulset.is_none(),
         "--cluster.statefulset needs the role `store`"
