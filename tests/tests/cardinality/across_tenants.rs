@@ -162,7 +162,7 @@ fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<(
     retry_until_ok(|| {
         ensure!(platform.query_value("sum(tenant:m:count)")? == 3.0);
         let alerts = platform.get_json("/api/v1/alerts")?["data"]["alerts"].take();
-        let expected = json!({"alertname": "Many", "__tenant_id__": "b", "tenant": "platform"});
+        let expected = json!({"alertname": "Many", "__tenant_id__": "b"});
         ensure!(
             alerts[0]["labels"] == expected && alerts[1].is_null(),
             "{alerts}"

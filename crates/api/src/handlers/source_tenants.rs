@@ -4,6 +4,7 @@ use model::TenantId;
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::access::Caller;
+use crate::http::web::Role;
 use crate::params::alerting_tenant;
 use crate::state::ApiState;
 
@@ -12,7 +13,7 @@ const ALL_TENANTS: &str = "*";
 
 /// Fails unless the caller may let a rule group of `owner` read `sources`.
 ///
-/// A user who is restricted to tenants may name those. Any other request with a tenant header may
+/// A user who is restricted to tenants may name those that they may read. Any other request with a tenant header may
 /// come from a proxy that confines its user to that tenant, so it needs `allowed_source_tenants`.
 pub(super) fn check_source_tenants_are_readable(
     state: &ApiState,
@@ -24,11 +25,12 @@ pub(super) fn check_source_tenants_are_readable(
         return Err(ApiError::bad_data("source_tenants requires multi-tenancy"));
     }
 
-    let caller = request.extensions.get::<Caller>();
-    if let Some(caller) = caller.filter(|caller| caller.tenants.is_some()) {
-        return caller
-            .resolve_tenant(Some(sources.clone()), owner)
-            .map(drop);
+    if let Some(caller) = request.extensions.get::<Caller>() {
+        let reader = caller.restrict_to_roles(&[Role::Read])?;
+        reader.resolve_tenant(Some(sources.clone()), owner)?;
+        if reader.tenants.is_some() || caller.tenants.is_some() {
+            return Ok(());
+        }
     }
     let is_operator = alerting_tenant(request, state)?.is_none();
     if is_operator {

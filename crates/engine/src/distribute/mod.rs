@@ -131,6 +131,7 @@ pub struct Plan {
     /// The index of each pushed-down broadcast join whose "one" side is not evaluated yet, with the
     /// plan that evaluates that side.
     inputs: VecDeque<(usize, Plan)>,
+    longest_raw_selection_ms: i64,
 }
 
 /// Plans a distributed query: lowers `expr` and splits off the subexpressions that can be pushed
@@ -177,6 +178,12 @@ impl Plan {
     /// this order.
     pub fn pushed_down_subexpressions(&self) -> &[Part] {
         &self.pushed_down_subexpressions
+    }
+
+    /// Returns the longest time range, in ms, of which one selector needs the raw samples. With
+    /// [`Pushdown::Nothing`], that covers all selectors.
+    pub fn longest_raw_selection_ms(&self) -> i64 {
+        self.longest_raw_selection_ms
     }
 
     /// Formats the expression that the querying node evaluates, with the pushed-down subexpressions

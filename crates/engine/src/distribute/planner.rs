@@ -21,6 +21,7 @@ struct Planner<'c> {
     shared: SharedSelectors<'c>,
     parts: Vec<Part>,
     inputs: VecDeque<(usize, Plan)>,
+    longest_raw_selection_ms: i64,
 }
 
 /// Splits off each subexpression of `node` that can be pushed down to other nodes, and marks it as
@@ -38,6 +39,7 @@ pub(super) fn split_into_pushdown_subexpressions(
         shared,
         parts: Vec::new(),
         inputs: VecDeque::new(),
+        longest_raw_selection_ms: 0,
     };
     planner.push_down_expression(&mut node, grid)?;
     Ok(Plan {
@@ -45,6 +47,7 @@ pub(super) fn split_into_pushdown_subexpressions(
         grid,
         pushed_down_subexpressions: planner.parts,
         inputs: planner.inputs,
+        longest_raw_selection_ms: planner.longest_raw_selection_ms,
     })
 }
 
@@ -184,6 +187,9 @@ impl Planner<'_> {
         range: TimeRange,
         grid: StepGrid,
     ) {
+        let length = range.until.saturating_sub(range.after);
+        self.longest_raw_selection_ms = self.longest_raw_selection_ms.max(length);
+
         let text = PartText {
             text: format_selector(matchers),
             spans: Vec::new(),

@@ -34,17 +34,10 @@ impl Frontend {
         let context = self.new_eval_context(options, end_ms, is_instant, QueryBudget::unlimited());
         let plan = plan_distributed_query(expr, grid, &context, Pushdown::Nothing);
         let plan = plan.map_err(Failure::from)?;
-        let selected_ranges = plan
-            .pushed_down_subexpressions()
-            .iter()
-            .map(|part| part.range());
-        let longest_selected = selected_ranges
-            .map(|range| range.until.saturating_sub(range.after))
-            .max();
         // The window of `rate(x[5m])` is checked apart from the query's range, so that a graph over
         // exactly `max_query_length` is allowed.
-        let longest_window = longest_selected
-            .unwrap_or(0)
+        let longest_window = plan
+            .longest_raw_selection_ms()
             .saturating_sub(end_ms.saturating_sub(grid.start))
             .saturating_sub(self.inner.config.lookback_ms);
 
