@@ -194,6 +194,8 @@ pub struct Cluster {
     dir: TempDir,
     options: Options,
     advertised_addresses: Vec<String>,
+    /// The `--web.probe-address` of each node, if [`Options::security`] is set.
+    probe_addresses: Vec<String>,
     nodes: Vec<Option<Node>>,
     ids: Vec<String>,
     /// The logs of processes that have exited, with the node's index.
@@ -216,6 +218,7 @@ impl Cluster {
             .transpose()?;
 
         let mut https_addresses = Vec::new();
+        let mut probe_addresses = Vec::new();
         let (addresses, advertised) = match (&packets, &options.security) {
             (Some(packets), _) => (0..count)
                 .map(|index| packets.client_and_peer_addresses(index))
@@ -227,6 +230,7 @@ impl Cluster {
                         .collect::<Result<Vec<_>>>()
                 };
                 https_addresses = free_addresses()?;
+                probe_addresses = free_addresses()?;
                 let gateways = https_addresses
                     .iter()
                     .map(|address| security.start_gateway(address));
@@ -246,6 +250,7 @@ impl Cluster {
             addresses,
             https_addresses,
             advertised_addresses: advertised,
+            probe_addresses,
             clocks: options.clocks.then(|| Clocks::new(count)).transpose()?,
             packets,
             alerts: options.alerts.then(Alerts::new).transpose()?,
@@ -440,6 +445,10 @@ impl Cluster {
         let mut launch = launch.clone();
         if let Some(security) = &self.options.security {
             extra_flags.extend(security.node_flags());
+            extra_flags.push(format!(
+                "--web.probe-address={}",
+                self.probe_addresses[index]
+            ));
             launch.listen = Some((
                 self.https_addresses[index].clone(),
                 self.advertised_addresses[index].clone(),
@@ -501,9 +510,16 @@ impl Cluster {
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {
-        for node in self.nodes.iter_mut().flatten() {
-            node.poll_until_some(CLUSTER_TIMEOUT, "the node is ready", |node| {
-                let (code, _) = node.http_get("/-/ready")?;
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            let Some(node) = node else { continue };
+            let address = self
+                .probe_addresses
+                .get(index)
+                .unwrap_or(&node.address)
+                .clone();
+            node.poll_until_some(CLUSTER_TIMEOUT, "the node is ready", |_| {
+                let (code, _) =
+                    Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[])?;
                 Ok((code == 200).then_some(()))
             })?;
         }
@@ -669,7 +685,7 @@ impl Cluster {
 
     /// Returns the log lines of running and exited processes that contain `text`, with the node's
     /// index.
-    fn log_lines_containing(&mut self, text: &str) -> Vec<(usize, String)> {
+    pub fn log_lines_containing(&mut self, text: &str) -> Vec<(usize, String)> {
         let running = self.nodes.iter_mut().enumerate();
         let running: Vec<(usize, Vec<String>)> = running
             .filter_map(|(index, node)| Some((index, node.as_mut()?.read_log().to_vec())))

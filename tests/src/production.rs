@@ -44,6 +44,8 @@ const SHARDS: u32 = 6;
 /// How long to wait for past days to be sealed into day files. It is longer than a restarted node
 /// takes for that.
 const SEALING_GRACE_MS: i64 = 10_000;
+/// The feature flags of all nodes, including restored ones.
+const FEATURES_FLAG: &str = "--enable-feature=created-timestamp-zero-ingestion";
 
 /// The parameters of one run of the production scenario.
 pub struct Plan {
@@ -112,9 +114,13 @@ impl Production {
                 .iter()
                 .any(|action| action.needs_disks)
                 .then_some(1_000),
-            flags: ["--cluster.repair-after=10s", "--cluster.round-trip=500ms"]
-                .map(str::to_owned)
-                .into(),
+            flags: [
+                "--cluster.repair-after=10s",
+                "--cluster.round-trip=500ms",
+                FEATURES_FLAG,
+            ]
+            .map(str::to_owned)
+            .into(),
             ..Options::new(plan.seed)
         })?;
         Ok(Self {
@@ -199,6 +205,7 @@ impl Production {
         let api = self.random_node_api();
         for workload in &mut self.workloads {
             workload.wait_for_progress(&api)?;
+            workload.wait_for_log_lines(&mut self.cluster)?;
         }
         self.verify_workload_data(&api, now_ms())
     }

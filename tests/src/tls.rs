@@ -18,6 +18,11 @@ use crate::cluster::CLUSTER_TIMEOUT;
 /// The basic auth password of every test user.
 pub const PASSWORD: &str = "test";
 
+/// The header in which a trusted proxy on the loopback interface names its user.
+pub const PROXY_USER_HEADER: &str = "X-Forwarded-Email";
+/// The only user of the trusted proxy. It has the role `silence` for the tenant `shop`.
+pub const PROXY_USER: &str = "oncall@example.com";
+
 /// A user of the HTTP API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum User {
@@ -63,10 +68,15 @@ impl Security {
             .signed_by(&key, &Issuer::new(authority, authority_key))?;
 
         let hash = bcrypt::hash(PASSWORD, 4)?;
+        let proxy = json!({
+            "addresses": ["127.0.0.1"],
+            "user_header": PROXY_USER_HEADER,
+            "mappings": [{"match": {"user": PROXY_USER}, "roles": ["silence"], "tenants": ["shop"]}],
+        });
         let web = json!({
             "tls_server_config": {"cert_file": "node.pem", "key_file": "node.key"},
             "basic_auth_users": {"operator": hash, "shop": hash, "trial": hash},
-            "isobar": {"user_tenants": {"shop": ["shop"], "trial": ["trial"]}},
+            "isobar": {"user_tenants": {"shop": ["shop"], "trial": ["trial"]}, "trusted_proxy": proxy},
         });
         let directory = tempfile::tempdir()?;
         for (name, content) in [

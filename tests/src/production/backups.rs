@@ -10,11 +10,11 @@ use model::time::format_rfc3339;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::Production;
 use super::client::Api;
 use super::config::{Config, merge_json};
 use super::size_limit::{RETENTION_INTERVAL_MS, list_files};
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
+use super::{FEATURES_FLAG, Production};
 use crate::node::{Node, binary_path};
 
 const REPOSITORY: &str = "backup";
@@ -158,7 +158,7 @@ impl RestoredNode {
         );
 
         let mut flags = production.security.node_flags();
-        flags.push("--cluster.name=eu".to_owned());
+        flags.extend(["--cluster.name=eu", FEATURES_FLAG].map(str::to_owned));
         flags.push(format!(
             "--config.file={}",
             config.write_file("restored.yml", &document)?.display()

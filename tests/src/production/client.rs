@@ -3,6 +3,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
+use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::Value;
 
 use super::wait::retry_until_ok;
@@ -38,9 +39,22 @@ impl Request {
 
     pub(super) fn remote_write(series: &[Series]) -> Result<Self> {
         let body = snap::raw::Encoder::new().compress_vec(&encode_remote_write_v1(series))?;
-        let mut request = Self::post("/api/v1/write", "application/x-protobuf", body);
-        request.headers.push(("Content-Encoding", "snappy"));
-        Ok(request)
+        Ok(Self::post("/api/v1/write", "application/x-protobuf", body)
+            .with_header("Content-Encoding", "snappy"))
+    }
+
+    /// Returns a remote write request as vmagent sends it, compressed with zstd.
+    pub(super) fn vmagent_remote_write(series: &[Series]) -> Self {
+        let message = encode_remote_write_v1(series);
+        let body = compress_to_vec(message.as_slice(), CompressionLevel::Fastest);
+        Self::post("/api/v1/write", "application/x-protobuf", body)
+            .with_header("Content-Encoding", "zstd")
+            .with_header("X-VictoriaMetrics-Remote-Write-Version", "1")
+    }
+
+    pub(super) fn with_header(mut self, name: &'static str, value: &'static str) -> Self {
+        self.headers.push((name, value));
+        self
     }
 }
 

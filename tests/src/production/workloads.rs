@@ -10,7 +10,9 @@ pub(super) mod history;
 mod prometheus;
 mod samples;
 mod scrapes;
+mod silences;
 mod slo;
+mod start_zeros;
 mod tenants;
 
 use anyhow::Result;
@@ -44,6 +46,12 @@ pub(super) trait Workload {
     /// sent. It must not write or wait for results, because `api` may belong to a restored backup.
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()>;
 
+    /// Waits until the nodes have logged the requests that the workload has sent. It is called
+    /// before the next fault, which could kill a node that has not written its line yet.
+    fn wait_for_log_lines(&self, _cluster: &mut Cluster) -> Result<()> {
+        Ok(())
+    }
+
     /// Waits for the workload's final results on the healthy cluster, and returns a summary.
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String>;
 }
@@ -58,11 +66,13 @@ pub(super) fn create_production_test_workloads(
         Box::new(tenants::Tenants::default()),
         Box::new(across_tenants::AcrossTenants::default()),
         Box::new(scrapes::Scrapes::new()?),
+        Box::new(start_zeros::StartZeros::new()?),
         Box::new(ha_pair::HaPair::default()),
         Box::new(deltas::Deltas::default()),
         Box::new(aggregation::Aggregation::default()),
         Box::new(slo::Slo::default()),
         Box::new(alerting::Alerting::new()?),
+        Box::new(silences::Silences::default()),
     ];
     if let Some(binary) = &plan.prometheus {
         workloads.push(Box::new(prometheus::Prometheus::new(binary, security)?));

@@ -1,6 +1,6 @@
 //! A tenant at its series limit: it loses no sample, gets no further series, and sees no other
 //! tenant's data. Its recording rule, and an alert on the rule's output, start at the limit and are
-//! still stored and delivered.
+//! still stored and delivered. Its sender compresses with zstd, as vmagent does.
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
@@ -107,12 +107,12 @@ impl Workload for Tenants {
                     series.with_float(round.time_ms, round.number as f64)
                 })
             };
-            Request::remote_write(
+            Ok(Request::vmagent_remote_write(
                 &(0..MAX_SERIES)
                     .map(build_series_of_test_tenant)
                     .map(with_samples)
                     .collect::<Vec<_>>(),
-            )
+            ))
         });
         Ok(())
     }
