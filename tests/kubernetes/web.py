@@ -82,6 +82,7 @@ def install_with_client_certificates() -> None:
     kubectl("create secret generic token --from-file=token")
     kubectl("create secret tls client --cert=client.crt --key=client.key")
     values = {
+        "image": {"repository": "registry.example.org/isobar"},
         "replicas": 1,
         "web": {
             "configSecret": "mtls",
