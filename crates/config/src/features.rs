@@ -170,7 +170,8 @@ mod tests {
     #[test]
     fn reference_says_which_features_have_no_effect() {
         let page = include_str!("../../../docs/reference/feature-flags.md");
-        let (effective, rest) = page.split_once("## Without effect").unwrap();
+        let (tables, _) = page.split_once("## Start timestamps").unwrap();
+        let (effective, rest) = tables.split_once("## Without effect").unwrap();
         for (section, has_warning) in [(effective, false), (rest, true)] {
             let cells = section.lines().filter(|line| line.starts_with("| `"));
             let cells = cells.filter_map(|row| row.split('|').nth(1));
