@@ -55,6 +55,25 @@ fn check_rule_group_is_forbidden(api: &Api) -> Result<()> {
     Ok(())
 }
 
+impl Silences {
+    /// Ignores unknown silences, because a retried request can create a second one.
+    fn fetch_silences_acknowledged_before(&self, api: &Api, time_ms: i64) -> Result<Vec<Value>> {
+        let request = as_proxy_user(Request::get("/api/v2/silences"));
+        let listed: Value = serde_json::from_str(&api.send_expecting_success(&request)?)?;
+        self.created
+            .iter()
+            .filter(|(_, time)| *time < time_ms)
+            .map(|(id, _)| {
+                json_array_items(&listed)
+                    .iter()
+                    .find(|silence| silence["id"] == *id)
+                    .cloned()
+                    .with_context(|| format!("I1 lost: silence {id} is not among {listed}"))
+            })
+            .collect()
+    }
+}
+
 impl Workload for Silences {
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         let id = create_silence(api)?;
@@ -80,16 +99,12 @@ impl Workload for Silences {
     }
 
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let request = as_proxy_user(Request::get("/api/v2/silences"));
-        let listed: Value = serde_json::from_str(&api.send_expecting_success(&request)?)?;
-        // There may be more silences than IDs, because a retried request can create a second one.
-        let silences = json_array_items(&listed);
-
-        for (id, _) in self.created.iter().filter(|(_, time)| *time < as_of_ms) {
-            let silence = silences
-                .iter()
-                .find(|silence| silence["id"] == *id)
-                .with_context(|| format!("I1 lost: silence {id} is not among {listed}"))?;
+        // A node that has just been without a quorum briefly lists the silences of its own replica,
+        // which may lack the newest one. A lost silence never returns, so a retry hides no loss.
+        let silences = retry_until_ok("all silences are listed", || {
+            self.fetch_silences_acknowledged_before(api, as_of_ms)
+        })?;
+        for silence in silences {
             ensure!(
                 silence["createdBy"] == PROXY_USER
                     && silence["annotations"]["on_behalf_of"] == CLAIMED_CREATOR
