@@ -17,7 +17,7 @@ use promql::ParseOptions;
 
 const USAGE: &str = "\
 isobar check config [--syntax-only] FILE...   check configuration files and the files they refer to
-isobar check healthy | ready [--server URL]   check the state of a running server
+isobar check healthy | ready [flags]          check the state of a running server
 isobar check metrics [--extended]             lint the metrics on standard input
 isobar check rules [FILE...]                  check rule files
 isobar check slos [--print-rules] FILE...     check SLO files

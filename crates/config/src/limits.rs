@@ -72,11 +72,8 @@ fn read_limit_by_any_name<T>(
 /// Reads a rate, which may be a fraction as in Mimir. It is rounded up, so that it never becomes 0
 /// and disables the limit.
 fn read_rate_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
-    let is_integer = section
-        .consume_non_null_yaml_value(key)?
-        .as_integer::<u64>()
-        .is_some();
-    if is_integer {
+    let value = section.consume_non_null_yaml_value(key)?.as_float();
+    if value.is_none_or(|rate| rate.fract() == 0.0) {
         return read_number_limit(section, key);
     }
     let rate = section.read_float(key)?;
