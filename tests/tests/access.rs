@@ -15,6 +15,8 @@ isobar:
     user_header: X-User
     mappings:
       - {match: {user: oncall}, roles: [silence], tenants: [team]}
+      - {match: {user: guest}, roles: [read], tenants: [anonymous]}
+      - {match: {user: guest}, roles: [read, silence], tenants: [team]}
       - {match: {user: owner}, roles: [admin], tenants: [team]}
       - {match: {user: frontend}, roles: [admin], all_tenants: true}
 ";
@@ -75,6 +77,16 @@ fn changes_are_attributed_to_their_user() -> Result<()> {
         let stored = expect_status(&node, user, &format!("GET /api/v2/silence/{id}"), "", 200)?;
         Ok(serde_json::from_str(&stored)?)
     };
+
+    // Without a header, this user sees the default tenant, in which they may not silence.
+    create_silence("guest", "")?;
+    let (status, _) = node.client().fetch_status_and_body(
+        "POST",
+        "/api/v2/silences",
+        &[("X-User", "guest")],
+        silence.to_string().as_bytes(),
+    )?;
+    ensure!(status == 403, "{status}");
 
     let stored = create_silence("oncall", "")?;
     ensure!(stored["createdBy"] == "oncall", "{stored}");

@@ -136,6 +136,10 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
     isobar.backup = crate::backup::read_backup_schedule(&mut block);
     isobar.ha = read_ha_section(&mut block);
     mimir.check_ha_deduplication(&block, isobar.ha.enabled);
+    if isobar.ha.enabled {
+        let limits = Arc::make_mut(&mut isobar.limits);
+        crate::limits::exempt_ha_replica_labels_from_relabeling(limits, &isobar.ha);
+    }
     read_query_section(&mut block, &mut isobar);
 
     let slo_files = crate::read_file_globs_from_config(&mut block, "slo_files", "SLO").into_iter();

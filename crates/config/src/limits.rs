@@ -52,6 +52,15 @@ pub(crate) fn read_default_and_per_tenant_limits(
     table
 }
 
+/// Keeps each tenant's relabelling from merging the replicas of its HA pairs.
+pub(crate) fn exempt_ha_replica_labels_from_relabeling(table: &mut LimitTable, ha: &HaConfig) {
+    for limits in table.overrides.values_mut().chain([&mut table.defaults]) {
+        let relabeling = limits.relabeling.take().map(Arc::unwrap_or_clone);
+        limits.relabeling = relabeling
+            .map(|relabeling| Arc::new(relabeling.with_ha_deduplication(&limits.ha_config(ha))));
+    }
+}
+
 /// Reads a limit that has several `names`: Isobar's, then Mimir's. Returns `None` if it is absent.
 fn read_limit_by_any_name<T>(
     section: &mut Section<'_>,
@@ -102,7 +111,11 @@ fn read_duration_limit(section: &mut Section<'_>, key: &str) -> Option<i64> {
 
 /// Reads a size limit in bytes. As with [`read_number_limit`], 0 does not select the default.
 fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
-    section.consume_non_null_yaml_value(key)?;
+    // Mimir's sizes have no unit.
+    let text = section.consume_non_null_yaml_value(key)?.scalar_text();
+    if text.is_some_and(|text| text.parse::<u64>().is_ok()) {
+        return read_number_limit(section, key);
+    }
     let bytes = section.read_size_or(key, 0);
     if bytes == 0 {
         section.record_effective_value(key, EffectiveValue::Number(0));
@@ -114,11 +127,7 @@ fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
 fn read_tenant_limits(section: &mut Section<'_>, limits: &mut TenantLimits) {
     let numbers: [(&[&str], _); 14] = [
         (
-            &[
-                "max_series",
-                "max_global_series_per_user",
-                "max_active_series_per_user",
-            ],
+            &["max_series", "max_global_series_per_user"],
             &mut limits.max_series,
         ),
         (
@@ -170,6 +179,15 @@ fn read_tenant_limits(section: &mut Section<'_>, limits: &mut TenantLimits) {
     ];
     for (names, limit) in numbers {
         *limit = read_limit_by_any_name(section, names, read_number_limit).unwrap_or(*limit);
+    }
+
+    // Mimir enforces this limit in addition to the one on series in memory.
+    if let Some(active @ 1..) = read_number_limit(section, "max_active_series_per_user") {
+        let keys = ["max_series", "max_global_series_per_user"];
+        let has_other = keys.map(|key| section.consume_non_null_yaml_value(key).is_some());
+        if has_other == [false; 2] || !(1..active).contains(&limits.max_series) {
+            limits.max_series = active;
+        }
     }
 
     let optional_numbers = [
@@ -243,13 +261,17 @@ fn read_allowed_source_tenants(section: &mut Section<'_>, limits: &mut TenantLim
 fn read_relabeling(section: &mut Section<'_>, limits: &mut TenantLimits) {
     let inherited = limits.relabeling.as_deref();
     let key = "metric_relabel_configs";
-    let rules = match section.consume_non_null_yaml_value(key) {
+    let mut rules = match section.consume_non_null_yaml_value(key) {
         Some(_) => {
             let description = "metric relabeling rule in a tenant's limits";
             crate::relabel::read_relabel_rules(section, key, description, NameScheme::default())
         }
         None => inherited.map_or(&[][..], Relabeling::rules).to_vec(),
     };
+
+    if section.read_bool("metric_relabeling_enabled") == Some(false) {
+        rules.clear();
+    }
 
     let key = "drop_labels";
     let dropped_labels = match section.consume_non_null_yaml_value(key) {
@@ -423,6 +445,25 @@ mod tests {
         };
         assert_eq!(patterns("more"), ["c", "sum by (b) (a)"]);
         assert_eq!(patterns("none"), [""; 0]);
+    }
+
+    #[test]
+    fn mimirs_forms_of_values_are_accepted() {
+        let loaded = load_tenancy_section(
+            "{limits: {max_estimated_memory_consumption_per_query: 1000, max_series: 5, \
+                       max_active_series_per_user: 0, metric_relabel_configs: [{action: drop}]}, \
+              overrides: {more: {max_active_series_per_user: 9, metric_relabeling_enabled: false}, \
+                          both: {max_active_series_per_user: 9, max_global_series_per_user: 7}}}",
+        )
+        .unwrap();
+        let [other, more, both] =
+            ["other", "more", "both"].map(|tenant| loaded.isobar.limits.for_tenant(tenant));
+        assert_eq!(other.max_query_memory, 1000);
+        assert_eq!(
+            [other, more, both].map(|limits| limits.max_series),
+            [5, 9, 7]
+        );
+        assert!(other.relabeling.is_some() && more.relabeling.is_none());
     }
 
     #[test]

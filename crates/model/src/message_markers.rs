@@ -16,6 +16,9 @@ pub const UNSENT_SAMPLES: &str = " samples to send to remote write";
 /// A substring that identifies the cluster status messages about replicas for which no node has
 /// enough disk space.
 pub const WAITING_FOR_SPACE: &str = "waiting for space";
+/// Marks the error of a region without multi-tenancy for a request of another than the frontend's
+/// default tenant.
+pub const NOT_FRONTENDS_DEFAULT_TENANT: &str = "is not the frontend's default tenant";
 /// Marks the error of a remote read that would return too many samples. Prometheus uses the same
 /// words.
 pub const SAMPLE_LIMIT_EXCEEDED: &str = "exceeded sample limit";

@@ -120,6 +120,49 @@ fn queries_across_tenants_are_exact_over_nodes_and_regions() -> Result<()> {
 }
 
 #[test]
+fn a_region_with_one_tenant_serves_it_in_queries_across_tenants() -> Result<()> {
+    let dirs = [
+        tempfile::tempdir()?,
+        tempfile::tempdir()?,
+        tempfile::tempdir()?,
+    ];
+    let plain = start_node(dirs[0].path(), "{}", &[])?;
+    let fixed = start_node(dirs[1].path(), "{}", &["--tenancy.enabled"])?;
+    for (node, count) in [(&plain, 1), (&fixed, 2)] {
+        let series = generate_series("m", 0..count, 1, now_ms());
+        ensure!(
+            ApiClient::for_tenant(node, "a")
+                .write_with_retry(&series)?
+                .is_empty()
+        );
+    }
+    let url = |node: &Node| [format!("http://{}", node.address)];
+    let header = json!({"X-Scope-OrgID": {"values": ["a"]}});
+    let config = json!({"isobar": {
+        "tenancy": {"enabled": true, "default": "a"},
+        "federation": {"regions": [
+            {"name": "plain", "endpoints": url(&plain)},
+            {"name": "fixed", "endpoints": url(&fixed), "http_headers": header},
+        ]},
+    }});
+    let frontend = start_node(dirs[2].path(), &config.to_string(), &[])?;
+
+    let both = ApiClient::for_tenant(&frontend, "a|b");
+    assert_eq!(both.query_value("count(m)")?, 3.0);
+    assert_eq!(both.query_value("count(m{__tenant_id__='a'})")?, 3.0);
+    assert_eq!(both.query_value("count(m{__tenant_id__='b'})")?, 0.0);
+    let tenants = both.get_json("/api/v1/label/__tenant_id__/values")?;
+    assert_eq!(tenants["data"], json!(["a"]));
+    ApiClient::for_tenant(&frontend, "b|c").expect_status(
+        503,
+        "GET",
+        "/api/v1/query?query=m",
+        "",
+    )?;
+    Ok(())
+}
+
+#[test]
 fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let web_file = dir.path().join("web.yml");
@@ -130,7 +173,9 @@ fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<(
     });
     std::fs::write(&web_file, web.to_string())?;
     let web_flag = format!("--web.config.file={}", web_file.display());
-    let node = start_node(dir.path(), "{}", &["--tenancy.enabled", &web_flag])?;
+    let config =
+        "isobar: {tenancy: {overrides: {platform: {allowed_source_tenants: [a, b, hidden]}}}}";
+    let node = start_node(dir.path(), config, &["--tenancy.enabled", &web_flag])?;
     let client = |user: tests::tls::User, tenant| {
         ApiClient::for_tenant(&node, tenant)
             .with_header("Authorization", user.authorization_header())
@@ -154,8 +199,10 @@ fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<(
     };
     restricted("platform").expect_status(403, "POST", path, &group(&["a", "hidden"]))?;
     // Such a request may come from a proxy that confines its user to the tenant in the header.
-    let error = unrestricted("platform").expect_status(403, "POST", path, &group(&["a"]))?;
-    ensure!(error.contains("allowed_source_tenants"), "{error}");
+    for api in [unrestricted("a"), restricted("a")] {
+        let error = api.expect_status(403, "POST", path, &group(&["b"]))?;
+        ensure!(error.contains("allowed_source_tenants"), "{error}");
+    }
 
     let platform = restricted("platform");
     platform.expect_status(202, "POST", path, &group(&["a", "b"]))?;
@@ -176,9 +223,6 @@ fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<(
     let stored = platform.expect_status(200, "GET", "/config/v1/rules/n/g", "")?;
     ensure!(stored.contains(r#"source_tenants: ["a", "b"]"#), "{stored}");
 
-    let grant = "isobar: {tenancy: {overrides: {platform: {allowed_source_tenants: [hidden]}}}}";
-    std::fs::write(dir.path().join("prometheus.yml"), grant)?;
-    unrestricted("").expect_status(200, "POST", "/-/reload", "")?;
     unrestricted("platform").expect_status(202, "POST", path, &group(&["hidden"]))?;
     retry_until_ok(|| {
         ensure!(platform.query_value("tenant:m:count{__tenant_id__='hidden'}")? == 4.0);

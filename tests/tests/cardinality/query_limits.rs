@@ -117,7 +117,7 @@ fn series_limits_apply_to_the_sum_over_all_nodes() -> Result<()> {
     for path in &paths {
         a.get_json(path)?;
         expect_error(&b, 422, path, "limit 99 (query_max_series)")?;
-        expect_error(&both, 422, path, "limit 99 (query_max_series)")?;
+        expect_error(&both, 422, path, "limit 199 (max_query_series)")?;
     }
     // Prometheus's limits concern only expressions.
     b.get_json("/api/v1/series?match[]=m")?;

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use tests::remote_write::Series;
 
 use crate::support::{
     ApiClient, generate_series, now_ms, reload_config, retry_until_ok, start_cluster, start_node,
@@ -54,6 +55,37 @@ fn relabelling_applies_per_tenant_to_storage_and_to_remote_write() -> Result<()>
         ensure!(metrics.contains(line), "no {line}");
     }
     Ok(())
+}
+
+#[test]
+fn relabelling_keeps_forwarded_ha_replicas_apart() -> Result<()> {
+    let [dir, receiver_dir] = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let receiver = start_node(receiver_dir.path(), "{}", &[])?;
+    let rule = json!({"action": "labelkeep", "regex": "__name__|cluster"});
+    let url = format!("http://{}/api/v1/write", receiver.address);
+    let config = json!({
+        "remote_write": [{"url": url, "queue_config": {"batch_send_deadline": "100ms"}}],
+        "isobar": {"ha": {"enabled": true}, "tenancy": {"limits": {"metric_relabel_configs": [rule]}}},
+    });
+    let node = start_node(dir.path(), &config.to_string(), &[])?;
+    let api = ApiClient::for_tenant(&node, "");
+    for replica in ["r0", "r1"] {
+        let labels = [
+            ("__name__", "m"),
+            ("cluster", "k"),
+            ("job", "j"),
+            ("__replica__", replica),
+        ];
+        let series = Series::from_labels(&labels).with_float(now_ms(), 1.0);
+        ensure!(api.write_with_retry(&[series])?.is_empty());
+    }
+
+    assert_eq!(api.query_value("count(m{__replica__='', job=''})")?, 1.0);
+    retry_until_ok(|| {
+        let forwarded = ApiClient::for_tenant(&receiver, "");
+        ensure!(forwarded.query_value("count(m{__replica__!='', job=''})")? == 2.0);
+        Ok(())
+    })
 }
 
 #[test]

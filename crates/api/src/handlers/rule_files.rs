@@ -203,6 +203,7 @@ pub(crate) async fn set_rule_group(
 
     validate_namespace_or_group_name("groupname", &group.name)?;
     if let Some(sources) = group.source_tenant_union().map_err(ApiError::bad_data)? {
+        audited.record("source_tenants", &sources);
         super::source_tenants::check_source_tenants_are_readable(
             &state, &parts, &tenant, &sources,
         )?;

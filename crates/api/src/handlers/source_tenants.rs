@@ -13,8 +13,8 @@ const ALL_TENANTS: &str = "*";
 
 /// Fails unless the caller may let a rule group of `owner` read `sources`.
 ///
-/// A user who is restricted to tenants may name those that they may read. Any other request with a tenant header may
-/// come from a proxy that confines its user to that tenant, so it needs `allowed_source_tenants`.
+/// The caller must be allowed to read them. Unless it is the operator, `allowed_source_tenants` must
+/// name them too, because the request may come from a proxy that confines its user to one tenant.
 pub(super) fn check_source_tenants_are_readable(
     state: &ApiState,
     request: &http::request::Parts,
@@ -28,9 +28,6 @@ pub(super) fn check_source_tenants_are_readable(
     if let Some(caller) = request.extensions.get::<Caller>() {
         let reader = caller.restrict_to_roles(&[Role::Read])?;
         reader.resolve_tenant(Some(sources.clone()), owner)?;
-        if reader.tenants.is_some() || caller.tenants.is_some() {
-            return Ok(());
-        }
     }
     let is_operator = alerting_tenant(request, state)?.is_none();
     if is_operator {

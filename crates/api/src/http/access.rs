@@ -91,6 +91,18 @@ impl Caller {
         })
     }
 
+    /// Returns the one tenant that this caller reads if a request names none. Returns `None` if it
+    /// then reads all tenants or nothing.
+    fn tenant_viewed_without_header(&self, request: &Parts) -> Option<TenantId> {
+        let settings = &request.extensions.get::<Arc<ApiState>>()?.settings;
+        let reader = self.restrict_to_roles(&[Role::Read]).ok()?;
+        reader
+            .tenants
+            .as_ref()
+            .filter(|_| settings.tenancy_enabled)?;
+        reader.resolve_tenant(None, &settings.default_tenant).ok()
+    }
+
     pub(crate) fn describe_for_audit_log(&self, request: &Parts) -> AuditedRequest {
         let extensions = &request.extensions;
         let tenant = extensions
@@ -244,7 +256,7 @@ fn require_one_of_roles(request: &mut Parts, roles: &[Role]) -> Result<(), ApiEr
     let Some(caller) = request.extensions.get::<Caller>() else {
         return Ok(());
     };
-    let restricted = caller.restrict_to_roles(roles).map_err(|error| {
+    let mut restricted = caller.restrict_to_roles(roles).map_err(|error| {
         caller.log_rejection(request, "the user lacks the required role", error)
     })?;
     let name = &caller.name;
@@ -257,15 +269,26 @@ fn require_one_of_roles(request: &mut Parts, roles: &[Role]) -> Result<(), ApiEr
         let reason = "a tenant-restricted user requested a node-wide endpoint";
         return Err(caller.log_rejection(request, reason, error));
     }
-    if restricted.tenants == caller.tenants {
-        return Ok(());
-    }
 
-    // Without a tenant header, the user could inspect one tenant and then change another. Silences
-    // are exempt, because the web UI cannot name a tenant.
+    // Without a tenant header, the user could inspect one tenant and then change another.
     let names_tenant = TENANT_HEADERS
         .iter()
         .any(|header| request.headers.contains_key(*header));
+    // The web UI cannot name a tenant, so a silence goes to the tenant that the user sees.
+    if !names_tenant
+        && roles == [Role::Silence]
+        && let Some(viewed) = caller.tenant_viewed_without_header(request)
+    {
+        restricted
+            .resolve_tenant(Some(viewed.clone()), &viewed)
+            .map_err(|error| {
+                caller.log_rejection(request, "the user may only read this tenant", error)
+            })?;
+        restricted.tenants = Some([viewed].into());
+    }
+    if restricted.tenants == caller.tenants {
+        return Ok(());
+    }
     if !names_tenant && matches!(roles, [Role::Write | Role::Rules | Role::Admin]) {
         let error = http_forbidden_error(format!(
             "user {name:?} has this role for only some of their tenants: select one with the X-Scope-OrgID header"

@@ -143,7 +143,9 @@ impl WriteBatch {
     /// series is dropped.
     pub fn relabel_series(&self, labels: Labels) -> Result<Option<Labels>, LabelError> {
         match &self.relabeling {
-            Some(relabeling) => relabeling.relabel_series(&self.tenant, &labels),
+            Some(relabeling) => {
+                relabeling.relabel_series(&self.tenant, &labels, self.is_remote_write)
+            }
             None => Ok(Some(labels)),
         }
     }

@@ -34,6 +34,7 @@ use super::config::StoreKind;
 use super::identity::RegionIdentity;
 use super::link::Link;
 use super::missing_regions::REPLICA_NOT_READ;
+use super::tenancy::is_region_without_tenant_error;
 use crate::distributed::union::distinct_metadata;
 use crate::{Frontend, RegionTransport, Warnings};
 
@@ -54,8 +55,14 @@ impl RegionTransport for ForeignRegion {
         request: Vec<u8>,
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
+        let Link {
+            context, config, ..
+        } = &*self.store.link;
         let store = Arc::new(Store {
             warnings: Some(warnings.clone()),
+            skips_absent_tenants: context
+                .tenancy
+                .is_union_with_regions_only_tenant(config, tenant),
             ..Store::clone(&self.store)
         });
         let mut frontend = self.frontend.with_shard_reader(Arc::new(StoreReader {
@@ -122,6 +129,8 @@ pub(crate) struct Store {
     /// Collects the warnings that the third-party store returns, for the query's response. If
     /// `None`, they are logged instead.
     warnings: Option<Warnings>,
+    /// Whether a tenant that may not query the region has no series, instead of failing the query.
+    skips_absent_tenants: bool,
     last_logged: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -144,6 +153,7 @@ impl Store {
             identity,
             runtime: Handle::current(),
             warnings: None,
+            skips_absent_tenants: false,
             last_logged: Arc::default(),
         }
     }
@@ -202,6 +212,9 @@ impl Store {
         read: impl AsyncFn(&Session<'_>) -> Result<T, Failure>,
     ) -> Result<Vec<T>, Failure> {
         budget.check_cancellation_and_limits()?;
+        if self.skips_absent_tenants && !self.link.accepts_tenant(tenant) {
+            return Ok(Vec::new());
+        }
         let received_before = budget.received_bytes();
         let outcomes = self
             .runtime
@@ -228,6 +241,11 @@ impl Store {
             .ensure_region_maps_to_one_cluster()
             .map_err(|error| Failure::new(Code::Unavailable, error))?;
 
+        let is_absent =
+            |outcome: &Result<_, _>| outcome.as_ref().is_err_and(is_region_without_tenant_error);
+        if self.skips_absent_tenants && outcomes.iter().all(is_absent) {
+            return Ok(Vec::new());
+        }
         let mut results = self.collect_results_of_available_replicas(outcomes)?;
         if results.len() > 1
             && results

@@ -22,7 +22,7 @@ use super::config::{RegionConfig, StoreKind};
 use super::download::download_within_query_memory_budget;
 use super::identity::{Identities, RegionIdentity};
 use super::metrics::RegionCounters;
-use super::tenancy::Tenancy;
+use super::tenancy::{Tenancy, is_region_without_tenant_error};
 use crate::{LinkStatus, LocalCluster, RegionLink, RegionTransport, Warnings, headers};
 
 /// The path at which a node serves requests for its region.
@@ -162,6 +162,14 @@ impl Link {
         &self.config.name
     }
 
+    /// Whether the region's configuration lets `tenant` query it.
+    pub(super) fn accepts_tenant(&self, tenant: &TenantId) -> bool {
+        let tenancy = &self.context.tenancy;
+        tenancy
+            .check_tenant_may_query_region(&self.config, tenant)
+            .is_ok()
+    }
+
     /// Converts an unsuccessful HTTP response into a failure.
     fn failure_from_response(
         &self,
@@ -281,10 +289,9 @@ impl Link {
             }),
         };
 
-        if response
-            .as_ref()
-            .is_err_and(|failure| failure.code == Code::Unavailable)
-        {
+        if response.as_ref().is_err_and(|failure| {
+            failure.code == Code::Unavailable && !is_region_without_tenant_error(failure)
+        }) {
             self.counters.failures.inc_by(count);
             self.start_health_probes();
         }

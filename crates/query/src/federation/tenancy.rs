@@ -2,7 +2,8 @@
 
 use http::{HeaderName, HeaderValue};
 use http_client::Source;
-use model::TenantId;
+use model::message_markers::NOT_FRONTENDS_DEFAULT_TENANT;
+use model::{Failure, TenantId};
 
 use super::config::{RegionConfig, StoreKind};
 
@@ -33,7 +34,28 @@ fn configured_tenant_header(region: &RegionConfig) -> Option<&Vec<Source>> {
         .map(|(_, values)| values)
 }
 
+/// Whether `failure` is an Isobar region's response that it has no multi-tenancy, and so no series
+/// of the requested tenant.
+pub(super) fn is_region_without_tenant_error(failure: &Failure) -> bool {
+    failure.message.contains(NOT_FRONTENDS_DEFAULT_TENANT)
+}
+
 impl Tenancy {
+    /// Whether `tenant` is a union that includes a tenant which may query `region` even if the
+    /// region has only one. The union's other tenants then simply have no series in such a region.
+    pub(super) fn is_union_with_regions_only_tenant(
+        &self,
+        region: &RegionConfig,
+        tenant: &TenantId,
+    ) -> bool {
+        let is_fixed = configured_tenant_header(region).is_some();
+        tenant.is_union()
+            && tenant.members().any(|member| {
+                member == self.default
+                    || is_fixed && self.check_tenant_may_query_region(region, &member).is_ok()
+            })
+    }
+
     /// Fails if querying `region` would give `tenant` the series of another tenant. An Isobar
     /// region without multi-tenancy rejects the request itself.
     pub(super) fn check_tenant_may_query_region(

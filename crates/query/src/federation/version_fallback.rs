@@ -9,6 +9,7 @@ use model::{Code, Failure, TenantId};
 
 use super::foreign::ForeignRegion;
 use super::link::Link;
+use super::tenancy::is_region_without_tenant_error;
 use crate::{RegionTransport, Warnings};
 
 /// A transport to an Isobar region that falls back to fetching raw series if the region cannot
@@ -40,6 +41,14 @@ impl RegionTransport for VersionFallback {
             {
                 Err(failure) if is_region_version_mismatch_error(&failure) => {
                     self.raw.store.record_raw_series_fallback(&failure.message);
+                    self.raw.send_request(tenant, request, warnings).await
+                }
+                // A region with one tenant cannot add the tenant label, so it is read per tenant.
+                Err(failure)
+                    if tenant.is_union()
+                        && (is_region_without_tenant_error(&failure)
+                            || !self.link.accepts_tenant(tenant)) =>
+                {
                     self.raw.send_request(tenant, request, warnings).await
                 }
                 outcome => outcome,

@@ -51,25 +51,31 @@ impl CallLimits {
         self
     }
 
-    fn lowest_of_each(self, other: Self) -> Self {
+    /// Returns the limits of a query that reads the tenants of both `self` and `other`. A small
+    /// tenant's limit must not fail a rule that also reads large ones.
+    fn combine_for_tenant_union(self, other: Self) -> Self {
         // Subtracting 1 makes 0, which means no limit, the highest value.
-        let lower = |limit: fn(&QueryLimits) -> u64| {
-            std::cmp::min_by_key(self.query, other.query, |query| {
+        let higher = |limit: fn(&QueryLimits) -> u64| {
+            std::cmp::max_by_key(self.query, other.query, |query| {
                 limit(query).wrapping_sub(1)
             })
         };
-        let memory = lower(|query| query.memory_bytes);
-        let samples = lower(|query| query.samples);
-        let series = lower(|query| query.series);
+        let sum = |a: u64, b: u64| {
+            if a == 0 || b == 0 {
+                0
+            } else {
+                a.saturating_add(b)
+            }
+        };
         Self {
             query: QueryLimits {
-                samples: samples.samples,
-                samples_setting: samples.samples_setting,
-                series: series.series,
-                series_setting: series.series_setting,
-                ..memory
+                samples: sum(self.query.samples, other.query.samples),
+                samples_setting: higher(|query| query.samples).samples_setting,
+                series: sum(self.query.series, other.query.series),
+                series_setting: higher(|query| query.series).series_setting,
+                ..higher(|query| query.memory_bytes)
             },
-            ..std::cmp::min_by_key(self, other, |limits| limits.timeout)
+            ..std::cmp::max_by_key(self, other, |limits| limits.timeout)
         }
     }
 
@@ -211,14 +217,13 @@ impl Frontend {
         self.apply_tenant_limits(tenant, defaults)
     }
 
-    /// Returns `defaults`, replaced by the limits that `tenant` has. For a union of tenants, each
-    /// limit is the lowest that applies to any of them.
+    /// Returns `defaults`, replaced by the limits that `tenant` has.
     fn apply_tenant_limits(&self, tenant: &TenantId, defaults: CallLimits) -> CallLimits {
         let table = self.inner.limits.load();
         tenant
             .members()
             .map(|member| defaults.replaced_by(table.for_tenant(member.as_str())))
-            .reduce(CallLimits::lowest_of_each)
+            .reduce(CallLimits::combine_for_tenant_union)
             .unwrap_or(defaults)
     }
 

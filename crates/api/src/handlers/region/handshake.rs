@@ -8,6 +8,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use http::HeaderValue;
 use model::TenantId;
+use model::message_markers::NOT_FRONTENDS_DEFAULT_TENANT;
 use query::headers::{CLUSTER, DEFAULT_TENANT, FRONTEND, NAMED};
 
 use crate::error::{ApiError, ErrorKind};
@@ -83,7 +84,7 @@ fn check_frontend_request(
     };
     match headers.get("x-scope-orgid") {
         Some(tenant) if !state.settings.tenancy_enabled && !is_default(tenant) => Err(format!(
-            "this region has no tenants (--tenancy.enabled), and {tenant:?} is not the frontend's default tenant"
+            "this region has no tenants (--tenancy.enabled), and {tenant:?} {NOT_FRONTENDS_DEFAULT_TENANT}"
         )),
         _ => Ok(()),
     }
