@@ -75,7 +75,13 @@ impl<'a> Service<'a> {
 
     /// Checks that the container's only data directory is `expected`.
     fn check_data_dir(&self, expected: &str) -> Result<()> {
-        let mut found = vec!["volume", "volume/data", "named", "named/data"];
+        let mut found = vec![
+            "volume",
+            "volume/data",
+            "volume/prometheus",
+            "named",
+            "named/data",
+        ];
         found.retain(|dir| self.dir.join(dir).join("NODE").is_file());
         ensure!(found == [expected], "{}: {found:?}", self.dir.display());
         Ok(())
@@ -110,8 +116,26 @@ fn the_image_supports_its_own_paths_and_those_of_prometheus() -> Result<()> {
     service.check_data_dir("named/data")?;
 
     let service = Service::new("relative-path", &image, &network)?;
-    service.run(&[VOLUME_MOUNT], &["--storage.tsdb.path", "."], DEFAULT_JOB)?;
+    let relative_path = ["--storage.tsdb.path", "."];
+    service.run(&[VOLUME_MOUNT], &relative_path, DEFAULT_JOB)?;
+    std::fs::write(service.dir.join("volume/unrelated.txt"), "")?;
+    service.run(&[VOLUME_MOUNT], &relative_path, DEFAULT_JOB)?;
     service.check_data_dir("named")?;
+
+    let service = Service::new("no-volume", &image, &network)?;
+    service.run(&[], &["--storage.tsdb.path", "/prometheus"], DEFAULT_JOB)?;
+    service.check_data_dir("volume/prometheus")?;
+
+    // A mounted file is used even if it equals the image's. If it vanishes, its saved copy is.
+    let service = Service::new("mounted-directory", &image, &network)?;
+    let mounts = ["etc /etc/prometheus ro"];
+    let log = service.run(&mounts, &[], DEFAULT_JOB)?;
+    ensure!(log.contains("config_file=/etc/prometheus/"), "{log}");
+    let file = service.dir.join("etc/prometheus.yml");
+    std::fs::copy(service.dir.join("mine.yml"), &file)?;
+    service.run(&mounts, &[], MY_JOB)?;
+    std::fs::remove_file(file)?;
+    service.run(&mounts, &[], MY_JOB)?;
 
     // A read-only volume is the source of an import, and existing files win over a writable one.
     let service = Service::new("own-layout", &image, &network)?;

@@ -1,7 +1,7 @@
 //! The default paths of `isobar serve` in the container image, which has two layouts: its own
 //! (`/var/lib/isobar`) and that of Prometheus's image (`/prometheus`, `/etc/prometheus`).
 //!
-//! Flags always win, and so does whatever exists in the working directory already. Prometheus's
+//! Flags win, and so do the node's files that exist in the working directory already. Prometheus's
 //! layout therefore never hides the data or configuration of an existing container.
 
 use std::path::{Path, PathBuf};
@@ -22,11 +22,11 @@ const PROMETHEUS_DIR: &str = "/prometheus";
 /// The data directory of Prometheus's image if a command replaces its default arguments.
 const PROMETHEUS_DATA_DIR: &str = "/prometheus/data";
 
-/// The configuration files of Prometheus's image, without and with such a command.
-const PROMETHEUS_CONFIG_FILES: [&str; 2] = [
-    "/etc/prometheus/prometheus.yml",
-    "/prometheus/prometheus.yml",
-];
+/// The configuration file of Prometheus's image without such a command. This image has one too.
+const PROMETHEUS_CONFIG_FILE: &str = "/etc/prometheus/prometheus.yml";
+
+/// The configuration file of Prometheus's image with such a command.
+const PROMETHEUS_WORKING_CONFIG_FILE: &str = "/prometheus/prometheus.yml";
 
 /// The content of `/etc/prometheus/prometheus.yml` unless the user has replaced it.
 const SHIPPED_CONFIG: &[u8] = include_bytes!("../../../deploy/image/prometheus.yml");
@@ -41,34 +41,94 @@ pub(crate) fn apply_image_defaults(flags: &mut ServeFlags, args: &mut Vec<String
     let has_data_flag = args
         .iter()
         .any(|arg| arg.split('=').next() == Some("--storage.tsdb.path"));
-    let has_volume = has_prometheus_volume();
+    let mounts = read_mounts()?;
+    // A read-only volume is the source of an import.
+    let has_volume = mounts.iter().any(|mount| {
+        mount.is_writable && [PROMETHEUS_DIR, PROMETHEUS_DATA_DIR].contains(&mount.target.as_str())
+    });
+    let is_mounted = |path: &Path| {
+        mounts
+            .iter()
+            .any(|mount| mount.target != "/" && path.starts_with(&mount.target))
+    };
 
     // Relative paths in flags must lead where they do in Prometheus's image.
-    if has_volume && is_working_dir(OWN_DIR) && is_empty_dir(OWN_DIR) {
+    if has_volume && is_working_dir(OWN_DIR) && !uses_files_in_working_dir(args) {
         std::env::set_current_dir(PROMETHEUS_DIR)
             .with_context(|| format!("changing to the directory {PROMETHEUS_DIR}"))?;
     }
 
     if has_volume
         && !has_data_flag
+        && !flags.agent
         && let Some(dir) = choose_prometheus_data_dir(has_command)
     {
         args.push(format!("--storage.tsdb.path={dir}"));
         flags.data_dir = PathBuf::from(dir);
     }
-    if !has_volume && flags.data_dir.starts_with(PROMETHEUS_DIR) {
-        tracing::warn!(
-            "no writable volume is mounted at {PROMETHEUS_DIR}; the data may be deleted with the container"
-        );
+    for (flag, dir) in [
+        ("--storage.tsdb.path", &mut flags.data_dir),
+        ("--storage.agent.path", &mut flags.agent_dir),
+    ] {
+        if dir.starts_with(PROMETHEUS_DIR) && !is_mounted(dir) {
+            redirect_to_own_volume(flag, dir, args);
+        }
     }
 
     if flags.config_path().is_none()
-        && let Some(file) = PROMETHEUS_CONFIG_FILES.into_iter().find(is_users_config)
+        && let Some(file) = choose_config_file(is_mounted(Path::new(PROMETHEUS_CONFIG_FILE)))
     {
         args.push(format!("--config.file={file}"));
         flags.config_file = Some(PathBuf::from(file));
     }
     Ok(())
+}
+
+/// Returns whether the working directory has a default file of the node, or one that `args` name.
+/// Other files, such as those that `docker cp` put there, must not move the data.
+fn uses_files_in_working_dir(args: &[String]) -> bool {
+    let values = args
+        .iter()
+        .map(|arg| arg.split_once('=').map_or(arg.as_str(), |(_, value)| value));
+    values
+        .chain(["data", "data-agent", "prometheus.yml"])
+        .map(Path::new)
+        .filter(|path| path.is_relative() && !path.as_os_str().is_empty())
+        .any(|path| match path.file_name() {
+            Some(_) => path.symlink_metadata().is_ok(),
+            None => may_exist(path.join("NODE")),
+        })
+}
+
+/// Moves `dir`, the value of `flag`, into the image's own volume. Prometheus's image has an
+/// anonymous volume at that path, which outlives the container.
+fn redirect_to_own_volume(flag: &str, dir: &mut PathBuf, args: &mut Vec<String>) {
+    let target = format!("{OWN_DIR}{}", dir.display());
+    tracing::warn!(
+        flag,
+        "no volume is mounted at {}; using {target}",
+        dir.display()
+    );
+    if let Some(position) = args
+        .iter()
+        .position(|arg| arg.split('=').next() == Some(flag))
+    {
+        let count = if args[position] == flag { 2 } else { 1 };
+        args.splice(position..position + count, [format!("{flag}={target}")]);
+    }
+    *dir = PathBuf::from(target);
+}
+
+/// Returns the user's configuration file in Prometheus's layout, if there is one.
+fn choose_config_file(is_mounted: bool) -> Option<&'static str> {
+    let content = std::fs::read(PROMETHEUS_CONFIG_FILE);
+    let is_shipped = !is_mounted && content.is_ok_and(|content| content == SHIPPED_CONFIG);
+    let is_unused = is_shipped || !may_exist(PROMETHEUS_CONFIG_FILE);
+    if is_unused && may_exist(PROMETHEUS_WORKING_CONFIG_FILE) {
+        return Some(PROMETHEUS_WORKING_CONFIG_FILE);
+    }
+    // A missing file is hidden by the user's mount, so loading it must fail.
+    (!is_shipped).then_some(PROMETHEUS_CONFIG_FILE)
 }
 
 /// Returns the data directory in the volume at `/prometheus`, or `None` to keep `data/` in the
@@ -94,40 +154,30 @@ fn choose_prometheus_data_dir(has_command: bool) -> Option<&'static str> {
     }
 }
 
-/// Returns whether a writable volume is mounted for the data. A read-only one is the source of an
-/// import.
-fn has_prometheus_volume() -> bool {
-    let mounts = match std::fs::read("/proc/self/mounts") {
-        Ok(mounts) => mounts,
-        Err(error) => {
-            tracing::warn!(%error, "failed to read /proc/self/mounts; assuming that {PROMETHEUS_DIR} is not a volume");
-            return false;
-        }
-    };
-    String::from_utf8_lossy(&mounts).lines().any(|line| {
-        let fields: Vec<&str> = line.split(' ').collect();
-        matches!(
-            fields[..],
-            [_, PROMETHEUS_DIR | PROMETHEUS_DATA_DIR, _, options, ..] if options.starts_with("rw")
-        )
-    })
+struct Mount {
+    target: String,
+    is_writable: bool,
 }
 
-/// Returns whether `file` comes from the user. An unreadable one does, so that loading it fails.
-fn is_users_config(file: &&str) -> bool {
-    match std::fs::read(file) {
-        Ok(content) => content != SHIPPED_CONFIG,
-        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
-    }
+fn read_mounts() -> Result<Vec<Mount>> {
+    let table = std::fs::read("/proc/self/mounts")
+        .context("reading /proc/self/mounts to find the volumes")?;
+    let parse = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
+        [_, target, _, options, ..] => Some(Mount {
+            target: target.to_owned(),
+            is_writable: options.starts_with("rw"),
+        }),
+        _ => None,
+    };
+    Ok(String::from_utf8_lossy(&table)
+        .lines()
+        .filter_map(parse)
+        .collect())
 }
 
 /// Returns whether `path` exists or is hidden by permissions. Using it then reports the error.
-fn may_exist(path: &str) -> bool {
-    Path::new(path).try_exists().unwrap_or(true)
-}
-
-fn is_empty_dir(dir: &str) -> bool {
-    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none())
+fn may_exist(path: impl AsRef<Path>) -> bool {
+    path.as_ref().try_exists().unwrap_or(true)
 }
 
 fn is_working_dir(dir: &str) -> bool {

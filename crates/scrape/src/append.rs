@@ -511,10 +511,21 @@ impl BodyReader<'_> {
             }
         };
 
+        let is_untracked = exposed_timestamp.is_some() && !self.job.track_timestamps_staleness;
         let (value, start) = if self.input.features.synthesize_starts && sample.start == 0 {
             match self.cache.synthesize_start(&labels, timestamp, value) {
                 Some(adjusted) => adjusted,
-                None => return Ok(()),
+                None => {
+                    // The series is listed without a sample, so that it is not marked stale.
+                    self.series.push(BatchSeries {
+                        labels,
+                        samples: 0..0,
+                        histograms: 0..0,
+                        exemplars: 0..0,
+                        untracked: is_untracked,
+                    });
+                    return Ok(());
+                }
             }
         } else {
             (value, sample.start)
@@ -541,7 +552,7 @@ impl BodyReader<'_> {
             samples: range(first_sample, self.out.samples.len()),
             histograms: range(first_histogram, self.out.histograms.len()),
             exemplars: range(first_exemplar, self.out.exemplars.len()),
-            untracked: exposed_timestamp.is_some() && !self.job.track_timestamps_staleness,
+            untracked: is_untracked,
         });
         Ok(())
     }

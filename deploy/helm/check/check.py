@@ -352,7 +352,9 @@ def check_web(program):
         refused(program, "would let anyone export and delete", admin, exposure, "--set=web.configSecret=a,web.tlsSecret=a")
         render(program, admin, exposure, *secure)
         render(program, admin, exposure, "--set=web.allowUnauthenticatedAdminApi=true")
-    render(program, admin, ingress, r"--set=ingress.annotations.nginx\.ingress\.kubernetes\.io/auth-type=basic")
+    annotation = r"--set=ingress.annotations.nginx\.ingress\.kubernetes\.io/auth-type=basic"
+    render(program, admin, ingress, annotation, "--set=ingress.className=nginx")
+    refused(program, "would let anyone export and delete", admin, ingress, annotation, "--set=ingress.className=traefik")
 
     def place_web_config(text):
         data = {"web.yml": base64.b64encode(text.encode()).decode()}

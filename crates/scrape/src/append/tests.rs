@@ -318,6 +318,25 @@ fn legacy_name_scheme_rejects_utf8_names() {
 }
 
 #[test]
+fn a_series_stays_listed_while_its_start_timestamp_is_synthesized() {
+    let input = ScrapeInput {
+        body: b"# TYPE c_total counter\nc_total 7\n",
+        format: Prometheus,
+        timestamp: NOW,
+        histograms: HistogramOptions::default(),
+        target: &Labels::empty(),
+        features: Features {
+            synthesize_starts: true,
+            ..Features::default()
+        },
+    };
+    let (out, result) =
+        parse_scrape_into_samples(&input, &JobConfig::new("j"), &mut SeriesCache::default());
+    assert!(result.is_ok());
+    assert_eq!((out.series.len(), out.samples.len()), (1, 0));
+}
+
+#[test]
 fn malformed_body_fails_the_scrape() {
     let mut fixture = Fixture::new(|_| ());
     assert!(fixture.scrape_and_format("a 1\n<html>\n")[1].starts_with("1/1/1 "));

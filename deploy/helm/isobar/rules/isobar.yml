@@ -243,15 +243,24 @@ groups:
     annotations:
       summary: Samples were dropped from the remote write queue{{ with $labels.remote_name }} of {{ . }} ({{ $labels.reason }}){{ end }}
       runbook_url: docs/operate/runbooks.md#isobarremotewritedropped
+  # The long windows are for a refresh_interval of up to an hour.
   - alert: IsobarDiscoveryFails
-    expr: sum without (instance, pod) (increase(prometheus_sd_refresh_failures_total{job="isobar"}[10m])) > 0
+    expr: |
+      sum without (instance, pod) (increase(prometheus_sd_refresh_failures_total{job="isobar"}[10m])) > 0
+      or sum without (instance, pod) (increase(prometheus_sd_refresh_failures_total{job="isobar"}[70m])) > 0
+      and sum without (instance, pod) (increase(prometheus_sd_refresh_failures_total{job="isobar"}[70m] offset 70m)) > 0
+      and sum without (instance, pod) (increase(prometheus_sd_refresh_failures_total{job="isobar"}[70m] offset 140m)) > 0
     for: 20m
     labels: {severity: ticket}
     annotations:
       summary: Service discovery for {{ $labels.config }} fails ({{ $labels.mechanism }}), so its targets are not updated
       runbook_url: docs/operate/runbooks.md#isobardiscoveryfails
   - alert: IsobarDiscoveryFails
-    expr: sum without (instance, pod) (increase(prometheus_sd_file_read_errors_total{job="isobar"}[10m])) > 0
+    expr: |
+      sum without (instance, pod) (increase(prometheus_sd_file_read_errors_total{job="isobar"}[10m])) > 0
+      or sum without (instance, pod) (increase(prometheus_sd_file_read_errors_total{job="isobar"}[70m])) > 0
+      and sum without (instance, pod) (increase(prometheus_sd_file_read_errors_total{job="isobar"}[70m] offset 70m)) > 0
+      and sum without (instance, pod) (increase(prometheus_sd_file_read_errors_total{job="isobar"}[70m] offset 140m)) > 0
     for: 20m
     labels: {severity: ticket, mechanism: file}
     annotations:

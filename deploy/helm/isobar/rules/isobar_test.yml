@@ -235,6 +235,18 @@ tests:
       exp_annotations:
         summary: Samples were dropped from the remote write queue
         runbook_url: docs/operate/runbooks.md#isobarremotewritedropped
+# Discovery that is refreshed every hour.
+- interval: 1m
+  input_series:
+  - {series: 'prometheus_sd_refresh_failures_total{job="isobar", instance="a:9090", mechanism="ec2", config="nodes"}', values: '0x59 1x59 2x59 3x59 4x59'}
+  alert_rule_test:
+  - eval_time: 4h
+    alertname: IsobarDiscoveryFails
+    exp_alerts:
+    - exp_labels: {job: isobar, mechanism: ec2, config: nodes, severity: ticket}
+      exp_annotations:
+        summary: Service discovery for nodes fails (ec2), so its targets are not updated
+        runbook_url: docs/operate/runbooks.md#isobardiscoveryfails
 # Discovery and scrapes: a single failure raises no alert.
 - interval: 1m
   input_series:

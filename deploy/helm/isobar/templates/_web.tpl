@@ -149,10 +149,11 @@ projected:
 {{- $exposedBy := list }}
 {{- if ne .Values.service.type "ClusterIP" }}{{ $exposedBy = append $exposedBy "service.type" }}{{ end }}
 {{- if .Values.httpRoute.enabled }}{{ $exposedBy = append $exposedBy "httpRoute" }}{{ end }}
-{{- $ingressAuthenticates := false }}
-{{- range $key, $value := .Values.ingress.annotations }}
-{{- if and (regexMatch "/auth-(type|url|tls-secret)$" $key) (not (has $value (list "" "none"))) }}{{ $ingressAuthenticates = true }}{{ end }}
-{{- end }}
+{{- /* Other controllers ignore these annotations. */}}
+{{- $annotations := .Values.ingress.annotations | default dict }}
+{{- $authUrl := get $annotations "nginx.ingress.kubernetes.io/auth-url" }}
+{{- $authType := get $annotations "nginx.ingress.kubernetes.io/auth-type" }}
+{{- $ingressAuthenticates := and (eq (.Values.ingress.className | toString) "nginx") (or $authUrl (has $authType (list "basic" "digest"))) }}
 {{- if and .Values.ingress.enabled (not $ingressAuthenticates) }}{{ $exposedBy = append $exposedBy "ingress" }}{{ end }}
 {{- with $exposedBy }}
 {{- fail (printf "--web.enable-admin-api would let anyone export and delete all data through %s. Turn on authentication with web.configSecret and web.client, or, if something in front of Isobar restricts access, set web.allowUnauthenticatedAdminApi=true" (join " and " .)) }}
