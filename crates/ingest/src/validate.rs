@@ -224,12 +224,9 @@ mod tests {
 
     #[test]
     fn reserved_region_label_is_rejected() {
-        let mut bytes = Vec::new();
-        push_label_pair(&mut bytes, "__name__", "m");
-        push_label_pair(&mut bytes, RESERVED_LABEL, "eu");
-        let result = decode_labels(&bytes, decode_canonical_labels, &mut LabelsBuilder::new());
+        let labels = Labels::from_pairs([("__name__", "m"), (RESERVED_LABEL, "eu")]).unwrap();
         assert_eq!(
-            result.unwrap_err().text,
+            check_label_names(&labels).unwrap_err().text,
             r#"series m{__region__="eu"} has the reserved label __region__"#
         );
     }
