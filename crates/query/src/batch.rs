@@ -2,7 +2,9 @@
 //! admission and one snapshot per shard.
 //!
 //! The overhead of a query (confirming each shard's leader, a thread, an entry among the active
-//! queries) is paid once per batch.
+//! queries) is paid once per batch, also on the other nodes that serve its shards ([`distributed`]).
+
+mod distributed;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +15,9 @@ use model::seam::{QueryBudget, SeriesSource};
 use model::{ShardId, StepGrid};
 use tokio::time::Instant;
 
+use self::distributed::LocatedBatch;
 use crate::distributed::candidates::{self, SelectorScope};
-use crate::distributed::fan_out::are_all_shards_local;
+use crate::distributed::fan_out::{are_all_shards_local, is_cross_region_reader};
 use crate::distributed::snapshot;
 use crate::distributed::union::ShardUnion;
 use crate::error::QueryError;
@@ -26,12 +29,27 @@ use crate::select_cache::{CachingSource, SelectCache};
 pub type TimedResult = (Result<Value, QueryError>, Duration);
 
 /// Cancels the evaluations of a batch on drop, when the caller has disconnected or timed out.
-struct CancelOnDrop(Vec<Arc<QueryBudget>>);
+pub(crate) struct CancelOnDrop(Vec<Arc<QueryBudget>>);
+
+impl CancelOnDrop {
+    pub(crate) fn for_budgets(budgets: &[(Arc<QueryBudget>, Arc<Account>)]) -> Self {
+        Self(
+            budgets
+                .iter()
+                .map(|(budget, _)| Arc::clone(budget))
+                .collect(),
+        )
+    }
+}
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.iter().for_each(|budget| budget.cancel());
     }
+}
+
+fn no_results(count: usize) -> Vec<Option<TimedResult>> {
+    (0..count).map(|_| None).collect()
 }
 
 impl Frontend {
@@ -44,16 +62,11 @@ impl Frontend {
         options: &Options,
     ) -> Vec<TimedResult> {
         // With the query log enabled, the expressions run separately so that each gets a log line.
+        let mut results = no_results(texts.len());
         if texts.len() > 1 && !self.shared_state().query_log.is_enabled() {
-            match self
-                .run_query_recording_metrics(
-                    "rules",
-                    self.evaluate_queries_on_local_shards(texts, time_ms, options),
-                )
-                .await
-            {
-                Ok(Some(results)) => return results,
-                Ok(None) => {}
+            let run = self.evaluate_queries_together(texts, time_ms, options);
+            match self.run_query_recording_metrics("rules", run).await {
+                Ok(evaluated) => results = evaluated,
                 Err(error) => {
                     return texts
                         .iter()
@@ -63,80 +76,102 @@ impl Frontend {
             }
         }
 
-        let separate_queries = texts.iter().map(|text| async {
+        let completed = texts.iter().zip(results).map(|(text, result)| async move {
+            if let Some(result) = result {
+                return result;
+            }
             let started = Instant::now();
-            let outcome = self.instant_query(text, time_ms, options).await;
+            // Boxed, so that only the expressions that run separately hold a query's large future.
+            let outcome = Box::pin(self.instant_query(text, time_ms, options)).await;
             (outcome.map(|outcome| outcome.value), started.elapsed())
         });
-        join_all(separate_queries).await
+        join_all(completed).await
     }
 
-    /// Evaluates all `texts` over one snapshot of each shard. Returns `None` if any shard is served
-    /// by another node.
-    async fn evaluate_queries_on_local_shards(
+    /// Evaluates `texts` over one snapshot of each shard. The result is `None` for each expression
+    /// that needs a separate query.
+    async fn evaluate_queries_together(
         &self,
         texts: &[&str],
         time_ms: i64,
         options: &Options,
-    ) -> Result<Option<Vec<TimedResult>>, QueryError> {
+    ) -> Result<Vec<Option<TimedResult>>, QueryError> {
         let inner = self.shared_state();
         let limits = self.expression_limits(&options.tenant);
         let call =
             self.begin_query_tracking_with_limits("rules", texts.join("; "), options, limits);
         call.active.record_in_active_query_file();
-        let run = async {
-            let grid = StepGrid::for_instant_query(time_ms);
-            let context = self.new_eval_context(options, time_ms, true, Arc::clone(&call.budget));
-            let exprs: Vec<_> = texts.iter().map(|text| self.parse_expr(text)).collect();
+        let grid = StepGrid::for_instant_query(time_ms);
+        let context = self.new_eval_context(options, time_ms, true, Arc::clone(&call.budget));
+        let exprs: Vec<_> = texts.iter().map(|text| self.parse_expr(text)).collect();
 
-            let reader = self.shard_reader();
-            let (shards_by_expr, cache): (Vec<(Vec<ShardId>, bool)>, _) = {
-                let EvalContext {
+        let reader = self.shard_reader();
+        let epoch = reader.shard_map_epoch();
+        let (shards_by_expr, cache): (Vec<(Vec<ShardId>, bool)>, _) = {
+            let EvalContext {
+                lookback_ms,
+                subquery_step_ms,
+                ..
+            } = context;
+            let scopes_of_expr = |expr| {
+                candidates::selector_matchers_and_time_ranges(
+                    expr,
+                    grid,
+                    time_ms,
                     lookback_ms,
                     subquery_step_ms,
-                    ..
-                } = context;
-                let scopes_of_expr = |expr| {
-                    candidates::selector_matchers_and_time_ranges(
-                        expr,
-                        grid,
-                        time_ms,
-                        lookback_ms,
-                        subquery_step_ms,
-                    )
-                };
-                let scopes_by_expr: Vec<Vec<SelectorScope<'_>>> = exprs
-                    .iter()
-                    .map(|expr| expr.as_ref().map(scopes_of_expr).unwrap_or_default())
-                    .collect();
-                let find_shards = |scopes: &Vec<SelectorScope<'_>>| {
-                    let shards =
-                        candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
-                    let overlapping = shards.len() > 1
-                        && reader.series_may_span_shards(
-                            candidates::time_range_covering_selectors(scopes),
-                        );
-                    (shards, overlapping)
-                };
-                (
-                    scopes_by_expr.iter().map(find_shards).collect(),
-                    Arc::new(SelectCache::for_repeated_selectors(
-                        scopes_by_expr.iter().flatten(),
-                    )),
                 )
             };
-
-            let mut all_shards: Vec<ShardId> = shards_by_expr
+            let scopes_by_expr: Vec<Vec<SelectorScope<'_>>> = exprs
                 .iter()
-                .flat_map(|(shards, _)| shards)
-                .copied()
+                .map(|expr| expr.as_ref().map(scopes_of_expr).unwrap_or_default())
                 .collect();
-            all_shards.sort_unstable();
-            all_shards.dedup();
-            if !are_all_shards_local(&reader.group_shards_by_node(&all_shards)) {
-                return Ok(None);
-            }
+            let find_shards = |scopes: &Vec<SelectorScope<'_>>| {
+                let shards =
+                    candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
+                let overlapping = shards.len() > 1
+                    && reader
+                        .series_may_span_shards(candidates::time_range_covering_selectors(scopes));
+                (shards, overlapping)
+            };
+            (
+                scopes_by_expr.iter().map(find_shards).collect(),
+                Arc::new(SelectCache::for_repeated_selectors(
+                    scopes_by_expr.iter().flatten(),
+                )),
+            )
+        };
 
+        let mut all_shards: Vec<ShardId> = shards_by_expr
+            .iter()
+            .flat_map(|(shards, _)| shards)
+            .copied()
+            .collect();
+        all_shards.sort_unstable();
+        all_shards.dedup();
+        let groups = reader.group_shards_by_node(&all_shards);
+        if !are_all_shards_local(&groups) {
+            if is_cross_region_reader(reader) {
+                return Ok(no_results(texts.len()));
+            }
+            let batch = LocatedBatch {
+                exprs: &exprs,
+                shards_by_expr: &shards_by_expr,
+                groups: &groups,
+                epoch,
+                context: &context,
+            };
+            let run = self.evaluate_batch_across_nodes(&call, &batch);
+            return match call.run_cancellable_query_attempt(run).await {
+                Err(error) if !matches!(error, QueryError::Cancelled(_)) => {
+                    tracing::debug!(%error, "repeating all expressions of a batch separately");
+                    Ok(no_results(texts.len()))
+                }
+                result => result,
+            };
+        }
+
+        let run = async {
             exprs
                 .iter()
                 .flatten()
@@ -176,12 +211,7 @@ impl Frontend {
                 .iter()
                 .map(|_| self.new_query_budget(&call.tenant, call.limits.query))
                 .collect();
-            let _cancel_on_drop = CancelOnDrop(
-                budgets
-                    .iter()
-                    .map(|(budget, _)| Arc::clone(budget))
-                    .collect(),
-            );
+            let _cancel_on_drop = CancelOnDrop::for_budgets(&budgets);
 
             let metrics = inner.metrics.clone();
             let usage = Arc::clone(&inner.tenant_usage);
@@ -210,14 +240,13 @@ impl Frontend {
                 let inputs = exprs.into_iter().zip(sources).zip(budgets);
                 Ok(inputs
                     .map(|((expr, source), (budget, account))| {
-                        evaluate_one(expr, source, budget, account)
+                        Some(evaluate_one(expr, source, budget, account))
                     })
                     .collect())
             };
             self.evaluation_permit_pool()
                 .run_on_compute_thread(permit, call.deadline, &call.budget, work)
                 .await
-                .map(Some)
         };
         call.run_cancellable_query_attempt(run).await
     }

@@ -4,6 +4,7 @@
 pub(crate) mod candidates;
 pub(crate) mod explain;
 pub(crate) mod fan_out;
+pub(crate) mod fragment_batch;
 pub(crate) mod lookup;
 pub(crate) mod runner;
 pub(crate) mod snapshot;

@@ -25,6 +25,10 @@ struct Cluster {
     overlapping: bool,
     /// The number of upcoming fragment requests that fail with an injected error.
     remaining_failures: AtomicU32,
+    /// The node that, like the previous version, does not support batches of fragments.
+    old_node: OnceLock<NodeId>,
+    requests: AtomicU32,
+    snapshots: AtomicU32,
 }
 
 /// One test node's view of the cluster's shards.
@@ -45,6 +49,7 @@ impl ShardReader for Reader {
         shard: ShardId,
         _: ReadLevel,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+        self.cluster.snapshots.fetch_add(1, Ordering::SeqCst);
         let is_local =
             self.cluster.nodes == 0 || u64::from(shard.0) % self.cluster.nodes == self.node;
         let source = Arc::clone(&self.cluster.shards[shard.0 as usize]);
@@ -96,6 +101,7 @@ impl ShardReader for Reader {
         node: NodeId,
         fragment: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        self.cluster.requests.fetch_add(1, Ordering::SeqCst);
         let fails =
             self.cluster
                 .remaining_failures
@@ -109,6 +115,9 @@ impl ShardReader for Reader {
         Box::pin(async move {
             if fails.is_ok() {
                 return Err(Failure::new(model::Code::Unavailable, "no leader"));
+            }
+            if self.cluster.old_node.get() == Some(&node) {
+                engine::distribute::Fragment::decode(&fragment)?;
             }
             leaf.run_encoded_fragment(fragment).await
         })
@@ -159,6 +168,9 @@ fn build_test_query_cluster(nodes: u64, overlapping: bool, config: &Config) -> N
         epoch: AtomicU64::new(5),
         overlapping,
         remaining_failures: AtomicU32::new(0),
+        old_node: OnceLock::new(),
+        requests: AtomicU32::new(0),
+        snapshots: AtomicU32::new(0),
     });
 
     let mut built = Nodes {
@@ -245,6 +257,102 @@ async fn queries_on_three_nodes_match_a_single_node_and_report_network_stats() {
             }
         }
     }
+}
+
+/// Asserts that a batch of `texts` has the results of separate queries. Returns the number of
+/// requests to other nodes and of snapshots that it took with `failures` failing requests.
+async fn check_batch_and_count_costs(nodes: &Nodes, texts: &[&str], failures: u32) -> (u32, u32) {
+    let (frontend, options) = (&nodes.frontends[0], default_query_options());
+    let mut expected = Vec::new();
+    for text in texts {
+        let outcome = frontend.instant_query(text, 900_000, &options).await;
+        expected.push(format!("{:?}", outcome.map(|outcome| outcome.value)));
+    }
+
+    let Cluster {
+        requests,
+        snapshots,
+        remaining_failures,
+        ..
+    } = &*nodes.cluster;
+    requests.store(0, Ordering::SeqCst);
+    snapshots.store(0, Ordering::SeqCst);
+    remaining_failures.store(failures, Ordering::SeqCst);
+    let results = frontend.instant_query_batch(texts, 900_000, &options).await;
+    let results: Vec<_> = results
+        .iter()
+        .map(|(value, _)| format!("{value:?}"))
+        .collect();
+    assert_eq!(results, expected);
+    (
+        requests.load(Ordering::SeqCst),
+        snapshots.load(Ordering::SeqCst),
+    )
+}
+
+#[tokio::test]
+async fn rule_batch_takes_one_request_per_node_and_one_snapshot_per_shard() {
+    let nodes = build_test_query_cluster(3, false, &Config::default());
+    let texts = [&QUERIES[..], &["vector(1)", "does not parse("]].concat();
+    assert_eq!(
+        check_batch_and_count_costs(&nodes, &texts, 0).await,
+        (2, SHARDS)
+    );
+}
+
+#[tokio::test]
+async fn only_the_failing_rule_of_a_batch_is_repeated() {
+    let nodes = build_test_query_cluster(3, false, &Config::default());
+    let limits = Arc::new(model::LimitTable {
+        defaults: model::TenantLimits {
+            max_query_samples: 100,
+            ..Default::default()
+        },
+        ..Default::default()
+    });
+    for frontend in &nodes.frontends {
+        frontend.set_tenant_limits(&limits);
+    }
+    for failing in ["c_total * on (job) d_total", "rate(c_total[15m])"] {
+        let options = default_query_options();
+        nodes.cluster.requests.store(0, Ordering::SeqCst);
+        let result = nodes.frontends[0]
+            .instant_query(failing, 900_000, &options)
+            .await;
+        assert!(result.is_err(), "{failing}");
+
+        // Together these read more samples than one expression may.
+        let texts = [&["sum(c_total)"; 20][..], &[failing]].concat();
+        let results = nodes.frontends[0]
+            .instant_query_batch(&texts, 900_000, &options)
+            .await;
+        assert!(results[..20].iter().all(|(value, _)| value.is_ok()));
+        assert!(
+            matches!(results[20].0, Err(QueryError::Execution(_))),
+            "{failing}"
+        );
+        // The failing expression takes at most two rounds each time that it runs separately.
+        assert!(nodes.cluster.requests.load(Ordering::SeqCst) <= 2 + 2 * 4);
+    }
+}
+
+#[tokio::test]
+async fn rule_batch_falls_back_for_failing_nodes_old_nodes_and_overlapping_shards() {
+    let count = QUERIES.len() as u32;
+    let nodes = build_test_query_cluster(3, false, &Config::default());
+    assert_eq!(
+        check_batch_and_count_costs(&nodes, &QUERIES, 1).await.0,
+        2 + 2 * count
+    );
+
+    nodes.cluster.old_node.set(NodeId(1)).unwrap();
+    assert_eq!(
+        check_batch_and_count_costs(&nodes, &QUERIES, 0).await.0,
+        2 + count
+    );
+
+    let overlapping = build_test_query_cluster(3, true, &Config::default());
+    check_batch_and_count_costs(&overlapping, &QUERIES, 0).await;
 }
 
 #[tokio::test]
@@ -398,7 +506,14 @@ async fn query_fragments_are_rejected_until_shard_maps_agree() {
 async fn malformed_query_fragment_is_rejected_and_memory_limit_applies_to_fragments() {
     let three_nodes = build_test_query_cluster(3, false, &Config::default());
     let leaf = &three_nodes.cluster.leaves.get().unwrap()[0];
-    for bytes in [vec![], vec![1, 1, 7], vec![0xf1, b'{'], vec![200; 50]] {
+    for bytes in [
+        vec![],
+        vec![1, 1, 7],
+        vec![0xf1, b'{'],
+        vec![0xb7],
+        vec![0xb7, 0, 9],
+        vec![200; 50],
+    ] {
         let failure = leaf.run_encoded_fragment(bytes.clone()).await.unwrap_err();
         assert!(
             matches!(

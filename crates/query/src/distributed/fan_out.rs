@@ -434,7 +434,8 @@ impl FanOut<'_> {
         (sent, outcome)
     }
 
-    fn encode_request(
+    /// Encodes `request` for a node that serves `shards` and has `deadline` to respond.
+    pub(crate) fn encode_request(
         &self,
         request: &FanOutRequest,
         shards: &[ShardId],

@@ -10,6 +10,7 @@ use model::seam::{BoxFuture, FragmentRunner, QueryBudget, QueryLimits, ReadLevel
 use model::{Code, Epoch, Failure, ShardId, TenantId};
 use tokio::time::Instant;
 
+use super::fragment_batch::BATCH_TAG;
 use super::lookup::{LOOKUP_TAG, Lookup};
 use super::snapshot;
 use super::union::ShardUnion;
@@ -20,7 +21,7 @@ use crate::frontend::{Frontend, Options, format_selectors};
 /// underlying frontend.
 #[derive(Clone)]
 pub struct Leaf {
-    frontend: Frontend,
+    pub(super) frontend: Frontend,
 }
 
 impl Leaf {
@@ -32,6 +33,7 @@ impl Leaf {
     async fn run_fragment_or_label_lookup(&self, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
         match bytes.split_first() {
             Some((&LOOKUP_TAG, rest)) => self.run_label_lookup(Lookup::decode(rest)?).await,
+            Some((&BATCH_TAG, rest)) => self.evaluate_fragment_batch(rest).await,
             _ => {
                 self.evaluate_query_fragment(Fragment::decode(&bytes)?)
                     .await
@@ -154,7 +156,7 @@ impl Leaf {
         }
     }
 
-    fn check_shard_map_epoch(&self, requested: Epoch) -> Result<(), Failure> {
+    pub(super) fn check_shard_map_epoch(&self, requested: Epoch) -> Result<(), Failure> {
         let local = self.frontend.shard_reader().shard_map_epoch();
         if local == requested {
             return Ok(());

@@ -1,15 +1,18 @@
 //! Takes snapshots of all candidate shards concurrently, and retries an unavailable shard within
 //! the deadline.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use model::seam::{ReadLevel, SeriesSource, ShardReader};
-use model::{Code, Failure, ShardId};
+use model::{Code, Failure, ShardId, TenantId};
 use tokio::time::Instant;
 
+use super::union::ShardUnion;
 use crate::error::QueryError;
+use crate::frontend::CallContext;
 use crate::metrics::Metrics;
 
 /// Takes snapshots of `shards`, in order, with retries. Fails as soon as one shard fails
@@ -52,6 +55,37 @@ pub(crate) async fn take_shard_read_snapshots_without_retry(
         )),
     };
     try_join_all(shards.iter().map(|shard| take_snapshot(*shard))).await
+}
+
+/// The snapshots that all expressions of a batch read.
+pub(crate) struct ShardSnapshots(BTreeMap<ShardId, Arc<dyn SeriesSource>>);
+
+impl ShardSnapshots {
+    /// Returns the union of `shards`, which must not have series in common.
+    pub(crate) fn union_of_shards(
+        &self,
+        shards: &[ShardId],
+        tenant: &TenantId,
+    ) -> Result<ShardUnion, Failure> {
+        let find_snapshot = |shard| {
+            let missing = || Failure::internal(format!("a batch has no snapshot of shard {shard}"));
+            self.0.get(shard).cloned().ok_or_else(missing)
+        };
+        let sources = shards.iter().map(find_snapshot).collect::<Result<_, _>>()?;
+        Ok(ShardUnion::new(sources, false, tenant))
+    }
+}
+
+/// Takes snapshots of `shards` for the batch `call`, without retries.
+pub(crate) async fn take_snapshots_for_batch(
+    reader: &dyn ShardReader,
+    shards: BTreeSet<ShardId>,
+    call: &CallContext,
+) -> Result<ShardSnapshots, Failure> {
+    let shards = Vec::from_iter(shards);
+    let snapshots =
+        take_shard_read_snapshots_without_retry(reader, &shards, call.level, call.deadline).await?;
+    Ok(ShardSnapshots(shards.into_iter().zip(snapshots).collect()))
 }
 
 /// Whether retrying after `failure`, possibly on another node, may succeed.
