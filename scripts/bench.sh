@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|stores|ha|relabel|import|history|cardinality|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|scale|rules|scrape|regions|stores|ha|relabel|import|history|cardinality|all]   (default: all)
 #   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
+#   scale    writes, small queries and rules on 3 to 12 nodes with 8 to 128 shards; results in benchmark-scale.json
 #   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
 #   scrape   1,000 targets by stores and agents of all three; results in benchmark-scrape.json (TARGETS=N)
 #   regions  three regions behind a frontend: bytes and times; results in benchmark-regions.json
@@ -18,7 +19,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | cluster | rules | scrape | regions | stores | ha | relabel | import | history | cardinality | all) ;; *) sed -n '2,16p' "$0" >&2; exit 2 ;; esac
+case $what in peers | cluster | scale | rules | scrape | regions | stores | ha | relabel | import | history | cardinality | all) ;; *) sed -n '2,17p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
@@ -31,6 +32,10 @@ if [ "$what" = peers ] || [ "$what" = all ]; then
 fi
 if [ "$what" = cluster ] || [ "$what" = all ]; then
     "$target/cluster" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"
+fi
+if [ "$what" = scale ] || [ "$what" = all ]; then
+    "$target/cluster" --isobar "$target/isobar" --only scale --out benchmark-scale.json \
+        --series "${SERIES:-32000}" --steps "${STEPS:-20}" --runs "${RUNS:-2}"
 fi
 if [ "$what" = rules ] || [ "$what" = all ]; then
     "$target/rules" --isobar "$target/isobar" --prometheus "$prometheus" "${size[@]}" --rules "${RULES:-10000}"

@@ -26,6 +26,21 @@ pub struct WorkloadShape {
     pub seed: u64,
 }
 
+impl WorkloadShape {
+    /// Returns the same workload, shifted so that it ends at the current time.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "a benchmark needs the system clock"
+    )]
+    pub fn ending_now(&self) -> anyhow::Result<Self> {
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
+        Ok(Self {
+            start_ms: now.as_millis() as i64 - self.steps as i64 * self.interval_ms,
+            ..self.clone()
+        })
+    }
+}
+
 /// The number of series that each generated target exposes.
 pub const SERIES_PER_TARGET: usize = 100;
 
@@ -79,6 +94,7 @@ pub struct Generator {
     series: Vec<Series>,
     rng: Xorshift,
     step: usize,
+    queues: usize,
 }
 
 impl Generator {
@@ -102,7 +118,15 @@ impl Generator {
             series,
             rng,
             step: 0,
+            queues: 1,
         }
+    }
+
+    /// Deals the series out to `queues` in turn, as Prometheus does, so that each request has series
+    /// of many targets.
+    #[must_use]
+    pub fn with_queues(self, queues: usize) -> Self {
+        Self { queues, ..self }
     }
 
     /// Returns the remote write requests for the next scrape of all targets, or `None` after the
@@ -127,8 +151,11 @@ impl Generator {
         let mut encoder = snap::raw::Encoder::new();
         let n_series = self.series.len();
 
-        for (i, series) in self.series.iter_mut().enumerate() {
-            let target = (i / SERIES_PER_TARGET) as i64;
+        let queues = self.queues;
+        let order = (0..queues).flat_map(|queue| (queue..n_series).step_by(queues));
+        for (i, index) in order.enumerate() {
+            let series = &mut self.series[index];
+            let target = (index / SERIES_PER_TARGET) as i64;
             // Half of the targets are scraped exactly on time, the others with up to 3 ms of
             // jitter.
             let jitter = if target % 2 == 0 {

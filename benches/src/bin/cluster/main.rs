@@ -4,9 +4,12 @@
 //! out to three.
 //!
 //! Prints Markdown tables and writes all results of every run as JSON to `--out`. `--only writes`
-//! skips the catch-up and scale-out measurements.
+//! skips the catch-up and scale-out measurements. `--only scale` instead compares clusters of 3 to
+//! 12 nodes and 8 to 128 shards ([`scale`]).
 //!
-//! Usage: `cluster --isobar BIN [--only writes] [--series N] [--steps N] [--runs N] [--out FILE]`
+//! Usage: `cluster --isobar BIN [--only PART] [--series N] [--steps N] [--runs N] [--out FILE]`
+
+mod scale;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -35,19 +38,19 @@ const QUERIES: &[&str] = &[
     "absent_over_time(http_requests_total[5m])",
 ];
 
-/// Parses the command line. Returns the Isobar binary, the common options, and whether
-/// `--only writes` is set.
-fn parse_options() -> Result<(String, Options, bool)> {
+/// Parses the command line. Returns the Isobar binary, the common options, and the value of
+/// `--only`, which is empty by default.
+fn parse_options() -> Result<(String, Options, String)> {
     let mut isobar = String::new();
-    let mut only_writes = false;
+    let mut only = String::new();
     let options = Options::from_args(40, "benchmark-cluster.json", |flag, value| match flag {
         "--isobar" => {
             value.clone_into(&mut isobar);
             true
         }
         "--only" => {
-            only_writes = value == "writes";
-            only_writes
+            value.clone_into(&mut only);
+            matches!(value, "writes" | "scale")
         }
         _ => false,
     })?;
@@ -58,13 +61,15 @@ fn parse_options() -> Result<(String, Options, bool)> {
         "at least {} steps",
         2 * CREATION_STEPS
     );
-    Ok((isobar, options, only_writes))
+    Ok((isobar, options, only))
 }
 
 /// The Isobar binary and the scratch directory that one measurement starts its nodes with.
 struct Testbed<'a> {
     isobar: &'a str,
     dir: PathBuf,
+    config_file: PathBuf,
+    shards: u32,
 }
 
 impl Testbed<'_> {
@@ -77,7 +82,9 @@ impl Testbed<'_> {
         replication_factor: usize,
     ) -> Result<Server> {
         let mut args = vec![
-            "--config.file=/dev/null".to_owned(),
+            format!("--config.file={}", self.config_file.display()),
+            "--web.enable-lifecycle".to_owned(),
+            format!("--cluster.shards={}", self.shards),
             format!(
                 "--storage.tsdb.path={}",
                 self.dir.join(format!("node-{index}")).display()
@@ -344,7 +351,12 @@ fn run_cluster_benchmarks(
     let new_testbed = |name: &str| -> Result<Testbed<'_>> {
         let dir = dir.join(name);
         std::fs::create_dir_all(&dir)?;
-        Ok(Testbed { isobar, dir })
+        Ok(Testbed {
+            isobar,
+            dir,
+            config_file: "/dev/null".into(),
+            shards: 8,
+        })
     };
 
     let mut write_results = Vec::new();
@@ -382,14 +394,16 @@ fn remove_dir(dir: &Path) -> Result<()> {
     std::fs::remove_dir_all(dir).with_context(|| format!("removing {}", dir.display()))
 }
 
-#[allow(clippy::print_stdout, reason = "the report goes to standard output")]
-fn print_benchmark_tables(result: &Value) {
-    let cell = |value: &Value| match value.as_f64() {
+fn format_cell(value: &Value) -> String {
+    match value.as_f64() {
         Some(v) if v >= 100.0 => format!("{v:.0}"),
         Some(v) => format!("{v:.2}"),
         None => "-".to_owned(),
-    };
+    }
+}
 
+#[allow(clippy::print_stdout, reason = "the report goes to standard output")]
+fn print_benchmark_tables(result: &Value) {
     let print_table = |title: &str, list: &Value, columns: &[(&str, &str)]| {
         println!(
             "| {title} | {} |",
@@ -417,7 +431,7 @@ fn print_benchmark_tables(result: &Value) {
             };
             let cells: Vec<String> = columns
                 .iter()
-                .map(|(_, pointer)| row.pointer(pointer).map_or("-".to_owned(), cell))
+                .map(|(_, pointer)| row.pointer(pointer).map_or("-".to_owned(), format_cell))
                 .collect();
             println!("| {row_title} | {} |", cells.join(" | "));
         }
@@ -473,7 +487,17 @@ fn print_benchmark_tables(result: &Value) {
     reason = "a standalone binary"
 )]
 fn main() -> Result<()> {
-    let (isobar, options, only_writes) = parse_options()?;
+    let (isobar, options, only) = parse_options()?;
+    if only == "scale" {
+        let run = |_| scale::run_scale_benchmarks(&isobar, &options.shape);
+        let runs = (0..options.runs).map(run).collect::<Result<Vec<_>>>()?;
+        let shape = json!({"series": options.shape.series, "steps": options.shape.steps});
+        let results = json!({"shape": shape, "runs": runs});
+        return Ok(std::fs::write(
+            &options.out,
+            serde_json::to_string_pretty(&results)?,
+        )?);
+    }
 
     eprintln!(
         "generating {} series × {} steps",
@@ -488,7 +512,7 @@ fn main() -> Result<()> {
     let mut results = Vec::new();
     for run in 0..options.runs {
         eprintln!("run {} of {}", run + 1, options.runs);
-        let result = run_cluster_benchmarks(&isobar, &options.shape, &steps, only_writes)?;
+        let result = run_cluster_benchmarks(&isobar, &options.shape, &steps, only == "writes")?;
         println!("\n## Run {}\n", run + 1);
         print_benchmark_tables(&result);
         results.push(result);
