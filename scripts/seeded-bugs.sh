@@ -28,6 +28,7 @@ bugs=(
     "retry-appends-twice lib simulated_clusters I2.doubled"
     "unsynced-vote lib simulated_clusters I8.vote|I8.election.safety"
     "unproven-reads lib simulated_clusters I5.stale"
+    "confirms-old-term lib replaced_leader_serves_no_read I5.stale"
 )
 for bug in "$@"; do
     if [[ " ${bugs[*]%% *} " != *" $bug "* ]]; then

@@ -283,6 +283,85 @@ fn three_nodes_bootstrap_once_and_all_accept_writes() {
 }
 
 #[test]
+fn reads_of_many_shards_share_their_confirmation_unless_peers_are_of_the_previous_version() {
+    use model::seam::{ReadLevel, ShardReader as _};
+    const SHARDS: u32 = 24;
+    for has_old_peers in [false, true] {
+        run_async_test(async move {
+            let (_sites, _, nodes) = start_three_nodes_with(3, |config| ReplicationConfig {
+                shards: SHARDS,
+                is_previous_version: has_old_peers,
+                ..config
+            })
+            .await;
+            let shards = nodes[0].shard_map().load().all_shards();
+            for shard in &shards {
+                write_test_batch_with_retry(&nodes[0], *shard, 2, 0).await;
+                let samples = read_shard_samples_with_retry(&nodes[1], *shard).await;
+                assert_eq!(samples, expected_samples(2, 1));
+            }
+
+            let probes = || -> u64 {
+                let metrics = nodes.iter().map(|node| &node.parts.context.metrics);
+                metrics.map(|metrics| metrics.read_probes.get()).sum()
+            };
+            // An election or a slow response adds probes, so the read is repeated.
+            wait_until(
+                "a read of all shards takes the expected probes",
+                async || {
+                    let before = probes();
+                    let reads = shards
+                        .iter()
+                        .map(|shard| nodes[1].snapshot(*shard, ReadLevel::Linearizable));
+                    let is_read = futures::future::try_join_all(reads).await.is_ok();
+                    let expected = if has_old_peers {
+                        u64::from(SHARDS)..=u64::MAX
+                    } else {
+                        1..=6
+                    };
+                    is_read && expected.contains(&(probes() - before))
+                },
+            )
+            .await;
+
+            for node in nodes {
+                node.shutdown().await.unwrap();
+            }
+        });
+    }
+}
+
+#[test]
+fn batch_whose_caller_has_stopped_waiting_is_not_committed() {
+    run_async_test(async {
+        let (site, listener) = Site::new("a").await;
+        let config = ReplicationConfig {
+            linger: Duration::from_secs(2),
+            ..site.node_config(&[], 1)
+        };
+        let node = site.start_node(listener, config).await;
+        wait_until_ready(&[&node]).await;
+        let shard = node.shard_map().load().all_shards()[0];
+
+        // After the first entry, batches wait at least a second for the batch timer.
+        write_test_batch_with_retry(&node, shard, 2, 0).await;
+        let abandoned = node.write(shard, build_test_write_batch(0..5, 1));
+        assert!(
+            tokio::time::timeout(Duration::from_millis(10), abandoned)
+                .await
+                .is_err()
+        );
+        write_test_batch_with_retry(&node, shard, 2, 1).await;
+
+        assert_eq!(
+            read_shard_samples(&node, shard).await,
+            expected_samples(2, 2)
+        );
+        node.shutdown().await.unwrap();
+    });
+}
+
+#[test]
 fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
     run_async_test(async {
         let (sites, join, mut nodes) = start_three_nodes(3).await;

@@ -130,8 +130,8 @@ pub struct ReplicationConfig {
     /// The size in bytes at which a Raft log entry that collects write batches is full. Default 256
     /// KiB.
     pub entry_bytes: usize,
-    /// The interval of the batch timer, on whose ticks busy shards propose partial entries; an idle
-    /// shard proposes immediately. At least 1 ms. Default 5 ms.
+    /// The shortest interval of the batch timer, on whose ticks busy shards propose partial
+    /// entries; an idle shard proposes immediately. At least 1 ms. Default 5 ms.
     pub linger: Duration,
     /// How long a group must be idle before it hibernates and stops its heartbeats. Default 5 s.
     pub hibernate_after: Duration,

@@ -15,9 +15,11 @@ pub(crate) const ROUND_TRIP_RANGE: (Duration, Duration) =
 /// round trips of up to 150 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Timeouts {
-    /// The interval between a leader's heartbeats: 200 ms. The response to one may take three
-    /// quarters of that.
+    /// The interval between a leader's heartbeats: 200 ms.
     pub(crate) heartbeat: Duration,
+    /// How long the response to a heartbeat may take: 550 ms. An overloaded node responds late, and
+    /// its leaders could accept no writes if late responses did not count.
+    pub(crate) heartbeat_timeout: Duration,
     /// The minimum and maximum time that a member waits for its leader before it campaigns: 0.6 to
     /// 1 s. The maximum is also how long a leader relies on a quorum's acknowledgement.
     pub(crate) election: (Duration, Duration),
@@ -52,6 +54,7 @@ impl Timeouts {
         let quarter_heartbeats = |quarters: u32| heartbeat * quarters / 4;
         Self {
             heartbeat,
+            heartbeat_timeout: quarter_heartbeats(11),
             election: (quarter_heartbeats(12), quarter_heartbeats(20)),
             liveness_window: quarter_heartbeats(20),
             hibernate_timeout: quarter_heartbeats(6),
@@ -98,10 +101,9 @@ mod tests {
             let round_trip = Duration::from_millis(ms);
             let timeouts = Timeouts::from_round_trip(round_trip);
             crate::raft::group::raft_config("a test", &timeouts).unwrap();
-            let heartbeat_timeout =
-                openraft::network::RPCOption::new(timeouts.heartbeat).soft_ttl();
+            let heartbeat_timeout = timeouts.heartbeat_timeout;
             assert!(
-                heartbeat_timeout + Duration::from_millis(1) >= round_trip.min(ROUND_TRIP_RANGE.1),
+                heartbeat_timeout >= round_trip.min(ROUND_TRIP_RANGE.1) * 3,
                 "{round_trip:?}: {heartbeat_timeout:?}"
             );
         }

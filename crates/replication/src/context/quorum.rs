@@ -15,12 +15,24 @@ use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::raft::group::Group;
 
-/// The interval between quorum checks while a request waits for a shard.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between quorum checks while a request waits for a shard that has a quorum. Most
+/// requests complete before their first check, even if they wait for the batch timer.
+const CHECK_INTERVAL: Duration = Duration::from_millis(300);
+/// The interval between quorum checks after one has failed.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How many consecutive checks must find no quorum before a request fails. Checks are counted
 /// rather than timed, so that a process that was frozen first hears from its peers, and a disk that
 /// is briefly full at the end of a WAL segment can recover.
-const FAILED_CHECKS_THRESHOLD: u32 = 5;
+const FAILED_CHECKS_THRESHOLD: u32 = 4;
+
+async fn wait_for_next_check(failed_checks: u32) {
+    let interval = if failed_checks == 0 {
+        CHECK_INTERVAL
+    } else {
+        RECHECK_INTERVAL
+    };
+    tokio::time::sleep(interval).await;
+}
 
 impl Context {
     /// Returns the other members that have responded to this node recently.
@@ -51,7 +63,7 @@ impl Context {
     pub(crate) async fn wait_for_quorum_loss(&self, shard: ShardId) -> Failure {
         let mut failed_checks = 0;
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            wait_for_next_check(failed_checks).await;
             match self.voter_counts_if_quorum_unreachable(shard) {
                 Some((reachable, total)) if failed_checks >= FAILED_CHECKS_THRESHOLD => {
                     let reason = format!(
@@ -142,7 +154,7 @@ impl Context {
     pub(crate) async fn wait_for_disk_full_error(&self, shard: ShardId, group: &Group) -> Failure {
         let mut failed_checks = 0;
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            wait_for_next_check(failed_checks).await;
             match self.disk_full_error(shard, group) {
                 Some(failure) if failed_checks >= FAILED_CHECKS_THRESHOLD => return failure,
                 Some(_) => failed_checks += 1,

@@ -8,8 +8,8 @@
 //! its timers, so a dead leader is replaced in the usual time. A write, a vote or a member that
 //! disagrees wakes the group immediately. A single-member group hibernates even during writes.
 //!
-//! Hibernation controls only when timers run, so Raft's safety does not depend on it. Reads of a
-//! hibernating group still probe a quorum.
+//! Hibernation controls only when timers run, so Raft's safety does not depend on it. A quorum
+//! still confirms the reads of a hibernating group.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

@@ -257,6 +257,7 @@ impl Replication {
             pool: ApplyPool::start(config.apply_threads)?,
             peers,
             full_disks: Arc::default(),
+            started_at: tokio::time::Instant::now(),
             control_runtime: raft_runtime.handle().clone(),
             data_runtime: data_runtime.handle().clone(),
             metrics: Arc::new(Metrics::new(registry)),

@@ -22,6 +22,7 @@ use crate::coordination;
 use crate::error::RETRY_AFTER;
 use crate::node::NodeParts;
 use crate::raft::group::LeaderError;
+use crate::raft::term_check;
 use crate::raft::types::RaftLogId;
 use crate::raft::wire::{Message, RaftResponse};
 use crate::shard::file_repair::FileRequest;
@@ -165,8 +166,18 @@ impl PeerService for PeerHandler {
         message: Bytes,
     ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            Ok(self
-                .node_components_unless_stopping()?
+            let parts = self.node_components_unless_stopping()?;
+            let is_term_check = message.first() == Some(&term_check::REQUEST_TAG);
+            #[cfg(test)]
+            let is_term_check = is_term_check && !parts.context.config.is_previous_version;
+            if is_term_check {
+                return term_check::respond_to_term_check(
+                    &parts.context.log,
+                    &message,
+                    |replica| parts.context.groups.read().contains_key(&replica),
+                );
+            }
+            Ok(parts
                 .local
                 .handle_raft_message(from, group, message)
                 .await?

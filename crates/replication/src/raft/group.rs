@@ -14,7 +14,9 @@ use storage::log::{GroupId, LogError, Wal};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::commit_announcement::CommitAnnouncements;
 use super::encoding::raft_term_of_log_id;
+use super::heartbeat::send_heartbeats_while_leading;
 use super::lazy_replication::LazyReplication;
 use super::leader::serve_read_index_requests;
 use crate::ReplicationError;
@@ -89,6 +91,8 @@ pub(crate) struct GroupContext {
     pub(crate) data_runtime: Handle,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) timeouts: Timeouts,
+    /// The time from which all groups count their heartbeat intervals.
+    pub(crate) started_at: tokio::time::Instant,
 }
 
 /// A running replica of a Raft group.
@@ -107,6 +111,8 @@ pub(crate) struct Group {
     pub(super) applied: watch::Receiver<Option<RaftLogId>>,
     pub(super) reads: mpsc::Sender<ReadIndexResponse>,
     pub(crate) lazy_commit: LazyCommit,
+    pub(super) lazy_replication: Arc<LazyReplication>,
+    pub(crate) commit_announcements: Arc<CommitAnnouncements>,
     /// Whether the group is hibernating, which means that its Raft timers are stopped.
     pub(crate) hibernation: Hibernation,
     /// The term in which this leader began a leadership transfer; 0 = none. It proposes nothing
@@ -122,7 +128,10 @@ pub(crate) fn raft_config(
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: name.to_owned(),
-        heartbeat_interval: ms(timeouts.heartbeat),
+        // `raft::heartbeat` sends the heartbeats. openraft still derives their timeout from this
+        // interval, and checks the election timer five times in it.
+        enable_heartbeat: false,
+        heartbeat_interval: ms(timeouts.heartbeat_timeout),
         election_timeout_min: ms(timeouts.election.0),
         election_timeout_max: ms(timeouts.election.1),
         // Disable openraft's automatic snapshots, which carry no data here. Isobar triggers
@@ -179,11 +188,14 @@ impl Group {
         let timeouts = context.timeouts;
         let config = raft_config(&name, &timeouts)?;
         let forced_purges: Arc<ForcedPurges> = Arc::default();
+        let lazy_replication = Arc::new(LazyReplication::new(applied.clone()));
+        let commit_announcements: Arc<CommitAnnouncements> = Arc::default();
         let network = Network {
             peers: Arc::clone(&context.peers),
             full_disks: Arc::clone(&context.full_disks),
             forced_purges: Arc::clone(&forced_purges),
-            lazy_replication: Arc::new(LazyReplication::new(applied.clone())),
+            lazy_replication: Arc::clone(&lazy_replication),
+            commit_announcements: Arc::clone(&commit_announcements),
             timeouts,
             from: id.0,
         };
@@ -233,7 +245,7 @@ impl Group {
             Arc::clone(&context.metrics),
             Arc::clone(&log),
         ));
-        Ok(Arc::new(Self {
+        let group = Arc::new(Self {
             name,
             id,
             raft,
@@ -245,9 +257,15 @@ impl Group {
             applied,
             reads,
             lazy_commit: LazyCommit::default(),
+            lazy_replication,
+            commit_announcements,
             hibernation: Hibernation::default(),
             transfer_term: AtomicU64::new(0),
-        }))
+        });
+        context
+            .control_runtime
+            .spawn(send_heartbeats_while_leading(&group, context.started_at));
+        Ok(group)
     }
 
     /// Returns the state machine to which entries are applied.

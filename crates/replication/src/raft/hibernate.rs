@@ -1,9 +1,12 @@
 //! A replica's hibernation state: whether its timers are stopped, and until when. `node::hibernate`
 //! decides which groups hibernate.
 
+use std::sync::Arc;
+
 use model::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::raft::group::Group;
@@ -14,7 +17,11 @@ pub(crate) type Position = (u64, u64);
 /// The time until which a Raft group's timers are stopped, unless the hibernation is renewed or
 /// ended.
 #[derive(Debug, Default)]
-pub(crate) struct Hibernation(Mutex<Option<Instant>>);
+pub(crate) struct Hibernation {
+    until: Mutex<Option<Instant>>,
+    /// Notified when the timers restart.
+    pub(super) ended: Arc<Notify>,
+}
 
 /// A leader's request that one member of its group hibernates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,25 +37,30 @@ pub(crate) struct HibernationRequest {
 impl Group {
     /// Stops the group's timers until `until`.
     pub(crate) fn hibernate_until(&self, until: Instant) {
-        if self.hibernation.0.lock().replace(until).is_none() {
+        if self.hibernation.until.lock().replace(until).is_none() {
             self.raft().runtime_config().tick(false);
         }
     }
 
     /// Restarts the group's timers. Returns whether they were stopped.
     pub(crate) fn wake_from_hibernation(&self) -> bool {
-        let was_hibernating = self.hibernation.0.lock().take().is_some();
+        let was_hibernating = self.hibernation.until.lock().take().is_some();
         if was_hibernating {
-            self.raft().runtime_config().tick(true);
+            self.restart_timers();
         }
         was_hibernating
+    }
+
+    fn restart_timers(&self) {
+        self.raft().runtime_config().tick(true);
+        self.hibernation.ended.notify_one();
     }
 
     /// Whether the group's Raft timers are stopped, which implies that all members recently agreed
     /// to hibernate.
     pub(crate) fn is_hibernating(&self) -> bool {
         self.hibernation
-            .0
+            .until
             .lock()
             .is_some_and(|until| until > Instant::now())
     }
@@ -56,10 +68,10 @@ impl Group {
     /// Restarts the group's Raft timers if the hibernation has expired at `now`. Returns the expiry
     /// time if the group still hibernates.
     pub(crate) fn wake_if_hibernation_expired(&self, now: Instant) -> Option<Instant> {
-        let mut until = self.hibernation.0.lock();
+        let mut until = self.hibernation.until.lock();
         if until.is_some_and(|until| until <= now) {
             *until = None;
-            self.raft().runtime_config().tick(true);
+            self.restart_timers();
         }
         *until
     }

@@ -129,13 +129,32 @@ impl Group {
         !self.leads_single_member_group() && self.wake_from_hibernation()
     }
 
-    /// Wakes the group and, on the leader, probes a quorum. After hibernation the leader has no
-    /// recent acknowledgements and would append nothing.
+    /// Wakes the group and, on the leader, probes a quorum if none has responded recently, as after
+    /// hibernation or under overload. The leader would append nothing then.
     pub(crate) async fn wake_and_confirm_quorum(&self) -> Result<(), LeaderError> {
-        if self.wake_group_for_proposal() && self.raft.is_leader() {
+        let was_hibernating = self.wake_group_for_proposal();
+        if (was_hibernating || self.is_lease_expiring()) && self.raft.is_leader() {
             self.read_index().await?;
         }
         Ok(())
+    }
+
+    /// Whether this leader's last acknowledgement by a quorum is about to become too old for
+    /// appending entries.
+    fn is_lease_expiring(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let has_other_voters = metrics
+            .membership_config
+            .membership()
+            .voter_ids()
+            .any(|id| id != self.id.0);
+        let limit = self.timeouts.election.1 - self.timeouts.heartbeat / 2;
+        has_other_voters
+            && metrics
+                .last_quorum_acked
+                .as_ref()
+                .is_some_and(|at| at.elapsed() > limit)
     }
 
     /// On the leader, returns the log index that a replica must have applied to see every write
@@ -145,7 +164,9 @@ impl Group {
         let (sender, receiver) = oneshot::channel();
         let stopped = || LeaderError::Failed(self.group_stopped_error());
         self.reads.send(sender).await.map_err(|_| stopped())?;
-        receiver.await.unwrap_or_else(|_| Err(stopped()))
+        let index = receiver.await.unwrap_or_else(|_| Err(stopped()))?;
+        self.commit_announcements.announce_without_delay(index);
+        Ok(index)
     }
 
     /// Whether this replica leads and is the only voter. Then no other replica can have committed

@@ -3,13 +3,16 @@
 //!
 //! Reading order: [`types`] and [`encoding`] (our types and their encoding), [`log_store`],
 //! [`state_machine`] and [`apply`] (committed entries), [`wire`] and [`network`] (messages),
-//! [`group`] (a running group), [`purge`] (log truncation).
+//! [`group`] (a running group), [`purge`] (log truncation), [`heartbeat`] and [`term_check`]
+//! (keeping and confirming leadership).
 
 pub(crate) mod apply;
 pub(crate) mod command;
+pub(crate) mod commit_announcement;
 pub(crate) mod encoding;
 pub(crate) mod full_disks;
 pub(crate) mod group;
+mod heartbeat;
 pub(crate) mod hibernate;
 pub(crate) mod install;
 pub(crate) mod last_contact;
@@ -26,5 +29,6 @@ pub(crate) mod state_machine;
 #[cfg(test)]
 mod suite_test;
 pub(crate) mod target;
+pub(crate) mod term_check;
 pub(crate) mod types;
 pub(crate) mod wire;

@@ -6,15 +6,10 @@
 //! serves the control lane and they then need no other thread. A periodic heartbeat may wait a few
 //! milliseconds to share a frame with those of other groups; a heartbeat for a read is sent
 //! immediately.
-//!
-//! After each commit, openraft sends every follower an empty append to announce it. Under load the
-//! next entries announce it just as well, so such an append waits briefly for them and is then
-//! dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::Fuse;
 use futures::{Stream, StreamExt};
 use model::NodeId;
 use openraft::base::{BoxFuture, BoxStream};
@@ -30,6 +25,7 @@ use openraft::{AnyError, OptionalSend};
 use rpc::{Lane, PeerError};
 use tokio::time::Instant;
 
+use super::commit_announcement::CommitAnnouncements;
 use super::lazy_replication::LazyReplication;
 use crate::peer_calls::PeerCalls;
 use crate::raft::full_disks::FullDisks;
@@ -54,10 +50,6 @@ const HEARTBEAT_TOLERANCE: Duration = Duration::from_millis(5);
 /// The result of one `AppendEntries` request in a replication stream.
 type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
-/// How long an append that only announces a commit waits for an append with entries to supersede
-/// it.
-const COMMIT_WAIT: Duration = Duration::from_millis(20);
-
 /// Creates the connections from one replica to the other members of its group.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
@@ -65,6 +57,7 @@ pub(crate) struct Network {
     pub(crate) full_disks: Arc<FullDisks>,
     pub(crate) forced_purges: Arc<ForcedPurges>,
     pub(crate) lazy_replication: Arc<LazyReplication>,
+    pub(crate) commit_announcements: Arc<CommitAnnouncements>,
     pub(crate) timeouts: Timeouts,
     /// The id of the local replica, which sends the Raft messages.
     pub(crate) from: u64,
@@ -76,6 +69,9 @@ pub(crate) struct Connection {
     to: u64,
     node: NodeId,
     last_heartbeat: Option<Instant>,
+    /// Whether this connection has carried entries. openraft uses another one for heartbeats, so
+    /// its empty appends announce commits.
+    is_for_entries: bool,
 }
 
 impl RaftNetworkFactory<Types> for Network {
@@ -87,6 +83,7 @@ impl RaftNetworkFactory<Types> for Network {
             to: target,
             node: NodeId(node.node),
             last_heartbeat: None,
+            is_for_entries: false,
         }
     }
 }
@@ -151,30 +148,6 @@ impl Connection {
     }
 }
 
-/// Returns the appends of `input` in order, without empty appends that the next one supersedes. An
-/// empty append at the end of the input (a heartbeat or a probe) is sent without waiting.
-fn drop_superseded_empty_append_entries_requests<S>(
-    input: S,
-) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static
-where
-    S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
-{
-    let next = |mut input: Fuse<S>| async move {
-        let mut request = input.next().await?;
-        let deadline = Instant::now() + COMMIT_WAIT;
-        while request.entries.is_empty() {
-            match tokio::time::timeout_at(deadline, input.next()).await {
-                Ok(Some(next)) => request = next,
-                Ok(None) | Err(_) => break,
-            }
-        }
-        Some((request, input))
-    };
-    // Fuse the input stream: when it ends, the empty append that was held back is returned, and the
-    // stream is then polled once more.
-    Box::pin(futures::stream::unfold(input.fuse(), next))
-}
-
 impl RaftNetworkV2<Types> for Connection {
     type SnapshotData = VirtualSnapshot;
 
@@ -201,11 +174,9 @@ impl RaftNetworkV2<Types> for Connection {
                 Some((request, (input, lazy_replication, has_entries)))
             },
         );
-        stream_append_sequential(
-            self,
-            drop_superseded_empty_append_entries_requests(Box::pin(paced)),
-            option,
-        )
+        let requests = Arc::clone(&self.network.commit_announcements)
+            .drop_superseded_announcements(Box::pin(paced));
+        stream_append_sequential(self, requests, option)
     }
 
     async fn append_entries(
@@ -241,11 +212,12 @@ impl RaftNetworkV2<Types> for Connection {
             self.network.lazy_replication.cancel_follower_append_delay();
         }
 
+        self.is_for_entries |= has_entries;
         let (lane, may_batch, timeout) = match bytes {
-            0 if !has_entries => (
+            0 if !self.is_for_entries => (
                 Lane::Control,
                 self.record_heartbeat_and_check_if_periodic(),
-                option.soft_ttl(),
+                option.hard_ttl(),
             ),
             0..=MAX_CONTROL_LANE_BYTES => (Lane::Control, false, self.append_timeout(bytes)),
             _ => (Lane::Data, false, self.append_timeout(bytes)),
@@ -382,13 +354,12 @@ impl RaftNetworkV2<Types> for Connection {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use futures::channel::mpsc::{UnboundedReceiver, unbounded};
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry as _;
 
     use super::*;
     use crate::raft::encoding::new_log_id;
-    use crate::raft::types::{RaftEntry, RaftLogId};
+    use crate::raft::types::RaftEntry;
 
     /// Builds an append of `entries` blank entries after index `prev`, with the commit index
     /// `committed`.
@@ -409,85 +380,5 @@ pub(super) mod tests {
             entries,
             leader_commit,
         }
-    }
-
-    /// Returns the previous index, the number of entries and the commit index of `request`.
-    fn summarize_append_entries_request(
-        request: &AppendEntriesRequest<Types>,
-    ) -> (u64, usize, u64) {
-        let index = |id: &Option<RaftLogId>| id.as_ref().map_or(0, RaftLogId::index);
-        (
-            index(&request.prev_log_id),
-            request.entries.len(),
-            index(&request.leader_commit),
-        )
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn raft_commit_index_is_sent_with_next_entries_or_after_a_short_wait() {
-        let (sender, input): (_, UnboundedReceiver<_>) = unbounded();
-        // Like openraft's request stream, this test stream must not be polled again after it has
-        // ended.
-        let input = futures::stream::unfold(input, |mut input| async {
-            Some((input.next().await?, input))
-        });
-        let mut output = drop_superseded_empty_append_entries_requests(Box::pin(input));
-        let start = Instant::now();
-        let send = |request| sender.unbounded_send(request).unwrap();
-
-        // `AppendEntries` requests that have entries are sent immediately, even if more are queued.
-        send(new_append_entries_request(4, 2, 4));
-        send(new_append_entries_request(6, 1, 4));
-        assert_eq!(
-            output
-                .next()
-                .await
-                .map(|r| summarize_append_entries_request(&r)),
-            Some((4, 2, 4))
-        );
-        assert_eq!(
-            output
-                .next()
-                .await
-                .map(|r| summarize_append_entries_request(&r)),
-            Some((6, 1, 4))
-        );
-
-        // An append that only announces a commit is dropped if another follows.
-        send(new_append_entries_request(7, 0, 6));
-        send(new_append_entries_request(7, 0, 7));
-        send(new_append_entries_request(7, 3, 7));
-        assert_eq!(
-            output
-                .next()
-                .await
-                .map(|r| summarize_append_entries_request(&r)),
-            Some((7, 3, 7))
-        );
-        assert_eq!(start.elapsed(), Duration::ZERO);
-
-        // If no append follows, the commit is announced after a short wait.
-        send(new_append_entries_request(10, 0, 10));
-        assert_eq!(
-            output
-                .next()
-                .await
-                .map(|r| summarize_append_entries_request(&r)),
-            Some((10, 0, 10))
-        );
-        assert_eq!(start.elapsed(), COMMIT_WAIT);
-
-        // An empty append at the end of the input stream is sent without waiting.
-        send(new_append_entries_request(10, 0, 11));
-        drop(sender);
-        assert_eq!(
-            output
-                .next()
-                .await
-                .map(|r| summarize_append_entries_request(&r)),
-            Some((10, 0, 11))
-        );
-        assert!(output.next().await.is_none());
-        assert_eq!(start.elapsed(), COMMIT_WAIT);
     }
 }

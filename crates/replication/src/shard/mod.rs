@@ -1,9 +1,10 @@
 //! This node's shard replicas: writes, reads, catch-up and consistency checks.
 //!
-//! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard),
-//! [`leader`] (other leader operations), [`catch_up`] (snapshot transfer), [`state_comparison`],
-//! [`day_digests`] and [`quarantine`] (consistency), [`corruption`], [`file_repair`], [`status`],
-//! [`tsdb_status`], [`readiness`], [`restarts`], [`placement`] and [`placement_report`].
+//! Reading order: [`start`], [`mod@write`] and [`batch_timer`] (the leader's side), [`route`]
+//! (routing to any shard), [`leader`] (other leader operations), [`catch_up`] (snapshot transfer),
+//! [`state_comparison`], [`day_digests`] and [`quarantine`] (consistency), [`corruption`],
+//! [`file_repair`], [`status`], [`tsdb_status`], [`readiness`], [`restarts`], [`placement`] and
+//! [`placement_report`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +19,8 @@ use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::disk_size::DiskSize;
 use crate::maintenance::retention_report::UnaffectedDays;
+use crate::raft::term_check::TermChecks;
+use crate::shard::batch_timer::BatchTimer;
 use crate::shard::day_digests::Digests;
 use crate::shard::quarantine::Quarantine;
 use crate::shard::readiness::LaggingReplicas;
@@ -29,6 +32,7 @@ use crate::shard::write::{PendingBytes, ShardHandle};
 use corruption::CorruptReplicas;
 
 pub(crate) mod admission;
+pub(crate) mod batch_timer;
 pub(crate) mod catch_up;
 pub(crate) mod corruption;
 pub(crate) mod day_digests;
@@ -117,6 +121,8 @@ pub(crate) struct LocalShards {
     /// Limits how many shards replay their logs concurrently.
     replay_permits: Semaphore,
     pub(crate) pending_bytes: Arc<PendingBytes>,
+    batch_timer: Arc<BatchTimer>,
+    term_checks: Arc<TermChecks>,
     pub(crate) router: Router,
     pub(crate) lagging: LaggingReplicas,
     pub(crate) diverged: DivergedReplicas,
@@ -148,6 +154,8 @@ impl LocalShards {
                 MIN_CONCURRENT_REPLAYS.max(2 * context.config.apply_threads),
             ),
             pending_bytes: PendingBytes::new(context.config.max_waiting_bytes, Arc::clone(metrics)),
+            batch_timer: Arc::new(BatchTimer::new(context.config.linger, &*context.clock)),
+            term_checks: TermChecks::new(&context.raft),
             router: Router::default(),
             lagging: LaggingReplicas::default(),
             diverged: DivergedReplicas::default(),

@@ -21,6 +21,7 @@ use model::seam::{
     MAX_ENTRY_BYTES, ReadLevel, SeriesSource, ShardBatch, ShardReport, ShardWriteError,
 };
 use model::{Code, Epoch, Failure, LogIndex, NodeId, ShardId};
+use openraft::rt::WatchReceiver as _;
 use parking_lot::Mutex;
 use rpc::{ReadRejection, ReadRequirement};
 use storage::BatchPieces;
@@ -244,7 +245,10 @@ impl LocalShards {
             .group
             .wait_for_leadership(self.context.config.leader_wait)
             .await?;
-        handle.group.read_index().await
+        match self.term_checks.confirm_read_index(&handle.group).await {
+            Some(index) => Ok(index),
+            None => handle.group.read_index().await,
+        }
     }
 
     /// Returns a local or remote source for reading the shard, as fresh as `level` requires.
@@ -587,12 +591,22 @@ impl LocalShards {
         let Some(group) = local_replica.filter(|_| node != self.context.node) else {
             return std::future::pending().await;
         };
+        let other_leader = || {
+            let (_, leader) = group.known_leader()?;
+            (leader != node).then_some(leader)
+        };
+        // Wait for changes instead of polling, because thousands of writes may be waiting.
+        let mut changes = group.raft().server_metrics();
         loop {
-            tokio::time::sleep(RETRY_DELAY * 2).await;
-            if let Some((_, leader)) = group.known_leader()
-                && leader != node
-            {
-                return leader;
+            if other_leader().is_some() {
+                // The local replica may be the one that is out of date, so let `node` respond.
+                tokio::time::sleep(RETRY_DELAY * 2).await;
+                if let Some(leader) = other_leader() {
+                    return leader;
+                }
+            }
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
             }
         }
     }

@@ -103,18 +103,7 @@ pub(crate) async fn serve_replica_when_caught_up(
     let caught_up = group.wait_caught_up().await;
     caught_up.map_err(|error| ReplicationError::raft_group_error(group.name.clone(), error))?;
 
-    let pending_bytes = Arc::clone(&local.pending_bytes);
-    let clock = Arc::clone(&local.context.clock);
-    let runtime = &local.context.raft.data_runtime;
-    let handle = ShardHandle::spawn_write_proposer(
-        shard,
-        group,
-        opened_shard,
-        &local.context.config,
-        pending_bytes,
-        clock,
-        runtime,
-    );
+    let handle = ShardHandle::spawn_write_proposer(shard, group, opened_shard, local);
     local.set_shard_state(shard, ShardState::Ready(handle));
     Ok(())
 }

@@ -3,7 +3,7 @@
 //!
 //! Normally one proposal is in flight, and a second only when a full entry is waiting. Batches
 //! accumulate meanwhile, so a busier shard has larger entries. An idle shard proposes immediately.
-//! Busy shards propose together on the tick of the node's batch timer, so that all groups share the
+//! Busy shards propose together on the tick of the node's [`BatchTimer`], so that all groups share the
 //! fixed cost of an entry (an fsync, thread wake-ups, frames to peers). Scrapes always wait for a
 //! tick: no client waits for them, and many end at the same moment.
 
@@ -16,22 +16,25 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{
     BoxFuture, Clock, MAX_ENTRY_BYTES, ShardBatch, ShardReport, ShardSeries, ShardWriteError,
+    WriteOrigin,
 };
 use model::{Code, Failure, ShardId};
 use storage::{Plan, PlannedBatch, Shard};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::config::ReplicationConfig;
 use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
 use crate::raft::group::{Group, LeaderError};
 use crate::raft::types::Applied;
+use crate::shard::LocalShards;
+use crate::shard::batch_timer::BatchTimer;
 
 /// The maximum number of queued batches per shard, regardless of their size.
 const QUEUE_CAPACITY: usize = 4096;
-/// The number of batch timer ticks without a proposal after which a shard counts as idle.
-const IDLE_TICKS: u32 = 4;
+/// The size of a shard's waiting batches from which the fixed cost of an entry hardly matters. They
+/// then wait only for the shortest tick of the batch timer.
+const EFFICIENT_ENTRY_BYTES: usize = 32 << 10;
 
 /// How long a maintenance entry may take to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -119,64 +122,6 @@ impl Drop for Reservation {
     }
 }
 
-/// The timer on whose ticks busy shards propose Raft entries. The ticks are the same for the whole
-/// node, and for all nodes as far as their clocks agree, so that a node's own entries and those of
-/// other leaders reach its WAL together.
-#[derive(Clone, Copy, Debug)]
-struct BatchTimer {
-    origin: Instant,
-    interval: Duration,
-}
-
-impl BatchTimer {
-    fn new(interval: Duration, clock: &dyn Clock) -> Self {
-        let interval = interval.max(Duration::from_millis(1));
-        let phase_ms = clock
-            .now_ms()
-            .rem_euclid(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX));
-        let origin = Instant::now();
-        Self {
-            origin: origin
-                .checked_sub(Duration::from_millis(phase_ms.unsigned_abs()))
-                .unwrap_or(origin),
-            interval,
-        }
-    }
-
-    /// Returns when a shard may propose write batches that have waited since `since`, given that
-    /// its last Raft proposal was at `last`. A tick of the batch timer that has just passed while
-    /// the previous entry was in flight can still be used; otherwise a small delay would postpone
-    /// the proposal by a whole interval.
-    fn next_proposal_time(&self, last: Option<Instant>, since: Instant, now: Instant) -> Instant {
-        match last.filter(|last| now.duration_since(*last) < self.interval * IDLE_TICKS) {
-            // Propose at least half an interval after the last proposal, so that the same timer
-            // tick is not used twice.
-            Some(last) => {
-                let half = self.interval / 2;
-                self.first_batch_tick_at_or_after(
-                    since
-                        .max(last + half)
-                        .max(now.checked_sub(half).unwrap_or(now)),
-                )
-            }
-            None => now,
-        }
-    }
-
-    /// Returns the time at which a shard may propose scraped batches that begin to arrive at `now`.
-    fn next_scrape_proposal_time(&self, now: Instant) -> Instant {
-        self.first_batch_tick_at_or_after(now + self.interval / 2)
-    }
-
-    /// Returns the first tick of the batch timer at or after `earliest`.
-    fn first_batch_tick_at_or_after(&self, earliest: Instant) -> Instant {
-        let elapsed = earliest.duration_since(self.origin).as_nanos();
-        let interval = self.interval.as_nanos();
-        let remaining = (interval - elapsed % interval) % interval;
-        earliest + Duration::from_nanos(u64::try_from(remaining).unwrap_or(0))
-    }
-}
-
 /// A batch that waits to be proposed.
 struct QueuedBatch {
     batch: Arc<ShardBatch>,
@@ -200,25 +145,24 @@ impl ShardHandle {
         id: ShardId,
         group: Arc<Group>,
         shard: Arc<Shard>,
-        config: &ReplicationConfig,
-        pending_bytes: Arc<PendingBytes>,
-        clock: Arc<dyn Clock>,
-        runtime: &tokio::runtime::Handle,
+        local: &LocalShards,
     ) -> Arc<Self> {
         let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
-        let timer = BatchTimer::new(config.linger, &*clock);
+        let config = &local.context.config;
+        let pending_bytes = Arc::clone(&local.pending_bytes);
         let proposer = Proposer {
             id,
             group: Arc::clone(&group),
             shard: Arc::clone(&shard),
-            clock,
+            clock: Arc::clone(&local.context.clock),
             metrics: Arc::clone(&pending_bytes.metrics),
             entry_bytes: config.entry_bytes,
-            timer,
+            timer: Arc::clone(&local.batch_timer),
             leader_wait: config.leader_wait,
             term: None,
         };
 
+        let runtime = &local.context.raft.data_runtime;
         runtime.spawn(proposer.run_proposal_loop(incoming));
         Arc::new(Self {
             group,
@@ -300,6 +244,30 @@ struct ProposalOutcome {
     committed: bool,
 }
 
+/// The batches that a shard has collected for its next entry.
+#[derive(Default)]
+struct NextEntry {
+    batches: Vec<QueuedBatch>,
+    bytes: usize,
+    /// Whether the entry waits only for the shortest tick of the batch timer, whatever the load.
+    is_urgent: bool,
+    propose_at: Option<Instant>,
+}
+
+impl NextEntry {
+    fn push_batch(&mut self, queued: QueuedBatch) {
+        self.bytes += queued.reservation.bytes;
+        // The next rule of a group may wait for the output of this one.
+        let is_urgent =
+            queued.batch.origin == WriteOrigin::Rule || self.bytes >= EFFICIENT_ENTRY_BYTES;
+        if is_urgent && !self.is_urgent {
+            self.is_urgent = true;
+            self.propose_at = None;
+        }
+        self.batches.push(queued);
+    }
+}
+
 struct Proposer {
     id: ShardId,
     group: Arc<Group>,
@@ -307,7 +275,7 @@ struct Proposer {
     clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
     entry_bytes: usize,
-    timer: BatchTimer,
+    timer: Arc<BatchTimer>,
     leader_wait: Duration,
     /// The Raft term for which `shard` currently builds log entries. `None` if `Shard::begin_term`
     /// must first discard the entries that were built but not applied.
@@ -318,40 +286,31 @@ impl Proposer {
     async fn run_proposal_loop(mut self, mut incoming: mpsc::Receiver<QueuedBatch>) {
         let mut in_flight: FuturesUnordered<BoxFuture<'static, ProposalOutcome>> =
             FuturesUnordered::new();
-        let mut pending: Vec<QueuedBatch> = Vec::new();
-        let mut pending_bytes = 0;
         let mut last_proposal: Option<Instant> = None;
-        let mut propose_at: Option<Instant> = None;
 
         loop {
+            let mut next = NextEntry::default();
             // Collect write batches until the shard may propose its next log entry.
             loop {
-                while pending_bytes < self.entry_bytes {
+                while next.bytes < self.entry_bytes {
                     let Ok(queued) = incoming.try_recv() else {
                         break;
                     };
-                    pending_bytes += queued.reservation.bytes;
-                    pending.push(queued);
+                    next.push_batch(queued);
                 }
 
-                let is_entry_full = pending_bytes >= self.entry_bytes;
+                let is_entry_full = next.bytes >= self.entry_bytes;
                 let may_propose = match in_flight.len() {
                     0 => true,
                     1 => is_entry_full,
                     _ => false,
                 };
-                let may_propose = may_propose && !pending.is_empty();
+                let may_propose = may_propose && !next.batches.is_empty();
 
-                if may_propose && !is_entry_full && propose_at.is_none() {
-                    let are_scrapes = pending.iter().all(|queued| queued.batch.scrape.is_some());
-                    let now = Instant::now();
-                    propose_at = Some(if are_scrapes {
-                        self.timer.next_scrape_proposal_time(now)
-                    } else {
-                        self.timer
-                            .next_proposal_time(last_proposal, pending[0].queued_at, now)
-                    });
+                if may_propose && !is_entry_full && next.propose_at.is_none() {
+                    next.propose_at = Some(self.choose_proposal_time(&next, last_proposal));
                 }
+                let propose_at = next.propose_at;
                 if may_propose
                     && (is_entry_full || propose_at.is_none_or(|at| at <= Instant::now()))
                 {
@@ -367,10 +326,7 @@ impl Proposer {
                 tokio::select! {
                     Some(outcome) = in_flight.next(), if !in_flight.is_empty() => self.forget_term_unless_proposal_committed(&outcome),
                     queued = incoming.recv(), if !is_entry_full => match queued {
-                        Some(queued) => {
-                            pending_bytes += queued.reservation.bytes;
-                            pending.push(queued);
-                        }
+                        Some(queued) => next.push_batch(queued),
                         None => {
                             // The shard has stopped. Returning drops the response channels, which
                             // notifies the callers that still wait for their writes.
@@ -388,8 +344,7 @@ impl Proposer {
             {
                 Ok(term) => term,
                 Err(error) => {
-                    (pending_bytes, propose_at) = (0, None);
-                    for queued in pending.drain(..) {
+                    for queued in next.batches {
                         // Sending the error fails if the write was cancelled, which is harmless.
                         let _ = queued.responder.send(Err(error.clone().into()));
                     }
@@ -397,11 +352,41 @@ impl Proposer {
                 }
             };
 
-            last_proposal = Some(Instant::now());
-            propose_at = None;
-            pending_bytes = 0;
-            let batches = std::mem::take(&mut pending);
-            self.propose_batches(batches, term, &mut in_flight);
+            // A caller that has stopped waiting was not acknowledged, and sends its batch again.
+            // Committing both copies would add to the overload that made it give up.
+            next.batches.retain(|queued| !queued.responder.is_closed());
+            if next.batches.is_empty() {
+                continue;
+            }
+
+            let now = Instant::now();
+            self.timer
+                .record_proposal(last_proposal, next.batches.len(), now);
+            last_proposal = Some(now);
+            let delay =
+                self.timer.ticks_for_load(now).interval - self.timer.shortest_ticks().interval;
+            self.group.commit_announcements.set_entry_delay(delay);
+            self.propose_batches(next.batches, term, &mut in_flight);
+        }
+    }
+
+    /// Returns when to propose `next`, which has at least one batch. `last` is the time of the
+    /// previous proposal.
+    fn choose_proposal_time(&self, next: &NextEntry, last: Option<Instant>) -> Instant {
+        let now = Instant::now();
+        let ticks = if next.is_urgent {
+            self.timer.shortest_ticks()
+        } else {
+            self.timer.ticks_for_load(now)
+        };
+        if next
+            .batches
+            .iter()
+            .all(|queued| queued.batch.scrape.is_some())
+        {
+            ticks.next_scrape_proposal_time(now)
+        } else {
+            ticks.next_proposal_time(last, next.batches[0].queued_at, now)
         }
     }
 
@@ -417,8 +402,8 @@ impl Proposer {
                 None => self.group.wait_for_leadership(self.leader_wait).await?,
             };
 
-            // A group that was hibernating must hear from a quorum before it appends. This needs no
-            // election.
+            // A group that was hibernating or is overloaded must hear from a quorum before it
+            // appends. This needs no election.
             self.group
                 .wake_and_confirm_quorum()
                 .await
@@ -561,62 +546,5 @@ impl Proposer {
             // Sending the error fails if the write was cancelled, which is harmless.
             let _ = queued.responder.send(Err(error));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use model::seam::fake::ManualClock;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn busy_shards_propose_raft_entries_on_timer_ticks_and_idle_shards_immediately() {
-        let ms = Duration::from_millis;
-        let clock = ManualClock::new(1_000_003);
-        let timer = BatchTimer::new(ms(5), &clock);
-        let start = Instant::now();
-        let at = |n: u64| start + ms(n);
-
-        assert_eq!(
-            timer.next_proposal_time(None, at(100), at(100)),
-            at(100),
-            "the first proposal"
-        );
-        // The test starts 3 ms after a tick of the batch timer, so ticks fall on 97, 102, 107 ms
-        // and so on.
-        assert_eq!(
-            timer.next_proposal_time(Some(at(97)), at(98), at(98)),
-            at(102)
-        );
-        assert_eq!(
-            timer.next_proposal_time(Some(at(99)), at(102), at(102)),
-            at(102)
-        );
-        assert_eq!(
-            timer.next_proposal_time(Some(at(97)), at(103), at(103)),
-            at(107)
-        );
-        assert_eq!(
-            timer.next_proposal_time(Some(at(101)), at(101), at(101)),
-            at(107),
-            "the tick at 102 is too close to the last proposal"
-        );
-        assert_eq!(
-            timer.next_proposal_time(Some(at(80)), at(100), at(100)),
-            at(100),
-            "an idle shard"
-        );
-
-        let after_commit = |now| timer.next_proposal_time(Some(at(97)), at(98), at(now));
-        assert_eq!(
-            [101, 104, 105].map(after_commit),
-            [102, 102, 107].map(at),
-            "after the previous entry completes"
-        );
-        assert_eq!(
-            [98, 100, 101].map(|now| timer.next_scrape_proposal_time(at(now))),
-            [102, 107, 107].map(at)
-        );
     }
 }

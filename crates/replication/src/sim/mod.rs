@@ -310,6 +310,26 @@ fn leader_balancing_converges_when_each_node_has_only_some_shards() {
 }
 
 #[test]
+fn responses_later_than_a_heartbeat_interval_do_not_stop_writes() {
+    let dir = create_scratch_dir();
+    assert_eq!(
+        World::new(RunOptions::with_three_nodes(), dir.path())
+            .check_late_responses_do_not_stop_writes(),
+        Ok(())
+    );
+}
+
+#[test]
+fn replaced_leader_serves_no_read() {
+    let dir = create_scratch_dir();
+    assert_eq!(
+        World::new(RunOptions::with_three_nodes(), dir.path())
+            .check_replaced_leader_serves_no_read(),
+        Ok(())
+    );
+}
+
+#[test]
 fn simulated_clusters_keep_their_promises() {
     if let (Some(seed), Some(dir)) = (read_env_number(RUN_SEED_VAR), read_env_var(RUN_DIR_VAR)) {
         return simulate_seed_in_this_process(seed, Path::new(&dir));

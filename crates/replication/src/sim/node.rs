@@ -267,6 +267,7 @@ impl SimNode {
             pool: ApplyPool::new_inline(),
             peers: net.new_peer_client(self.index, Arc::clone(&local_identity)),
             full_disks: Arc::default(),
+            started_at: tokio::time::Instant::now(),
             control_runtime: handle.clone(),
             data_runtime: handle.clone(),
             metrics: Arc::new(Metrics::new(&mut registry)),

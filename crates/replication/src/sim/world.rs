@@ -1,6 +1,7 @@
 //! One simulated run: nodes bootstrap a cluster, clients write and read during faults, all faults
 //! are healed, and the invariants are checked.
 
+mod leadership;
 mod operator;
 mod placement;
 mod recovery;

@@ -138,6 +138,8 @@ pub enum SeededBug {
     /// Seeded bug: a replica that believes it is the leader serves linearizable reads without
     /// confirming its leadership.
     UnprovenReads,
+    /// Seeded bug: a follower confirms the term of a leader although it has voted in a later one.
+    ConfirmsOldTerm,
     /// Seeded bug: data that a query cannot read is treated as empty.
     PartialAnswers,
     /// Seeded bug: a replica skips log entries that are more than ten minutes ahead of its own
@@ -163,13 +165,14 @@ pub enum SeededBug {
 #[cfg(feature = "seeded_bugs")]
 impl SeededBug {
     /// All seeded bugs, with the names that select them.
-    pub const ALL: [(&'static str, Self); 14] = [
+    pub const ALL: [(&'static str, Self); 15] = [
         ("unsynced-append", Self::UnsyncedAppend),
         ("unsynced-vote", Self::UnsyncedVote),
         ("early-flushed", Self::EarlyFlushed),
         ("cut-at-damage", Self::CutAtDamage),
         ("early-purge", Self::EarlyPurge),
         ("unproven-reads", Self::UnprovenReads),
+        ("confirms-old-term", Self::ConfirmsOldTerm),
         ("partial-answers", Self::PartialAnswers),
         ("clock-in-apply", Self::ClockInApply),
         ("half-written-batch", Self::HalfWrittenBatch),

@@ -374,6 +374,7 @@ impl Writer {
                 | SeededBug::CutAtDamage
                 | SeededBug::EarlyPurge
                 | SeededBug::UnprovenReads
+                | SeededBug::ConfirmsOldTerm
                 | SeededBug::PartialAnswers
                 | SeededBug::ClockInApply
                 | SeededBug::HalfWrittenBatch
