@@ -9,11 +9,13 @@
 //! |---|---|
 //! | `layout.rs` | blocks, the directory and the series table |
 //! | `samples.rs` | the records of timelines and series |
+//! | `boundaries.rs` | the samples of a rising chunk that a rate needs |
 //! | `write.rs` | series → a file, in bounded memory |
 //! | `read.rs` | a file → the samples of a series; all series in order |
 //! | `cache.rs` | the node's caches of indexes and blocks |
 //! | `salvage.rs` | rewrites a corrupt file with what is intact |
 
+mod boundaries;
 mod cache;
 pub(crate) mod fuzz;
 mod layout;

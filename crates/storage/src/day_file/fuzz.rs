@@ -15,8 +15,8 @@ pub fn fuzz_decoders(data: &[u8]) {
     let _ = layout::RecordBlock::decode(&block, 0..3);
     let _ = layout::decode_series_table_page(data);
 
-    let mut windows = Windows::new((4000, 22_000), 9000, 7000).expect("the windows are valid");
-    for is_increase in [false, true] {
+    for (width, is_increase) in [(7000, false), (7000, true), (9100, true)] {
+        let mut windows = Windows::new((4000, 22_000), 9000, width).expect("the windows are valid");
         let mut reader = Reader::new(data);
         let mut samples = SeriesData::default();
         let Ok(mut timeline) = reader.read_bytes().and_then(Timeline::decode) else {

@@ -3,7 +3,8 @@
 //! so that a reader can skip a chunk without decoding its timestamps or values.
 //!
 //! A chunk is *rising* if its values never decrease up to the first value of the next chunk. `rate`
-//! and `increase` need only the number of such samples, unless a window begins or ends among them.
+//! and `increase` need only the number of such samples, and those at which a window begins or
+//! ends.
 
 use std::ops::Range;
 
@@ -11,6 +12,7 @@ use chunk::{ChunkError, Encoder};
 use model::TimeRange;
 use model::seam::{SeriesData, Windows};
 
+use super::boundaries::{BoundaryRows, has_few_window_boundaries};
 use crate::codec::{DecodeError, Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
 
 /// The number of timestamps (rows) in a chunk of a day file. The last chunk may have fewer.
@@ -173,6 +175,8 @@ struct TimeChunk {
     /// A cache of the chunk's timestamps that lie within the query's range-selector windows: their
     /// index ranges, and the timestamps themselves.
     in_windows: Option<(Vec<Range<usize>>, Vec<i64>)>,
+    /// A cache of the rows that the query needs of a rising series.
+    at_boundaries: Option<Box<BoundaryRows>>,
 }
 
 /// Reusable buffers for decoding the chunks of a day file.
@@ -200,6 +204,7 @@ impl Timeline {
                 encoded,
                 timestamps: Vec::new(),
                 in_windows: None,
+                at_boundaries: None,
             });
             remaining_rows -= rows;
         }
@@ -243,6 +248,13 @@ impl Timeline {
                 });
             if can_use_summary {
                 chunk.read_first_sample_and_count_rest(flags, body, last_value, out)?;
+            } else if let Some(windows) = windows.filter(|windows| {
+                flags & RISING != 0
+                    && windows.is_increase
+                    && !windows.has_gaps()
+                    && has_few_window_boundaries(windows, (chunk.first, chunk.last), chunk.rows)
+            }) {
+                chunk.read_samples_at_window_boundaries(flags, body, (range, windows), out)?;
             } else if let Some(windows) = windows
                 .filter(|windows| flags & (SPARSE | HISTOGRAMS | STARTS) == 0 && windows.has_gaps())
             {
@@ -287,6 +299,45 @@ impl TimeChunk {
                 .saturating_sub(1 + usize::from(last_value.is_some())),
         ));
         Ok(())
+    }
+
+    /// Appends the samples of a rising chunk that are next to the start or end of one of the
+    /// query's `windows`, and counts the other samples in `range`.
+    fn read_samples_at_window_boundaries(
+        &mut self,
+        flags: u64,
+        mut body: Reader<'_>,
+        (range, windows): (TimeRange, &Windows),
+        out: &mut SeriesData,
+    ) -> Result<(), SamplesError> {
+        let selected = match &mut self.at_boundaries {
+            Some(cached) => cached,
+            uncached => {
+                // The end of `out` serves as a buffer, because it is already in the CPU cache.
+                let old_len = out.timestamps.len();
+                chunk::decode_timestamp_column(&self.encoded, self.rows, &mut out.timestamps)?;
+                let timestamps = &out.timestamps[old_len..];
+                let rows = index_range_in_time_range(timestamps, range);
+                let selected = BoundaryRows::select(timestamps, rows, windows);
+                out.timestamps.truncate(old_len);
+                if !selected.timestamps.is_sorted_by(|a, b| a < b) {
+                    return Err(body.invalid_field("order of timestamps").into());
+                }
+                uncached.insert(Box::new(selected))
+            }
+        };
+
+        if flags & STARTS != 0 {
+            body.read_bytes()?;
+        }
+        out.timestamps.extend_from_slice(&selected.timestamps);
+        out.omitted.extend_from_slice(&selected.omitted);
+        Ok(chunk::decode_float_column_ranges(
+            body.remaining_bytes(),
+            self.rows,
+            &selected.runs,
+            &mut out.values,
+        )?)
     }
 
     /// Appends the samples of a chunk that lie within the query's range-selector `windows`. The

@@ -123,7 +123,7 @@ proptest! {
         let encoded = encode_day_file_timestamps_and_series(&series);
         let last = end + step * (count - 1);
         prop_assert_eq!(samples_in_time_range(&decode_series_samples(&encoded, TimeRange::ALL, None).unwrap(), TimeRange::ALL), samples_in_time_range(&series.1, TimeRange::ALL));
-        for width in [width, width / 50 + 1] {
+        for width in [width, width / 50 + 1, step, step + width % 25] {
             let mut windows = Windows::new((end, last), step, width).unwrap();
             windows.is_increase = is_increase;
             let read = decode_series_samples(&encoded, TimeRange { after: end - width, until: last }, Some(&windows)).unwrap();
@@ -167,6 +167,14 @@ fn day_file_reads_skip_samples_outside_query_windows_or_not_needed_by_increase()
     whole.is_increase = true;
     assert_eq!(read(whole).values, [1.0, 481.0, 961.0, 1440.0]);
     assert_eq!(read(whole).omitted, [(1, 479), (481, 479), (961, 478)]);
+
+    let mut overlapping = Windows::new((200, 400), 200, 201).unwrap();
+    overlapping.is_increase = true;
+    assert_eq!(
+        read(overlapping).values,
+        [1.0, 199.0, 200.0, 201.0, 400.0, 401.0, 480.0]
+    );
+    assert_eq!(read(overlapping).omitted, [(1, 197), (201, 198), (401, 78)]);
 }
 
 /// Pins the byte encoding of day files. If the same samples were encoded differently, backups and
