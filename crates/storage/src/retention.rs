@@ -1,11 +1,13 @@
 //! Retention by tenant and matcher within a shard. Each series has a *floor*: a time before which
 //! its samples are expired.
 
+use std::ops::RangeInclusive;
+
 use model::{Labels, MatchOp, Matcher, TenantId};
 use roaring::RoaringBitmap;
 
 use crate::codec::{DecodeError, Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
-use crate::head::day_number_of_timestamp;
+use crate::head::{DAY_MS, day_number_of_timestamp};
 use crate::index::{IndexError, SeriesIndex};
 
 /// The label matcher operators. The index of each is the number that represents it in an encoded
@@ -173,6 +175,18 @@ impl SeriesFloors {
             }
         }
         Ok(expired)
+    }
+
+    /// Returns floors under which the same series are expired on `days`, and which do not change
+    /// while a floor moves outside these days.
+    pub(crate) fn clamp_to_days(&self, days: RangeInclusive<i64>) -> Self {
+        let mut clamped = self.clone();
+        for (_, floor) in clamped.0.iter_mut().flat_map(|table| &mut table.0) {
+            *floor = day_number_of_timestamp(*floor)
+                .clamp(*days.start(), days.end() + 1)
+                .saturating_mul(DAY_MS);
+        }
+        clamped
     }
 
     /// Returns whether some series may have a lower retention floor, and so keep older samples,

@@ -98,8 +98,8 @@ impl PartCache {
 pub(crate) struct DayCache {
     /// The cache of label indexes and of the block directories of day files.
     pub(crate) indexes: PartCache,
-    /// The cache of sample blocks, of pages of series tables, and of the sets of series that
-    /// selectors match.
+    /// The cache of sample blocks, of pages of series tables, and of the series, label names and
+    /// label values that selectors match.
     pub(crate) blocks: PartCache,
     next_owner_id: AtomicU64,
 }

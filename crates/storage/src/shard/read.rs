@@ -7,6 +7,7 @@ pub(super) mod label_queries;
 pub(super) mod page_cache;
 pub(super) mod presence;
 pub(super) mod samples;
+mod sealed_labels;
 mod sealed_series;
 pub(super) mod select;
 pub(super) mod selection;

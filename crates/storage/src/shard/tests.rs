@@ -11,6 +11,7 @@
 //! | `pages.rs` | creation of pages, pages per read, and the page cache |
 //! | `pieces.rs` | large batches in several entries |
 //! | `present.rs` | label calls, series that left memory |
+//! | `sealed_labels.rs` | label calls over spans of day files |
 //! | `arrivals.rs` | eviction and sealing during an import |
 //! | `day_files.rs` | sealing under faults, bytes read, transfers, corruption |
 //! | `retention.rs` | retention by tenant and matcher |
@@ -37,6 +38,7 @@ mod present;
 mod refs;
 mod replacement;
 mod retention;
+mod sealed_labels;
 mod status;
 mod steps;
 mod zeros;

@@ -2,7 +2,7 @@
 //!
 //! One series with samples is enough to include a name or value. The newest series of an index
 //! usually has samples, so the work is proportional to the result. The other series are checked
-//! only if this *witness* has none.
+//! only if this *witness* has none. The results of whole day files are cached (`sealed_labels.rs`).
 
 use std::sync::Arc;
 
@@ -10,11 +10,13 @@ use model::seam::{SelectRequest, Terms};
 use model::{Failure, StringSet, TimeRange};
 
 use super::samples::MemoryCharge;
+use super::sealed_labels::{select_unexpired_series, split_day_files_into_spans};
 use super::selection::{
     Presence, SampleLocation, check_head_series_has_samples_in_range, clip_time_range_to_retention,
     corrupt_label_index_error, is_day_within_range, locate_head_series_and_check_samples_in_range,
     may_have_deleted_samples, time_range_of_day,
 };
+use crate::day_file::DayFile;
 use crate::head::{Tombstone, day_number_of_timestamp};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, TermsWithSeries};
 use crate::retention::SeriesFloors;
@@ -36,9 +38,12 @@ struct LabelSearch<'a> {
     /// The oldest retained timestamps of the series that per-series retention rules apply to. Set
     /// only if samples in the queried range may have expired.
     floors: Option<Arc<SeriesFloors>>,
-    /// Whether every head series has samples in the range. This holds for an unbounded range unless
-    /// samples were deleted.
+    /// Whether every head series whose newest sample has not expired has samples in the range. This
+    /// holds for an unbounded range unless samples were deleted.
     all_head_series_have_samples: bool,
+    /// The day files whose label names or values have all been found, ascending by day. No series
+    /// with another name or value has samples in them.
+    exhausted_files: Vec<Arc<DayFile>>,
 }
 
 /// A label index to search: the head's index or the index of one stored day.
@@ -83,7 +88,7 @@ impl Shard {
         found: &mut StringSet,
     ) -> Result<(), Failure> {
         let _selection = self.lock_for_series_selection(request)?;
-        let search = {
+        let mut search = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
             let Some((tenant, head_index)) = head.tenant_label_index(&request.tenant) else {
                 return Ok(());
@@ -111,8 +116,15 @@ impl Shard {
                 tombstones,
                 floors,
                 all_head_series_have_samples,
+                exhausted_files: Vec::new(),
             }
         };
+
+        // Decide whether the head must be searched, and only then list the days that have a label
+        // index. In the reverse order, a day whose file and index are written between the two steps
+        // would be missed.
+        let needs_head = !self.is_range_covered_by_day_indexes(search.range);
+        search.collect_from_spans_of_day_files(found)?;
 
         let add_day = |day: i64, found: &mut StringSet| {
             request.budget.check_cancellation_and_limits()?;
@@ -123,15 +135,15 @@ impl Shard {
                 })
         };
 
-        // Decide whether the head must be searched, and only then list the days that have a label
-        // index. In the reverse order, a day whose file and index are written between the two steps
-        // would be missed.
-        let needs_head = !self.is_range_covered_by_day_indexes(search.range);
         // Searching the head and partly covered days may require reading samples, so search them
         // last, when most label names or values have already been found.
         let (whole, partial): (Vec<_>, Vec<_>) = self
             .indexed_days(search.range)
             .into_iter()
+            .filter(|day| {
+                let files = &search.exhausted_files;
+                files.binary_search_by_key(day, |file| file.day).is_err()
+            })
             .partition(|day| is_day_within_range(*day, search.range));
         whole.into_iter().try_for_each(|day| add_day(day, found))?;
         if needs_head {
@@ -154,6 +166,33 @@ impl Shard {
 }
 
 impl LabelSearch<'_> {
+    /// Adds the label names or values of the day files within the range, and lists these files in
+    /// `exhausted_files`. Leaves out each span in which a witness may have been deleted; its days
+    /// must be searched one by one.
+    fn collect_from_spans_of_day_files(&mut self, found: &mut StringSet) -> Result<(), Failure> {
+        let files = self.shard.complete_day_files_within_range(self.range);
+        for span in split_day_files_into_spans(&files) {
+            self.request.budget.check_cancellation_and_limits()?;
+            let labels = self.shard.label_names_or_values_in_span(
+                span,
+                (self.request, self.tenant),
+                self.terms,
+                self.floors.as_deref(),
+            )?;
+            let range = TimeRange {
+                after: time_range_of_day(span[0].day).after,
+                until: time_range_of_day(span[span.len() - 1].day).until,
+            };
+            let may_be_deleted =
+                |witness: &u64| may_have_deleted_samples(&self.tombstones, *witness, range);
+            if !labels.witnesses.iter().any(may_be_deleted) {
+                found.extend(labels.terms.iter());
+                self.exhausted_files.extend_from_slice(span);
+            }
+        }
+        Ok(())
+    }
+
     /// Adds the label names or values in `index` that belong to a series with samples and are not
     /// in `found` yet.
     fn collect_from_label_index(
@@ -161,16 +200,13 @@ impl LabelSearch<'_> {
         index: &Index,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        let matchers = &self.request.matchers;
+        let expiry = match index {
+            Index::Head => None,
+            Index::Day(day, _) => self.floors.as_deref().zip(Some(*day)),
+        };
         let (matching, TermsWithSeries { terms, series }) =
             self.query_label_index(index, |labels| {
-                let mut matching = (!matchers.is_empty())
-                    .then(|| labels.select_series(matchers))
-                    .transpose()?;
-                if let (Some(floors), Index::Day(day, _)) = (&self.floors, index) {
-                    *matching.get_or_insert_with(|| labels.all_series().into_owned()) -=
-                        floors.expired_series(&self.request.tenant, labels, *day)?;
-                }
+                let matching = select_unexpired_series(labels, self.request, expiry)?;
                 let witnesses =
                     labels.find_label_names_or_values(self.terms, matching.as_ref(), &|term| {
                         !found.contains(term)
@@ -303,7 +339,7 @@ impl LabelSearch<'_> {
                         record(
                             *term_index,
                             location,
-                            if self.all_head_series_have_samples {
+                            if self.all_head_series_have_samples && presence != Presence::None {
                                 Presence::Some
                             } else {
                                 presence
@@ -349,6 +385,7 @@ impl LabelSearch<'_> {
             self.request,
             charge,
         )?;
+        samples.skip_day_files(&self.exhausted_files);
         for (location, term_index, floor) in uncertain {
             self.request.budget.check_cancellation_and_limits()?;
             has_samples[term_index] =

@@ -374,6 +374,14 @@ impl SampleReader<'_> {
         !self.files.is_empty()
     }
 
+    /// Leaves the day files `skipped`, which must be sorted by day, out of all later reads.
+    pub(super) fn skip_day_files(&mut self, skipped: &[Arc<DayFile>]) {
+        self.files.retain(|LazyFile { file, .. }| {
+            let position = skipped.binary_search_by_key(&file.day, |skipped| skipped.day);
+            !position.is_ok_and(|at| Arc::ptr_eq(&skipped[at], file))
+        });
+    }
+
     /// Returns whether the series at `location` has a sample other than a staleness marker in the
     /// queried range, at or after the retention `floor`.
     pub(in crate::shard) fn has_samples(

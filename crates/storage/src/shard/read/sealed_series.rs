@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use model::seam::SelectRequest;
-use model::{Failure, TimeRange};
+use model::{Failure, Matcher, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::selection::{
@@ -84,6 +84,25 @@ impl SeriesUnion {
     }
 }
 
+/// Returns the bytes that identify a search for `matchers` in `files`, to be hashed into a cache
+/// key. No result is a prefix of another, so callers may append to it.
+pub(super) fn encode_day_files_and_matchers(
+    files: &[Arc<DayFile>],
+    matchers: &[Matcher],
+) -> Vec<u8> {
+    let mut key = files.len().to_le_bytes().to_vec();
+    for file in files {
+        file.record.id.encode_into(&mut key);
+    }
+    key.extend(matchers.len().to_le_bytes());
+    for matcher in matchers {
+        key.push(matcher.match_op() as u8);
+        put_length_prefixed_bytes(&mut key, matcher.name().as_bytes());
+        put_length_prefixed_bytes(&mut key, matcher.value().as_bytes());
+    }
+    key
+}
+
 impl Shard {
     /// Extends `series`, which were selected from the head, with the series that match `request` in
     /// the per-day label indexes of `days`. All `days` must overlap `range`.
@@ -102,11 +121,7 @@ impl Shard {
         let mut union = SeriesUnion { series, positions };
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
-        let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
-        files.retain(|file| {
-            is_day_within_range(file.day, range)
-                && days_with_pages.binary_search(&file.day).is_err()
-        });
+        let files = self.complete_day_files_within_range(range);
         if !files.is_empty() {
             days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
             for cached in self
@@ -132,21 +147,23 @@ impl Shard {
         Ok(union.series)
     }
 
+    /// Returns the files of the days that lie within `range` and have no pages, ascending.
+    pub(super) fn complete_day_files_within_range(&self, range: TimeRange) -> Vec<Arc<DayFile>> {
+        let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
+        files.retain(|file| {
+            is_day_within_range(file.day, range)
+                && days_with_pages.binary_search(&file.day).is_err()
+        });
+        files
+    }
+
     fn matching_series_in_day_files(
         &self,
         files: &[Arc<DayFile>],
         request: &SelectRequest,
         tenant: u32,
     ) -> Result<Arc<Vec<SelectedSeries>>, Failure> {
-        let mut key = files.len().to_le_bytes().to_vec();
-        files
-            .iter()
-            .for_each(|file| file.record.id.encode_into(&mut key));
-        for matcher in request.matchers.iter() {
-            key.push(matcher.match_op() as u8);
-            put_length_prefixed_bytes(&mut key, matcher.name().as_bytes());
-            put_length_prefixed_bytes(&mut key, matcher.value().as_bytes());
-        }
+        let key = encode_day_files_and_matchers(files, &request.matchers);
         // The tenant is a separate, unhashed part of the cache key, so that a hash collision cannot
         // return another tenant's series.
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());

@@ -11,7 +11,11 @@ use crate::kv::Faults;
 
 /// Asserts that the series, label name and label value queries agree with the samples that a select
 /// returns.
-fn assert_label_queries_match_samples(node: &Node, range: TimeRange, matchers: &[Matcher]) {
+pub(super) fn assert_label_queries_match_samples(
+    node: &Node,
+    range: TimeRange,
+    matchers: &[Matcher],
+) {
     let samples = node.query_samples(matchers.to_vec(), range);
     let is_data = |bits: &u64| *bits != STALE_NAN_BITS;
     let with_data = samples

@@ -1,0 +1,140 @@
+//! Caches the label names or values of the series that match a selector in a span of day files.
+//!
+//! A year has an index for each of its days, and most of their label values are the same. Spans are
+//! aligned, so a range that slides changes only its first and last span, and a rewritten day file
+//! only its own. The key has the hashes of the files and the retention rules, so an entry is never
+//! outdated. Tombstones are not part of it: the caller checks them against the entry's witnesses.
+
+use std::sync::Arc;
+
+use model::seam::{SelectRequest, Terms};
+use model::{Failure, StringList, StringSet};
+use roaring::RoaringBitmap;
+
+use super::sealed_series::encode_day_files_and_matchers;
+use super::selection::corrupt_label_index_error;
+use crate::codec::put_length_prefixed_bytes;
+use crate::day_file::DayFile;
+use crate::index::{IndexError, SeriesIndex};
+use crate::retention::SeriesFloors;
+use crate::shard::Shard;
+use crate::shard::day_index::DayIndex;
+
+/// The number of days in a span.
+const SPAN_DAYS: i64 = 32;
+
+/// The label names or values of the matching series in the day files of one span.
+pub(super) struct SpanLabels {
+    /// The label names or values, ascending.
+    pub(super) terms: StringList,
+    /// The refs of series that together have all `terms`. Each has samples in the span that have
+    /// not expired, but may have been deleted.
+    pub(super) witnesses: Vec<u64>,
+}
+
+impl SpanLabels {
+    /// Returns an upper bound on the memory use in bytes.
+    fn memory_bytes(&self) -> usize {
+        let term_bytes = |term: &str| term.len() + size_of::<std::ops::Range<usize>>();
+        // The buffers of a list grow by doubling.
+        2 * self.terms.iter().map(term_bytes).sum::<usize>()
+            + self.witnesses.capacity() * size_of::<u64>()
+    }
+}
+
+/// Splits day files, which must be sorted by day, into spans. No span is empty.
+pub(super) fn split_day_files_into_spans(
+    files: &[Arc<DayFile>],
+) -> impl Iterator<Item = &[Arc<DayFile>]> {
+    files.chunk_by(|a, b| a.day.div_euclid(SPAN_DAYS) == b.day.div_euclid(SPAN_DAYS))
+}
+
+/// Returns the series of `index` that match `request`, or `None` for all of them. If `expiry` has
+/// the retention floors and the day of the index, leaves out the series that have expired.
+pub(super) fn select_unexpired_series(
+    index: &dyn SeriesIndex,
+    request: &SelectRequest,
+    expiry: Option<(&SeriesFloors, i64)>,
+) -> Result<Option<RoaringBitmap>, IndexError> {
+    let mut matching = (!request.matchers.is_empty())
+        .then(|| index.select_series(&request.matchers))
+        .transpose()?;
+    if let Some((floors, day)) = expiry {
+        *matching.get_or_insert_with(|| index.all_series().into_owned()) -=
+            floors.expired_series(&request.tenant, index, day)?;
+    }
+    Ok(matching)
+}
+
+impl Shard {
+    /// Returns the label names or values of the series in the day files of `span` that match
+    /// `request` and have not expired under `floors`. The request's time range is ignored.
+    pub(super) fn label_names_or_values_in_span(
+        &self,
+        span: &[Arc<DayFile>],
+        (request, tenant): (&SelectRequest, u32),
+        terms: Terms<'_>,
+        floors: Option<&SeriesFloors>,
+    ) -> Result<Arc<SpanLabels>, Failure> {
+        let mut key = encode_day_files_and_matchers(span, &request.matchers);
+        match terms {
+            Terms::Names => key.push(0),
+            Terms::ValuesOf(name) => {
+                key.push(1);
+                put_length_prefixed_bytes(&mut key, name.as_bytes());
+            }
+        }
+        if let (Some(floors), Some(first), Some(last)) = (floors, span.first(), span.last()) {
+            // Floors rise every day, which must not change the keys of the spans they do not cross.
+            floors
+                .clamp_to_days(first.day..=last.day)
+                .encode_into(&mut key);
+        }
+        let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
+
+        Ok(self.files.cache.blocks.get_or_load(key, || {
+            let labels = search_span(span, (request, tenant), terms, floors)?;
+            let bytes = labels.memory_bytes();
+            Ok((labels, bytes))
+        })?)
+    }
+}
+
+fn search_span(
+    span: &[Arc<DayFile>],
+    (request, tenant): (&SelectRequest, u32),
+    terms: Terms<'_>,
+    floors: Option<&SeriesFloors>,
+) -> Result<SpanLabels, Failure> {
+    let mut found = StringSet::default();
+    let mut witnesses = Vec::new();
+    for file in span {
+        request.budget.check_cancellation_and_limits()?;
+        let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? else {
+            continue;
+        };
+        let labels = index.label_index();
+        let mut new = select_unexpired_series(labels, request, floors.zip(Some(file.day)))
+            .and_then(|matching| {
+                labels.find_label_names_or_values(terms, matching.as_ref(), &|term| {
+                    !found.contains(term)
+                })
+            })
+            .map_err(|error| corrupt_label_index_error(&error))?;
+        if new.series.is_empty() {
+            continue;
+        }
+
+        // In ascending order, each page of the file's series table is looked up once.
+        new.series.sort_unstable();
+        let locations = index.series_locations(new.series)?;
+        witnesses.extend(locations.into_iter().map(|(.., reference)| reference));
+        found.extend(new.terms.iter());
+    }
+
+    Ok(SpanLabels {
+        // Copy the terms, because the set has reserved much more memory than they need.
+        terms: found.into_sorted(0).iter().collect(),
+        witnesses,
+    })
+}
