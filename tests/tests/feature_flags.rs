@@ -164,6 +164,30 @@ fn synthesized_start_timestamps_make_counters_count_from_their_first_scrape() ->
 }
 
 #[test]
+fn a_counter_is_not_stale_while_its_start_timestamp_is_synthesized_again() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    write_scrape_config(dir.path())?;
+    let mut node = Node::start(&dir.path().join("data"), &["--enable-feature=st-synthesis"])?;
+    let wait_for_result = |node: &mut Node, query: &str| {
+        node.poll_until_some(CLUSTER_TIMEOUT, query, |node| {
+            Ok(has_result(&node.address, query)?.then_some(()))
+        })
+    };
+    wait_for_result(&mut node, "plain_total >= 2")?;
+
+    let file = dir.path().join("prometheus.yml");
+    let config = std::fs::read_to_string(&file)?;
+    std::fs::write(&file, config + "  sample_limit: 1000\n")?;
+    node.send_signal("HUP")?;
+    wait_for_result(&mut node, "resets(plain_total[5m]) > 0")?;
+
+    // A scrape that fails on a busy machine does mark the series stale.
+    let gaps = "count_over_time((plain_total offset 1s unless plain_total unless on () min_over_time(up[3s]) == 0)[5m:100ms])";
+    ensure!(!has_result(&node.address, gaps)?);
+    Ok(())
+}
+
+#[test]
 fn zeros_of_remote_write_are_stored_once_and_not_reported_as_written() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let flags = [

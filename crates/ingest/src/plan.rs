@@ -317,7 +317,8 @@ impl<'a> Planner<'a> {
             exemplars: exemplars.len() as u64,
         };
         let sample_count = counts.samples + counts.histograms + counts.exemplars;
-        if sample_count == 0 {
+        // A scrape lists a series without samples so that the shard does not mark it stale.
+        if sample_count == 0 && batch.scrape.is_none() {
             return;
         }
 
