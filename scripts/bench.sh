@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|scale|rules|scrape|regions|stores|ha|relabel|import|history|cardinality|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|dashboard|cluster|scale|rules|scrape|regions|stores|ha|relabel|import|history|cardinality|all]   (default: all)
 #   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
+#   dashboard  panels that refresh while samples arrive, beside victoria-metrics with its cache; results in benchmark-dashboard.json
+#            (PARTS=today,month)
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
 #   scale    writes, small queries and rules on 3 to 12 nodes with 8 to 128 shards; results in benchmark-scale.json
 #   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
@@ -19,16 +21,20 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | cluster | scale | rules | scrape | regions | stores | ha | relabel | import | history | cardinality | all) ;; *) sed -n '2,17p' "$0" >&2; exit 2 ;; esac
+case $what in peers | dashboard | cluster | scale | rules | scrape | regions | stores | ha | relabel | import | history | cardinality | all) ;; *) sed -n '2,19p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
 size=(--series "${SERIES:-100000}" --runs "${RUNS:-2}")
 case $what in peers | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/peers.sh prometheus prometheus)} ;; esac
-case $what in peers | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
+case $what in peers | dashboard | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
         "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-24}"
+fi
+if [ "$what" = dashboard ] || [ "$what" = all ]; then
+    "$target/dashboard" --isobar "$target/isobar" --victoria "$victoria" --parts "${PARTS:-today,month}" \
+        --series "${SERIES:-100000}" --runs "${RUNS:-7}"
 fi
 if [ "$what" = cluster ] || [ "$what" = all ]; then
     "$target/cluster" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"

@@ -143,8 +143,8 @@ fn build_benchmark_query_request(
     let text = percent_encode(expression);
     let range = format!("start={start}&end={end}");
     let path = match name.split([',', ' ']).next() {
-        Some("instant") => format!("query?query={text}&time={end}"),
-        Some("range") => format!("query_range?query={text}&{range}&step=15"),
+        Some("instant") => format!("query?query={text}&time={end}&nocache=1"),
+        Some("range") => format!("query_range?query={text}&{range}&step=15&nocache=1"),
         Some("series") => format!("series?match%5B%5D={text}&{range}"),
         _ if text.is_empty() => format!("label/pod/values?{range}"),
         _ => format!("label/pod/values?match%5B%5D={text}&{range}"),

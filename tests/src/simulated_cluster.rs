@@ -142,6 +142,7 @@ impl SimulatedCluster {
             memory_bytes: 0,
             is_rule: false,
             counts_series: false,
+            reports_versions: false,
             lookback_ms: ctx.lookback_ms,
             features: ctx.features,
             step_count_grid: None,

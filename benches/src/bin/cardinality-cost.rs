@@ -160,7 +160,7 @@ impl Bench {
             let mut latencies = Vec::new();
             for _ in 0..7 {
                 let started = Instant::now();
-                get_api_json(&format!("query_range?query={query}&{range}"))?["data"]["result"]
+                get_api_json(&format!("query_range?query={query}&{range}&nocache=1"))?["data"]["result"]
                     .get(0)
                     .context("no result")?;
                 latencies.push(started.elapsed());

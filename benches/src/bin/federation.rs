@@ -116,7 +116,7 @@ fn main() -> Result<()> {
     );
     for (title, expression) in QUERIES {
         let path = format!(
-            "/api/v1/query_range?stats=true&{range}&query={}",
+            "/api/v1/query_range?stats=true&nocache=1&{range}&query={}",
             percent_encode(expression)
         );
         let (one_region, _) = measure_query_latencies(&regions[0], &path, 50 * runs)?;

@@ -84,12 +84,13 @@ fn build_dashboard_query_requests(days: i64, end: i64) -> Vec<(&'static str, Str
     let step = days * 120;
     let range = |query: &str, span: i64, step: i64| {
         format!(
-            "query_range?query={}&start={}&end={end}&step={step}",
+            "query_range?query={}&start={}&end={end}&step={step}&nocache=1",
             percent_encode(query),
             end - span
         )
     };
-    let instant = |query: &str| format!("query?query={}&time={end}", percent_encode(query));
+    let instant =
+        |query: &str| format!("query?query={}&time={end}&nocache=1", percent_encode(query));
     let rate = |window: i64| format!("sum by (job) (rate(http_requests_total[{window}s]))");
     let quantile = format!(
         "histogram_quantile(0.99, sum by (le) (rate(http_request_duration_seconds_bucket[{}s])))",

@@ -106,11 +106,20 @@ impl Iterator for HistoryGenerator {
     type Item = Vec<Request>;
 
     fn next(&mut self) -> Option<Vec<Request>> {
-        let steps = Some(self.step..self.shape.steps.min(self.step + STEPS_PER_REQUEST))
+        self.next_requests_up_to(i64::MAX)
+    }
+}
+
+impl HistoryGenerator {
+    /// Returns the requests with the next scrapes, or `None` if no more are due at `time_ms`.
+    pub fn next_requests_up_to(&mut self, time_ms: i64) -> Option<Vec<Request>> {
+        let due =
+            (time_ms.saturating_sub(self.shape.start_ms) / self.shape.interval_ms + 1) as usize;
+        let steps = Some(self.step..self.shape.steps.min(due).min(self.step + STEPS_PER_REQUEST))
             .filter(|steps| !steps.is_empty())?;
         self.step = steps.end;
 
-        let hours = (STEPS_PER_REQUEST as i64 * self.shape.interval_ms) as f64 / 3_600_000.0;
+        let hours = (steps.len() as i64 * self.shape.interval_ms) as f64 / 3_600_000.0;
         for target in 1..self.targets.len() {
             if self.rng.random_fraction() < HOURLY_CHURN * hours {
                 self.targets[target] = self.create_target();

@@ -33,6 +33,7 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
     Ok(Options {
         is_internal: false,
         is_from_client: true,
+        uses_result_cache: false,
         tenant: params.tenant(),
         cost_limits: CostLimits::default(),
         timeout,
@@ -56,6 +57,7 @@ pub(crate) fn parse_evaluation_options(
     params: &Params,
 ) -> Result<Options, ApiError> {
     let mut options = parse_query_options(params)?;
+    options.uses_result_cache = !params.parse_bool_flag("nocache")?;
     if state.frontend.config().has_cost_limits {
         let name = "max_query_duration";
         let duration_ns = params

@@ -1,6 +1,8 @@
 //! The info and warning annotations of a PromQL evaluation, with their positions in the query and
 //! Prometheus's wording.
 
+mod reuse;
+
 use std::collections::BTreeMap;
 
 use model::Failure;
@@ -89,8 +91,14 @@ impl Annotation {
         self.detail != Detail::None
     }
 
-    /// Merges in the details of an earlier annotation with the same message.
-    fn merge_annotation_details(&mut self, earlier: Self) {
+    /// Merges in the position and details of an earlier annotation with the same message.
+    fn merge_earlier_occurrence(&mut self, earlier: Self) {
+        let evaluation_order = |(start, end): (u32, u32)| (end, u32::MAX - start);
+        let is_evaluated_later = evaluation_order(earlier.span) > evaluation_order(self.span);
+        if is_evaluated_later != self.has_accumulated_details() {
+            self.span = earlier.span;
+        }
+
         match (&mut self.detail, earlier.detail) {
             (Detail::Occurrences(count), Detail::Occurrences(more)) => {
                 *count = count.saturating_add(more)
@@ -130,9 +138,18 @@ impl Annotation {
 /// If a message occurs at several positions, the one that is evaluated last is kept, as in
 /// Prometheus: the enclosing expression, or else the one to the right. Annotations that accumulate
 /// details keep the first position instead.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub struct Annotations {
     by_message: BTreeMap<(AnnotationKind, String), Annotation>,
+    /// The share of each evaluation time in the infos about forced monotonicity, by message and
+    /// without their text. The shares of other nodes are missing.
+    forced_by_time: BTreeMap<String, BTreeMap<i64, Annotation>>,
+}
+
+impl PartialEq for Annotations {
+    fn eq(&self, other: &Self) -> bool {
+        self.by_message == other.by_message
+    }
 }
 
 impl Annotations {
@@ -151,18 +168,18 @@ impl Annotations {
         for (_, annotation) in other.by_message {
             self.insert(annotation);
         }
+        for (text, shares) in other.forced_by_time {
+            let merged = self.forced_by_time.entry(text).or_default();
+            shares
+                .into_iter()
+                .for_each(|(time_ms, share)| add_share_of_time(merged, time_ms, share));
+        }
     }
 
     fn insert(&mut self, mut annotation: Annotation) {
         let key = (annotation.kind, annotation.text.clone());
         if let Some(existing) = self.by_message.remove(&key) {
-            let evaluation_order = |(start, end): (u32, u32)| (end, u32::MAX - start);
-            let existing_is_later =
-                evaluation_order(existing.span) > evaluation_order(annotation.span);
-            if existing_is_later != annotation.has_accumulated_details() {
-                annotation.span = existing.span;
-            }
-            annotation.merge_annotation_details(existing);
+            annotation.merge_earlier_occurrence(existing);
         }
         self.by_message.insert(key, annotation);
     }
@@ -261,6 +278,13 @@ impl Annotations {
     pub fn is_empty(&self) -> bool {
         self.by_message.is_empty()
     }
+}
+
+fn add_share_of_time(shares: &mut BTreeMap<i64, Annotation>, time_ms: i64, mut share: Annotation) {
+    if let Some(earlier) = shares.remove(&time_ms) {
+        share.merge_earlier_occurrence(earlier);
+    }
+    shares.insert(time_ms, share);
 }
 
 /// Formats `value` with two significant digits, like Go's `%.2g`.
@@ -469,9 +493,10 @@ impl Annotations {
     ) {
         let text = "PromQL info: input to histogram_quantile needed to be fixed for monotonicity \
                     (see https://prometheus.io/docs/prometheus/latest/querying/functions/#histogram_quantile)";
-        self.insert(Annotation {
+        let text = append_metric_name_to_annotation(text, name);
+        let share = Annotation {
             kind: AnnotationKind::Info,
-            text: append_metric_name_to_annotation(text, name),
+            text: String::new(),
             span: (span.start, span.end),
             detail: Detail::ForcedMonotonicity {
                 samples: 1,
@@ -481,7 +506,13 @@ impl Annotations {
                 highest: forced.highest,
                 largest_difference: forced.largest_difference,
             },
-        });
+        };
+        add_share_of_time(
+            self.forced_by_time.entry(text.clone()).or_default(),
+            time_ms,
+            share.clone(),
+        );
+        self.insert(Annotation { text, ..share });
     }
 
     pub(crate) fn add_incompatible_types_info(

@@ -30,6 +30,7 @@ mod math;
 mod moments;
 mod plan;
 mod quantile;
+mod step_independence;
 mod steps;
 mod sum;
 mod value;
@@ -38,6 +39,7 @@ mod window;
 pub use annotations::{Annotation, AnnotationKind, Annotations};
 pub use error::EvalError;
 pub use eval::info_name_matchers;
+pub use step_independence::{StepIndependence, check_step_independence};
 pub use steps::StepCounts;
 pub use value::{HistogramPoint, Point, Sample, SampleValue, Series, Value};
 
@@ -51,7 +53,7 @@ use promql::ast::Expr;
 /// PromQL features that change results, named as in Prometheus's `--enable-feature`. All are off by
 /// default. Features that only extend the syntax, such as experimental functions, are options of
 /// the parser.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Features {
     /// `promql-delayed-name-removal`: drop `__name__` at the end of the evaluation instead of in
     /// each function.

@@ -18,6 +18,7 @@ use std::pin::Pin;
 mod backup;
 mod budget;
 mod cardinality;
+mod changes;
 mod clock;
 mod cluster;
 mod delta;
@@ -33,6 +34,7 @@ mod write;
 pub use backup::{BackupPlan, BackupSource, PieceStream};
 pub use budget::{MemoryAccount, QueryBudget, QueryLimits, ReadCounts};
 pub use cardinality::{CardinalityReport, CardinalityRequest, LabelFocus};
+pub use changes::{ChangesRequest, DataVersion, ReadVersions, SampleChanges};
 pub use clock::{Clock, SystemClock};
 pub use cluster::{
     ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ReplicaView,

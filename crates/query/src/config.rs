@@ -21,6 +21,8 @@ pub struct Config {
     pub max_memory_bytes: u64,
     /// The memory budget that all queries on this node share. No limit by default.
     pub memory: crate::QueryMemory,
+    /// The memory for cached query results in bytes; 0 disables the cache.
+    pub cache_bytes: u64,
     /// How far back an instant selector looks for a sample, ms. Default 5 m.
     pub lookback_ms: i64,
     /// The default step of subqueries in ms (in Prometheus, the global evaluation interval).
@@ -46,6 +48,7 @@ impl Default for Config {
             max_points: 11_000,
             max_memory_bytes: 1 << 30,
             memory: crate::QueryMemory::default(),
+            cache_bytes: 64 << 20,
             lookback_ms: 300_000,
             subquery_step_ms: 60_000,
             active_file: None,

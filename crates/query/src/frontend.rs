@@ -3,7 +3,9 @@
 
 mod admission;
 mod analyze;
+mod cached;
 mod call;
+mod evaluate;
 mod lookups;
 
 use std::sync::Arc;
@@ -11,8 +13,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use engine::{Annotation, EvalContext, StepCounts, Value};
-use model::seam::{Clock, QueryBudget, ReadLevel, SeriesSource, ShardReader};
+use engine::{Annotation, EvalContext, Value};
+use model::seam::{Clock, QueryBudget, ReadLevel, ShardReader};
 use model::{Epoch, LimitTable, Matcher, ShardId, StepGrid, TenantId, time};
 use prometheus_client::registry::Registry;
 use promql::ast::Expr;
@@ -22,9 +24,7 @@ pub(crate) use self::call::{CallContext, CallLimits};
 use crate::config::Config;
 use crate::cost_limits::CostLimits;
 use crate::distributed::candidates::{self, SelectorScope};
-use crate::distributed::fan_out::{
-    FanOut, NodeShards, are_all_shards_local, failed_due_to_shard_move, is_cross_region_reader,
-};
+use crate::distributed::fan_out::{FanOut, NodeShards, is_cross_region_reader};
 use crate::distributed::union::ShardUnion;
 use crate::distributed::{explain, snapshot};
 use crate::error::QueryError;
@@ -34,12 +34,13 @@ use crate::federation::missing_regions::MissingRegions;
 use crate::log::{LoggedQuery, Origin, QueryLog};
 use crate::memory::ResultMemory;
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
+use crate::result_cache::ResultCache;
 use crate::scheduler::active_queries::{ActiveQuery, ActiveQueryTable};
-use crate::scheduler::pool::{Permit, PermitPool};
+use crate::scheduler::pool::PermitPool;
 use crate::scheduler::region_reads::RegionReadPools;
 use crate::scheduler::tenant_permits::TenantPermits;
 use crate::scheduler::threads::Priority;
-use crate::stats::{NetworkStats, QueryStats, StepSamples, Timings};
+use crate::stats::{QueryStats, Timings};
 use crate::syntax_tree;
 use crate::tenant_usage::TenantUsage;
 
@@ -51,6 +52,8 @@ pub struct Options {
     /// Whether a client sent the request. Only then do `blocked_queries`, `max_query_length` and
     /// `max_concurrent_queries` apply.
     pub is_from_client: bool,
+    /// Whether the query may take steps from the result cache, and its result is cached.
+    pub uses_result_cache: bool,
     /// The limits that the request asks for, which may only lower the configured ones.
     pub cost_limits: CostLimits,
     /// The timeout of the request. The configured timeout applies if this is absent or longer.
@@ -88,6 +91,7 @@ impl Options {
         Self {
             tenant,
             is_from_client: false,
+            uses_result_cache: false,
             cost_limits: CostLimits::default(),
             timeout: None,
             lookback_ms: None,
@@ -114,6 +118,15 @@ pub struct QueryOutcome {
     pub stats: QueryStats,
 }
 
+/// The times at which a query is evaluated.
+#[derive(Clone, Copy, Debug)]
+struct QueryTimes {
+    grid: StepGrid,
+    /// The requested end, which may lie after the last step.
+    end_ms: i64,
+    is_instant: bool,
+}
+
 /// The query frontend. Clones share the same permits, limits and metrics.
 #[derive(Clone)]
 pub struct Frontend {
@@ -136,6 +149,7 @@ pub(crate) struct Inner {
     limits: ArcSwap<LimitTable>,
     cost_limits: ArcSwap<CostLimits>,
     tenant_permits: TenantPermits,
+    result_cache: ResultCache,
     pub(crate) tenant_usage: Arc<TenantUsage>,
     pub(crate) clock: Arc<dyn Clock>,
     /// Permits for evaluations. Label lookups have a separate pool, so that autocompletion in the
@@ -159,24 +173,6 @@ pub(crate) struct Inner {
     pub(crate) metric_reads:
         parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
     pub(crate) metrics: Metrics,
-}
-
-/// Returns the sample counts of each evaluation step, or an empty list if they were not collected.
-fn sample_counts_per_query_step(counts: Option<&StepCounts>) -> Vec<StepSamples> {
-    let Some(counts) = counts else {
-        return Vec::new();
-    };
-    let to_step_samples = |(step, (all, new))| StepSamples {
-        time: counts.step_grid().time_at_step(step),
-        total: all,
-        new,
-    };
-    counts
-        .sample_counts_by_step()
-        .into_iter()
-        .enumerate()
-        .map(to_step_samples)
-        .collect()
 }
 
 impl Frontend {
@@ -203,6 +199,7 @@ impl Frontend {
             limits: ArcSwap::default(),
             cost_limits: ArcSwap::default(),
             tenant_permits: TenantPermits::default(),
+            result_cache: ResultCache::new(config.cache_bytes, registry),
             tenant_usage: TenantUsage::register(registry),
             clock,
             evaluation_pool: pool(Priority::Low),
@@ -408,7 +405,8 @@ impl Frontend {
     }
 
     /// Returns the plan of the query `text` from `start_ms` to `end_ms` as JSON: its parts, its
-    /// root expression, and the nodes and shards that would serve it. Nothing is evaluated.
+    /// root expression, the nodes and shards that would serve it, and what it would take from the
+    /// result cache. Nothing is evaluated.
     pub async fn explain_query(
         &self,
         text: &str,
@@ -424,22 +422,37 @@ impl Frontend {
         }
 
         let grid = StepGrid::for_range_query(start_ms, end_ms, step_ms);
-        let expr = self.parse_expr(text)?;
+        let expr = Arc::new(self.parse_expr(text)?);
         let context = self.new_eval_context(
             options,
             end_ms,
             false,
             QueryBudget::new(self.inner.config.max_memory_bytes),
         );
-        let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
-        explain::explain_query_plan_as_json(
+        let times = match start_ms == end_ms {
+            true => QueryTimes {
+                grid: StepGrid::for_instant_query(end_ms),
+                end_ms,
+                is_instant: true,
+            },
+            false => QueryTimes {
+                grid,
+                end_ms,
+                is_instant: false,
+            },
+        };
+        let (groups, overlapping) = self.locate_query_shards(&expr, times, &context);
+        let mut plan = explain::explain_query_plan_as_json(
             self.shard_reader(),
             &expr,
             grid,
             &context,
             &groups,
             overlapping,
-        )
+        )?;
+        let cache_use = Box::pin(self.predict_cache_use((text, &expr), times, options)).await;
+        plan["cache"] = cache_use.to_json();
+        Ok(plan)
     }
 
     /// Returns the running queries, oldest first.
@@ -517,21 +530,24 @@ impl Frontend {
         let _tenant_permits = self.acquire_tenant_permits(&call, options).await?;
         self.record_metrics_read_by_expr(&call.tenant, &expr);
 
+        let times = QueryTimes {
+            grid,
+            end_ms,
+            is_instant,
+        };
         let result = loop {
-            let result = call
-                .run_cancellable_query_attempt(self.run_query_attempt(
-                    &call,
-                    Arc::clone(&expr),
-                    grid,
-                    end_ms,
-                    is_instant,
-                    options,
-                ))
-                .await;
+            let attempt = self.evaluate_with_result_cache(&call, (text, &expr), times, options);
+            let result = call.run_cancellable_query_attempt(attempt).await;
             if let Some(result) = call.finish_query_or_await_restart(result).await {
                 break result.map_err(|error| Self::add_timeout_details(error, &call, options));
             }
         };
+
+        let result = result.map(|(result, stats)| QueryOutcome {
+            value: result.value,
+            annotations: result.annotations.iter().cloned().collect(),
+            stats,
+        });
 
         let usage = &self.inner.tenant_usage;
         usage.count_query(
@@ -598,158 +614,6 @@ impl Frontend {
             .enqueue_query_log_line(&logged, &self.inner.metrics);
     }
 
-    async fn run_query_attempt(
-        &self,
-        call: &CallContext,
-        expr: Arc<Expr>,
-        grid: StepGrid,
-        end_ms: i64,
-        is_instant: bool,
-        options: &Options,
-    ) -> Result<QueryOutcome, QueryError> {
-        let inner = &self.inner;
-        let parse_time = call.started.elapsed();
-
-        let permit = self
-            .evaluation_permit_pool()
-            .acquire_permit(&call.tenant, call.deadline)
-            .await?;
-        let queue_time = permit.wait_time;
-        inner.metrics.queue.observe(queue_time.as_secs_f64());
-
-        let preparation_start = Instant::now();
-        let context = self.new_eval_context(options, end_ms, is_instant, Arc::clone(&call.budget));
-        let mut permit = Some(permit);
-        let steps = call.per_step_stats.then(|| Arc::new(StepCounts::new(grid)));
-        let context = EvalContext {
-            step_counts: steps.clone(),
-            ..context
-        };
-
-        let counts = call.budget.read_counts();
-        let (result, network, shards, preparation_time, evaluation_time) = loop {
-            call.budget.restore_read_counts(counts);
-            let permit = match permit.take() {
-                Some(permit) => permit,
-                None => {
-                    self.evaluation_permit_pool()
-                        .acquire_permit(&call.tenant, call.deadline)
-                        .await?
-                }
-            };
-            let epoch = self.shard_reader.shard_map_epoch();
-            let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
-            let shards: u64 = groups.iter().map(|(_, shards)| shards.len() as u64).sum();
-
-            if are_all_shards_local(&groups) {
-                let local_shards: Vec<ShardId> =
-                    groups.into_iter().flat_map(|(_, shards)| shards).collect();
-                let source = self
-                    .take_shard_snapshots(&local_shards, overlapping, call)
-                    .await?;
-                let preparation_time = preparation_start.elapsed();
-                let evaluation_start = Instant::now();
-                let result = self
-                    .evaluate_locally(
-                        permit,
-                        Arc::clone(&expr),
-                        grid,
-                        source,
-                        context.clone(),
-                        call,
-                    )
-                    .await;
-                if failed_due_to_shard_move(self.shard_reader(), &local_shards, &result) {
-                    continue;
-                }
-                break (
-                    result?,
-                    NetworkStats::default(),
-                    shards,
-                    preparation_time,
-                    evaluation_start.elapsed(),
-                );
-            }
-
-            let preparation_time = preparation_start.elapsed();
-            let evaluation_start = Instant::now();
-            call.active.record_in_active_query_file();
-            let fan_out = self.new_query_fan_out(call, epoch);
-            let distributed = fan_out
-                .evaluate_query(&expr, grid, &context, groups, overlapping, permit)
-                .await?;
-            // The distributed evaluation returns `None` if the shard map changed meanwhile. The
-            // next iteration then looks up the nodes of the shards again.
-            if let Some(distributed) = distributed {
-                break (
-                    distributed.result,
-                    distributed.network,
-                    shards,
-                    preparation_time,
-                    evaluation_start.elapsed(),
-                );
-            }
-        };
-
-        inner.metrics.samples.inc_by(call.budget.samples_read());
-        inner
-            .metrics
-            .stages
-            .observe([queue_time, preparation_time, evaluation_time]);
-        let stats = QueryStats {
-            timings: Timings {
-                eval_total: (parse_time + preparation_time + evaluation_time).as_secs_f64(),
-                result_sort: 0.0,
-                preparation: preparation_time.as_secs_f64(),
-                inner_eval: evaluation_time.as_secs_f64(),
-                queue: queue_time.as_secs_f64(),
-                exec_total: call.started.elapsed().as_secs_f64(),
-            },
-            samples: call.budget.samples_read(),
-            peak_bytes: call.budget.peak_bytes(),
-            shards,
-            network,
-            steps: sample_counts_per_query_step(steps.as_deref()),
-        };
-        let annotations = result.annotations.iter().cloned().collect();
-        Ok(QueryOutcome {
-            value: result.value,
-            annotations,
-            stats,
-        })
-    }
-
-    /// Evaluates `expr` over `source`, the union of the local shards, without involving other
-    /// nodes.
-    async fn evaluate_locally(
-        &self,
-        permit: Permit,
-        expr: Arc<Expr>,
-        grid: StepGrid,
-        source: ShardUnion,
-        context: EvalContext,
-        call: &CallContext,
-    ) -> Result<engine::EvalResult, QueryError> {
-        let may_be_small = source.supports_inline_reads()
-            && crate::scheduler::inline::may_run_on_async_runtime(&expr, &context);
-        let work = move || {
-            let result = engine::evaluate_promql_query(&expr, grid, &source, &context);
-            result.map_err(|e| QueryError::from(model::Failure::from(e)))
-        };
-
-        if may_be_small
-            && let Some(result) = self
-                .evaluation_permit_pool()
-                .try_run_inline(&call.budget, &work)
-        {
-            return result;
-        }
-        call.active.record_in_active_query_file();
-        self.evaluation_permit_pool()
-            .run_on_compute_thread(permit, call.deadline, &call.budget, work)
-            .await
-    }
-
     pub(crate) fn new_eval_context(
         &self,
         options: &Options,
@@ -783,14 +647,13 @@ impl Frontend {
     fn locate_query_shards(
         &self,
         expr: &Expr,
-        grid: StepGrid,
+        QueryTimes { grid, end_ms, .. }: QueryTimes,
         context: &EvalContext,
     ) -> (Vec<NodeShards>, bool) {
         let reader = self.shard_reader();
         let EvalContext {
             lookback_ms,
             subquery_step_ms,
-            end_ms,
             ..
         } = *context;
         let scopes = candidates::selector_matchers_and_time_ranges(
@@ -882,7 +745,7 @@ impl Frontend {
             &inner.metrics,
         )
         .await?;
-        Ok(ShardUnion::new(snapshots, overlapping, &call.tenant))
+        Ok(ShardUnion::new(snapshots, overlapping, &call.tenant).record_versions_in(&call.budget))
     }
 
     pub(crate) async fn run_query_recording_metrics<T>(
@@ -936,6 +799,8 @@ mod tests {
     use model::seam::fake::MemorySource;
     use model::seam::{BoxFuture, SystemClock};
     use model::{Failure, TimeRange};
+
+    use model::seam::SeriesSource;
 
     use super::*;
 

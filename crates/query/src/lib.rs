@@ -23,7 +23,8 @@
 //! counts which metrics are read.
 //!
 //! A client's query first passes the limits of its tenant (`frontend/admission.rs`). A query across
-//! tenants runs as their union, which `distributed/tenant_union.rs` resolves at each shard.
+//! tenants runs as their union, which `distributed/tenant_union.rs` resolves at each shard. Steps
+//! that no change of samples affects come from the [`result_cache`].
 //!
 //! # Other nodes and regions
 //!
@@ -52,6 +53,7 @@ mod memory;
 mod metric_reads;
 mod metrics;
 mod raw;
+mod result_cache;
 mod scheduler;
 mod select_cache;
 mod stage_durations;
@@ -85,4 +87,6 @@ pub use scheduler::active_queries::ActiveQuery;
 pub use scheduler::threads::{
     spawn_compute_task, spawn_response_encoding_task, yield_if_time_slice_expired,
 };
-pub use stats::{NetworkStats, QueryStats, RegionCost, StepSamples, Timings};
+pub use stats::{
+    CacheStatus, CacheUse, NetworkStats, QueryStats, RegionCost, StepSamples, Timings,
+};

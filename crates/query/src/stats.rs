@@ -46,6 +46,73 @@ pub struct QueryStats {
     /// The sample counts of each evaluation step. Empty unless [`crate::Options::per_step_stats`]
     /// is set.
     pub steps: Vec<StepSamples>,
+    /// What the query took from the result cache; `None` unless a client sent it.
+    pub cache: Option<CacheUse>,
+}
+
+impl QueryStats {
+    /// Adds the statistics of an evaluation of further steps of the same query. Its counts of
+    /// samples and memory already include the earlier ones.
+    pub(crate) fn add_later_evaluation(&mut self, later: Self) {
+        self.timings.eval_total += later.timings.eval_total;
+        self.timings.preparation += later.timings.preparation;
+        self.timings.inner_eval += later.timings.inner_eval;
+        self.timings.queue += later.timings.queue;
+        self.samples = later.samples;
+        self.peak_bytes = later.peak_bytes;
+        self.shards = later.shards;
+        self.network.nodes = later.network.nodes;
+        self.network.was_reevaluated |= later.network.was_reevaluated;
+        self.network.add_network_traffic(later.network);
+    }
+}
+
+/// How much of a query's result came from the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CacheStatus {
+    /// All steps were reused.
+    Hit,
+    /// Some steps were reused, and the others evaluated.
+    Partial,
+    /// No step could be reused.
+    Miss,
+    /// The cache was neither read nor written.
+    Bypassed,
+}
+
+impl CacheStatus {
+    /// Returns the name of the status in statistics and metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Hit => "hit",
+            Self::Partial => "partial",
+            Self::Miss => "miss",
+            Self::Bypassed => "bypassed",
+        }
+    }
+}
+
+/// What a query took from the result cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheUse {
+    /// Whether all, some or no steps were reused.
+    pub status: CacheStatus,
+    /// The number of steps that were not evaluated.
+    pub reused_steps: u64,
+    /// Why no step was reused.
+    pub reason: Option<&'static str>,
+}
+
+impl CacheUse {
+    /// Returns the object that statistics and query plans show.
+    pub fn to_json(self) -> serde_json::Value {
+        let mut json =
+            serde_json::json!({"result": self.status.as_str(), "reusedSteps": self.reused_steps});
+        if let Some(reason) = self.reason {
+            json["reason"] = reason.into();
+        }
+        json
+    }
 }
 
 /// The traffic between nodes for one query. All zero if the local node served it alone.

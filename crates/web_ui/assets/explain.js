@@ -16,7 +16,7 @@ function costTable(title, rows) {
   ]));
 }
 
-export function explanation({ analysis: { steps, omittedSteps, shards }, distributed, parts }) {
+export function explanation({ analysis: { steps, omittedSteps, shards }, cache, distributed, parts }) {
   const { seconds, queueSeconds } = steps[0].cost;
   const place = shards.some(({ region }) => region) ? "Region" : "Shard";
   return el("div", { class: "explain" },
@@ -24,6 +24,7 @@ export function explanation({ analysis: { steps, omittedSteps, shards }, distrib
     costTable("Step", steps.map(({ depth, query, cost }) => [code(el("div", { style: { marginLeft: `${depth * 14}px` } }, inked(query))), cost])),
     omittedSteps > 0 && note("info", `${omittedSteps} more steps were not measured.`),
     el("p", { class: "hint" }, "Each row is a separate run that includes the steps below it. Later runs may find their data cached."),
+    cache && el("p", { class: "hint" }, "These runs bypass the result cache. ", cache.reason ? `The query would take nothing from it: ${cache.reason}.` : `The query would take ${cache.reusedSteps.toLocaleString()} steps from it.`),
     shards.length > 0 && [el("h3", {}, `The query on each ${place.toLowerCase()} alone`), costTable(place, shards.map(({ shard, region, cost }) => [cell(region ?? shard), cost]))],
     distributed && [el("h3", {}, "Sent to other nodes or regions"), table(["Expression", "Returns"], parts.map(({ query, kind }) => [code(inked(query)), cell(kind === "series" ? "raw samples (no push-down)" : kind)]))]);
 }

@@ -194,6 +194,7 @@ export function panel(options, page) {
       const words = [`${Math.round(performance.now() - begun)} ms`, `${resultType === "scalar" || resultType === "string" ? 1 : result?.length.toLocaleString()} series`];
       if (options.tab === "graph") words.push(`step ${formatDuration(stepOf(options))}`);
       if (stats) words.push(`${stats.samples.totalQueryableSamples.toLocaleString()} samples`);
+      if (stats?.isobar.cache?.reusedSteps) words.push(`${stats.isobar.cache.reusedSteps.toLocaleString()} steps from the cache`);
       figures.textContent = result ? words.join(" · ") : "";
       isEmpty = result?.length === 0;
       drawn = () => [...(answer.warnings ?? []).map((text) => note("warn", text)), ...(answer.infos ?? []).map((text) => note("info", text)), show()];

@@ -139,6 +139,7 @@ fn query_fragment_fuzz_seed() -> Vec<u8> {
         memory_bytes: 1 << 20,
         is_rule: false,
         counts_series: false,
+        reports_versions: false,
         lookback_ms: 300_000,
         features: Features::default(),
         step_count_grid: Some(StepGrid::for_range_query(0, 600_000, 60_000)),

@@ -4,6 +4,7 @@
 mod across_tenants;
 mod aggregation;
 mod alerting;
+mod dashboard;
 mod deltas;
 mod ha_pair;
 pub(super) mod history;
@@ -65,6 +66,7 @@ pub(super) fn create_production_test_workloads(
         Box::new(samples::Samples::new(plan.seed)),
         Box::new(tenants::Tenants::default()),
         Box::new(across_tenants::AcrossTenants::default()),
+        Box::new(dashboard::Dashboard::default()),
         Box::new(scrapes::Scrapes::new()?),
         Box::new(start_zeros::StartZeros::new()?),
         Box::new(ha_pair::HaPair::default()),

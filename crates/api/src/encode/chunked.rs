@@ -246,6 +246,10 @@ fn push_query_stats_json(out: &mut String, stats: &QueryStats) {
     out.push_str(r#","peakBytes":"#);
     push_unsigned(out, stats.peak_bytes);
     push_network_stats(out, &stats.network);
+    if let Some(cache) = stats.cache {
+        out.push_str(r#","cache":"#);
+        out.push_str(&cache.to_json().to_string());
+    }
     out.push_str("}}");
 }
 

@@ -7,7 +7,7 @@ use axum::response::Response;
 
 use crate::error::ApiError;
 use crate::http::body::success_response;
-use crate::options::parse_query_options;
+use crate::options::parse_evaluation_options;
 use crate::params::{ReadParams, parse_duration_ns};
 use crate::state::SharedState;
 
@@ -25,7 +25,7 @@ pub(crate) async fn query_explain(
             parse_duration_ns(step).map_err(|error| ApiError::invalid_parameter("step", error))?
         }
     };
-    let options = parse_query_options(&params)?;
+    let options = parse_evaluation_options(&state, &params)?;
 
     let text = params.get("query");
     let mut explained = state

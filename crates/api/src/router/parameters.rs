@@ -12,6 +12,7 @@ pub(super) const INSTANT: &[Parameter] = &[
     optional_query_param("stats", "all"),
     optional_query_param("max_staleness", "30s"),
     optional_query_param("partial_response", "true"),
+    optional_query_param("nocache", "1"),
 ];
 pub(super) const EXPLAIN: &[Parameter] = &[
     required_query_param("query", "up"),
@@ -22,6 +23,7 @@ pub(super) const EXPLAIN: &[Parameter] = &[
     optional_query_param("lookback_delta", "5m"),
     optional_query_param("max_staleness", "30s"),
     optional_query_param("analyze", "true"),
+    optional_query_param("nocache", "1"),
 ];
 pub(super) const RANGE: &[Parameter] = &[
     required_query_param("query", "up"),
@@ -34,6 +36,7 @@ pub(super) const RANGE: &[Parameter] = &[
     optional_query_param("stats", "all"),
     optional_query_param("max_staleness", "30s"),
     optional_query_param("partial_response", "true"),
+    optional_query_param("nocache", "1"),
 ];
 pub(super) const EXPRESSION: &[Parameter] = &[required_query_param("query", "sum(up)")];
 pub(super) const EXEMPLARS: &[Parameter] = &[

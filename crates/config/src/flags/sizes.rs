@@ -26,6 +26,9 @@ pub struct SizeFlags {
     /// the memory].
     #[arg(long = "query.memory-budget", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub query_budget: Option<Bytes>,
+    /// Memory for caching query results; 0 disables the cache [default: 1/32 of the memory].
+    #[arg(long = "query.cache-size", value_name = "SIZE", value_parser = parse_optional_size_flag)]
+    pub result_cache: Option<Bytes>,
     /// Memory for caching stored samples [default: 1/16 of the memory].
     #[arg(long = "storage.cache-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub sample_cache: Option<Bytes>,
@@ -58,6 +61,13 @@ fn parse_bounded_size_flag(text: &str) -> Result<Bytes, String> {
     }
 }
 
+fn parse_optional_size_flag(text: &str) -> Result<Bytes, String> {
+    match parse_byte_size(text)? {
+        Bytes(0) => Ok(Bytes(0)),
+        _ => parse_bounded_size_flag(text),
+    }
+}
+
 /// Parses the WAL size. The minimum exists because the WAL is purged in segments of 64 MiB, down to
 /// half of its size.
 fn parse_wal_size(text: &str) -> Result<Bytes, String> {
@@ -75,6 +85,7 @@ pub struct NodeSizes {
     /// is lower.
     pub memory: u64,
     pub query_budget: u64,
+    pub result_cache: u64,
     pub series_cache: u64,
     pub memory_limit: u64,
     pub sample_cache: u64,
@@ -103,6 +114,7 @@ impl SizeFlags {
         NodeSizes {
             memory,
             query_budget: size(self.query_budget, memory / 5 * 2),
+            result_cache: size(self.result_cache, memory / 32),
             series_cache: size(self.series_cache, memory / 8),
             memory_limit: size(self.memory_limit, memory / 5 * 4),
             sample_cache: size(self.sample_cache, memory / 16),
@@ -121,7 +133,7 @@ impl SizeFlags {
 
 impl NodeSizes {
     /// Returns the cache, buffer and thread pool sizes as (flag name, value) pairs.
-    pub fn size_flag_values(&self) -> [(&'static str, String); 9] {
+    pub fn size_flag_values(&self) -> [(&'static str, String); 10] {
         [
             (
                 "ingest.series-cache-size",
@@ -134,6 +146,10 @@ impl NodeSizes {
             (
                 "query.memory-budget",
                 model::size::format_byte_size(self.query_budget),
+            ),
+            (
+                "query.cache-size",
+                model::size::format_byte_size(self.result_cache),
             ),
             (
                 "storage.cache-size",

@@ -98,9 +98,10 @@ pub(super) fn attach_broadcast_result_to_join(
         kind: PartKind::Columns,
         ..part.clone()
     }];
-    Ok(Partial::decode(input, &columns, &ctx.budget)?
-        .into_final_evaluation_inputs(&columns)?
-        .0)
+    let mut reader = crate::encoding::Reader::new(input);
+    let partial = Partial::decode_results(&mut reader, &columns, &ctx.budget)?;
+    reader.ensure_no_trailing_bytes()?;
+    Ok(partial.into_final_evaluation_inputs(&columns)?.0)
 }
 
 impl Plan {

@@ -9,7 +9,7 @@
 //! | list | shards, ascending, by their differences |
 //! | varint | epoch of the shard map |
 //! | varint | read level: 0 linearizable, else 1 + the largest staleness in ms |
-//! | varint, varint | deadline (ms from arrival), memory budget (bytes, 0 = none; bit 63: for a rule; bit 62: count series) |
+//! | varint, varint | deadline (ms from arrival), memory budget (bytes, 0 = none; bit 63: for a rule; bit 62: count series; bit 61: report versions) |
 //! | signed | lookback, ms |
 //! | 1 | features, a bit each |
 //! | varint, signed, signed | number of the query's steps by which samples are to be counted, and if it is not 0: their start, their distance |
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::message_markers::UNSUPPORTED_VERSION;
-use model::seam::{QueryBudget, ReadLevel};
+use model::seam::{QueryBudget, ReadLevel, ReadVersions};
 use model::{Code, Epoch, Failure, ShardId, StepGrid, TenantId, TimeRange};
 use promql::ast::Span;
 
@@ -52,6 +52,9 @@ const RULE_BIT: u64 = 1 << 63;
 /// The bit of the encoded memory budget that requests the number of series read. Earlier versions
 /// treat it like [`RULE_BIT`], and do not send the number.
 const COUNT_SERIES_BIT: u64 = 1 << 62;
+/// The bit of the encoded memory budget that requests the versions of the shards that were read.
+/// Earlier versions treat it like [`RULE_BIT`], and send none.
+const VERSIONS_BIT: u64 = 1 << 61;
 
 /// The request that asks one node to evaluate the pushed-down subexpressions of a query over its
 /// shards.
@@ -74,6 +77,9 @@ pub struct Fragment {
     /// Whether the response is to include the number of series read, because the query has a limit
     /// on it.
     pub counts_series: bool,
+    /// Whether the response is to include the versions of the shards, so that the query's result
+    /// can be cached.
+    pub reports_versions: bool,
     /// The lookback delta in ms.
     pub lookback_ms: i64,
     /// The enabled PromQL feature flags that change query results.
@@ -114,6 +120,15 @@ impl Fragment {
         if self.counts_series {
             writer.write_varint(budget.series_read());
         }
+        if self.reports_versions
+            && let ReadVersions::Known(versions) = &*budget.read_versions()
+        {
+            writer.write_varint(versions.len() as u64);
+            for version in versions {
+                writer.write_varint(version.history);
+                writer.write_varint(version.sequence);
+            }
+        }
         writer.bytes
     }
 
@@ -143,7 +158,14 @@ impl Fragment {
         } else {
             0
         };
-        writer.write_varint(self.memory_bytes.min(COUNT_SERIES_BIT - 1) | rule_bit | series_bit);
+        let versions_bit = if self.reports_versions {
+            VERSIONS_BIT
+        } else {
+            0
+        };
+        writer.write_varint(
+            self.memory_bytes.min(VERSIONS_BIT - 1) | rule_bit | series_bit | versions_bit,
+        );
         writer.write_signed_varint(self.lookback_ms);
 
         let Features {
@@ -282,9 +304,10 @@ impl Fragment {
             epoch,
             read_level,
             deadline,
-            memory_bytes: memory & !(RULE_BIT | COUNT_SERIES_BIT),
+            memory_bytes: memory & (VERSIONS_BIT - 1),
             is_rule: memory & RULE_BIT != 0,
             counts_series: memory & COUNT_SERIES_BIT != 0,
+            reports_versions: memory & VERSIONS_BIT != 0,
             lookback_ms,
             features: Features {
                 delayed_name_removal: features & 1 != 0,
@@ -402,6 +425,7 @@ mod tests {
             memory_bytes: 1 << 30,
             is_rule: true,
             counts_series: false,
+            reports_versions: false,
             lookback_ms: 300_000,
             features: Features {
                 type_and_unit_labels: true,

@@ -13,13 +13,14 @@
 //! | list | sample counts per query step (total, new); empty unless requested |
 //! | list | for each part: series, columns or groups, sorted by labels; then annotations |
 //! | varint | series read; only if the fragment requested it |
+//! | list | history and sequence of the shards' versions; only if the fragment requested them and all are known |
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::message_markers::UNSUPPORTED_VERSION;
-use model::seam::{QueryBudget, SeriesData};
+use model::seam::{DataVersion, QueryBudget, SeriesData};
 use model::{Code, Failure, Labels};
 
 use super::fragment::ENCODING_VERSION;
@@ -350,6 +351,31 @@ impl Partial {
         budget: &Arc<QueryBudget>,
     ) -> Result<Self, Failure> {
         let mut reader = Reader::new(bytes);
+        let partial = Self::decode_results(&mut reader, parts, budget)?;
+        if reader.remaining_len() > 0 && budget.limits().counts_series() {
+            budget.count_series(reader.read_varint()?);
+        }
+        if reader.remaining_len() > 0 && budget.records_versions() {
+            for _ in 0..reader.read_list_len(2)? {
+                let version = DataVersion {
+                    history: reader.read_varint()?,
+                    sequence: reader.read_varint()?,
+                };
+                budget.read_versions().record(Some(version));
+            }
+        } else {
+            budget.read_versions().record(None);
+        }
+        reader.ensure_no_trailing_bytes()?;
+        Ok(partial)
+    }
+
+    /// Decodes the output of [`Self::encode`], which a node's response begins with.
+    pub(super) fn decode_results(
+        reader: &mut Reader<'_>,
+        parts: &[Part],
+        budget: &Arc<QueryBudget>,
+    ) -> Result<Self, Failure> {
         let version = reader.read_u8()?;
         if version != ENCODING_VERSION {
             return Err(Failure::new(
@@ -387,13 +413,13 @@ impl Partial {
                 let result = match part.kind {
                     PartKind::Series => {
                         let remaining_before = reader.remaining_len();
-                        let (series, charge) = decode_raw_series(&mut reader, budget)?;
+                        let (series, charge) = decode_raw_series(reader, budget)?;
                         partial.transferred.0 += series.len() as u64;
                         partial.transferred.1 += (remaining_before - reader.remaining_len()) as u64;
                         PartResult::Series(series, charge)
                     }
                     PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(
-                        decode_evaluated_series(&mut reader, part.step_grid.count, budget)?,
+                        decode_evaluated_series(reader, part.step_grid.count, budget)?,
                     )),
                     PartKind::Groups => {
                         let node = part
@@ -406,20 +432,15 @@ impl Partial {
                             budget,
                         );
                         PartResult::Evaluated(RemoteResult::Groups(decode_aggregation_groups(
-                            &mut reader,
-                            groups,
+                            reader, groups,
                         )?))
                     }
                 };
-                let annotations = Annotations::decode_from(&mut reader)?;
+                let annotations = Annotations::decode_from(reader)?;
                 partial.results.push((result, annotations));
             }
         }
 
-        if reader.remaining_len() > 0 && budget.limits().counts_series() {
-            budget.count_series(reader.read_varint()?);
-        }
-        reader.ensure_no_trailing_bytes()?;
         Ok(partial)
     }
 }

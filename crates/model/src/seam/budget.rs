@@ -1,8 +1,9 @@
 //! The limits of one query, shared by all tasks that work on it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::ReadVersions;
 use crate::{Code, Failure};
 
 const NOT_INLINE: u64 = u64::MAX;
@@ -109,6 +110,7 @@ pub struct QueryBudget {
     samples: AtomicU64,
     series: AtomicU64,
     received_bytes: AtomicU64,
+    read_versions: Mutex<ReadVersions>,
     /// The work, measured in samples read, that the query may still do on the shared thread in
     /// [`QueryBudget::try_run_on_shared_thread`]; [`NOT_INLINE`] outside that call.
     inline_allowance: AtomicU64,
@@ -139,6 +141,7 @@ impl QueryBudget {
             samples: AtomicU64::new(0),
             series: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
+            read_versions: Mutex::default(),
             inline_allowance: AtomicU64::new(NOT_INLINE),
         })
     }
@@ -331,6 +334,23 @@ impl QueryBudget {
     /// Returns the number of bytes received from other nodes so far.
     pub fn received_bytes(&self) -> u64 {
         self.received_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Locks the versions of the shards that the query has read.
+    pub fn read_versions(&self) -> MutexGuard<'_, ReadVersions> {
+        self.read_versions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the query records the versions that it reads, so that its result can be cached.
+    pub fn records_versions(&self) -> bool {
+        *self.read_versions() != ReadVersions::NotRecorded
+    }
+
+    /// Starts recording the versions that the query reads, and forgets those recorded so far.
+    pub fn start_recording_versions(&self) {
+        *self.read_versions() = ReadVersions::Known(Vec::new());
     }
 
     /// Returns the query's resource limits.

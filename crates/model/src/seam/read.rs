@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{BoxFuture, QueryBudget, QueryLimits, Windows};
+use super::{
+    BoxFuture, ChangesRequest, DataVersion, QueryBudget, QueryLimits, SampleChanges, Windows,
+};
 use crate::digest::Digest;
 use crate::{
     Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId,
@@ -256,6 +258,22 @@ pub trait SeriesSource: Send + Sync {
         Err(Failure::new(
             Code::Unimplemented,
             "label digests are not available here",
+        ))
+    }
+
+    /// Returns a version that all later reads from this shard include, or `None` if the source is
+    /// not a local replica.
+    fn data_version(&self) -> Option<DataVersion> {
+        None
+    }
+
+    /// Returns the sample times that have changed since the versions in `request`. Fails with
+    /// [`Code::Unimplemented`] if the source has no versions.
+    fn sample_changes(&self, request: &ChangesRequest<'_>) -> Result<SampleChanges, Failure> {
+        let _ = request;
+        Err(Failure::new(
+            Code::Unimplemented,
+            "changes of samples are not tracked here",
         ))
     }
 

@@ -293,6 +293,14 @@ impl FanOut<'_> {
             .min(Instant::now() + self.reader.retry_timeout());
         let mut backoff = Duration::from_millis(20);
 
+        // How the samples of regions that replicate each other are merged depends on the range.
+        if groups
+            .iter()
+            .any(|group| region_may_duplicate_other_regions_series(self.reader, group))
+        {
+            self.budget.read_versions().record(None);
+        }
+
         // A region that this query has already omitted is not waited for again.
         let omitted_regions = self
             .missing_regions
@@ -454,6 +462,7 @@ impl FanOut<'_> {
                 memory_bytes: self.budget.limits().memory_bytes,
                 is_rule: self.budget.limits().is_rule,
                 counts_series: self.budget.limits().counts_series(),
+                reports_versions: self.budget.records_versions(),
                 lookback_ms: context.lookback_ms,
                 features: context.features,
                 step_count_grid: context.step_counts.as_deref().map(StepCounts::step_grid),
@@ -510,7 +519,9 @@ impl FanOut<'_> {
         };
 
         let source = RegionLabelledSource::new(
-            Box::new(ShardUnion::new(snapshots, false, self.tenant)),
+            Box::new(
+                ShardUnion::new(snapshots, false, self.tenant).record_versions_in(self.budget),
+            ),
             self.label.clone(),
         );
         let order = shards.first().map_or(0, |shard| shard.0);

@@ -3,7 +3,10 @@
 //! fragments).
 
 use model::digest::{Digest, Values};
-use model::seam::{QueryBudget, ReadLevel, SelectRequest, SeriesSource, Terms};
+use model::seam::{
+    ChangesRequest, DataVersion, QueryBudget, ReadLevel, SampleChanges, SelectRequest,
+    SeriesSource, Terms,
+};
 use model::{
     Code, Epoch, Failure, Labels, Matcher, MetricKind, MetricMetadata, ShardId, StringList,
     TenantId, TimeRange,
@@ -33,6 +36,12 @@ pub(crate) enum LookupRequest {
     /// A digest of the label values in a region. The map holds the hash of each label that the
     /// requester already has; labels with an unchanged hash are omitted from the response.
     Digest(BTreeMap<String, u64>),
+    /// The sample times of `metrics` that have changed `since` the given histories and sequence
+    /// numbers; see [`ChangesRequest`].
+    Changes {
+        metrics: Option<Vec<String>>,
+        since: Vec<(u64, u64)>,
+    },
 }
 
 /// The result of a label or metadata lookup.
@@ -42,6 +51,7 @@ pub(crate) enum LookupResponse {
     Strings(StringList),
     Metadata(Vec<MetricMetadata>),
     Digest(Digest),
+    Changes(SampleChanges),
 }
 
 impl LookupRequest {
@@ -65,6 +75,13 @@ impl LookupRequest {
                         .collect_sorted_label_names_or_values(source, request, limit)?,
                 ),
                 Self::Digest(_) => LookupResponse::Digest(source.compute_label_digest(request)?),
+                Self::Changes { metrics, since } => {
+                    LookupResponse::Changes(source.sample_changes(&ChangesRequest {
+                        tenant: &request.tenant,
+                        metrics: metrics.as_deref(),
+                        since: &versions_from_pairs(since),
+                    })?)
+                }
                 Self::Metadata(family) => {
                     LookupResponse::Metadata(source.metadata(&request.tenant, family.as_deref())?)
                 }
@@ -85,8 +102,24 @@ impl LookupRequest {
             Self::Names | Self::Values(_) => LookupResponse::Strings(StringList::default()),
             Self::Digest(_) => LookupResponse::Digest(Digest::default()),
             Self::Metadata(_) => LookupResponse::Metadata(Vec::new()),
+            Self::Changes { .. } => LookupResponse::Changes(SampleChanges::default()),
         }
     }
+}
+
+fn versions_from_pairs(pairs: &[(u64, u64)]) -> Vec<DataVersion> {
+    let versions = pairs
+        .iter()
+        .map(|&(history, sequence)| DataVersion { history, sequence });
+    versions.collect()
+}
+
+/// Returns `versions` in the form in which lookups are encoded.
+pub(crate) fn versions_to_pairs(versions: &[DataVersion]) -> Vec<(u64, u64)> {
+    let pairs = versions
+        .iter()
+        .map(|version| (version.history, version.sequence));
+    pairs.collect()
 }
 
 /// Estimates the memory of label sets in bytes.
@@ -98,7 +131,7 @@ pub(super) fn estimate_label_sets_bytes(series: &[Labels]) -> u64 {
 }
 
 impl LookupResponse {
-    /// Estimates the memory of the response in bytes. A label digest is negligible and counts as 0.
+    /// Estimates the memory of the response in bytes. Digests and changes are negligible.
     fn memory_bytes(&self) -> u64 {
         let metadata =
             |entry: &MetricMetadata| size_of_val(entry) + entry.family.len() + entry.help.len();
@@ -109,7 +142,7 @@ impl LookupResponse {
                 .map(|text| (size_of::<&str>() + text.len()) as u64)
                 .sum(),
             Self::Metadata(entries) => entries.iter().map(metadata).sum::<usize>() as u64,
-            Self::Digest(_) => 0,
+            Self::Digest(_) | Self::Changes(_) => 0,
         }
     }
 
@@ -146,6 +179,10 @@ impl LookupResponse {
                 all.merge(more);
                 Self::Digest(all)
             }
+            (Self::Changes(mut all), Self::Changes(more)) => {
+                all.merge(more);
+                Self::Changes(all)
+            }
             // Responses to the same request always have the same variant.
             (first, _) => first,
         }
@@ -158,6 +195,14 @@ impl LookupResponse {
             }
             Self::Strings(strings) => ResponseJson::Strings(strings.into()),
             Self::Digest(digest) => ResponseJson::Digest(digest.0.clone()),
+            Self::Changes(changes) => ResponseJson::Changes {
+                versions: versions_to_pairs(&changes.versions),
+                ranges: changes
+                    .ranges
+                    .iter()
+                    .map(|range| (range.after, range.until))
+                    .collect(),
+            },
             Self::Metadata(entries) => ResponseJson::Metadata(
                 entries
                     .iter()
@@ -187,6 +232,13 @@ impl LookupResponse {
             }
             ResponseJson::Strings(strings) => Self::Strings(strings.iter().collect()),
             ResponseJson::Digest(labels) => Self::Digest(Digest(labels)),
+            ResponseJson::Changes { versions, ranges } => Self::Changes(SampleChanges {
+                versions: versions_from_pairs(&versions),
+                ranges: ranges
+                    .into_iter()
+                    .map(|(after, until)| TimeRange { after, until })
+                    .collect(),
+            }),
             ResponseJson::Metadata(entries) => Self::Metadata(
                 entries
                     .into_iter()
@@ -227,6 +279,10 @@ enum ResponseJson {
     Strings(Vec<String>),
     Metadata(Vec<(String, u8, String, String)>),
     Digest(BTreeMap<String, Values>),
+    Changes {
+        versions: Vec<(u64, u64)>,
+        ranges: Vec<(i64, i64)>,
+    },
 }
 
 /// A label or metadata lookup as it is sent to one node or region.

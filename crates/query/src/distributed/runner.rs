@@ -78,8 +78,11 @@ impl Leaf {
                         call.deadline,
                     )
                     .await?;
-                let source =
-                    RegionLabelledSource::new(Box::new(source), fragment.extra_label.clone());
+                if fragment.reports_versions {
+                    call.budget.start_recording_versions();
+                }
+                let source = Box::new(source.record_versions_in(&call.budget));
+                let source = RegionLabelledSource::new(source, fragment.extra_label.clone());
                 let context = fragment.eval_context(Arc::clone(&call.budget));
                 let fragment = Arc::clone(&fragment);
                 let account = Arc::clone(&call.account);

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use model::seam::{
-    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
+    ChangesRequest, DataVersion, Projection, SampleChanges, SelectRequest, SeriesData,
+    SeriesExemplars, SeriesIter, SeriesSource,
 };
 use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, MetricMetadata, TenantId};
 
@@ -200,6 +201,14 @@ impl SeriesSource for TenantUnionSource {
             }
         }
         Ok(sort_and_truncate(values, limit))
+    }
+
+    fn data_version(&self) -> Option<DataVersion> {
+        self.0.data_version()
+    }
+
+    fn sample_changes(&self, request: &ChangesRequest<'_>) -> Result<SampleChanges, Failure> {
+        self.0.sample_changes(request)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use model::seam::{
-    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
-    Terms,
+    ChangesRequest, Projection, QueryBudget, SampleChanges, SelectRequest, SeriesData,
+    SeriesExemplars, SeriesIter, SeriesSource, ShardWork, Terms,
 };
 use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
 
@@ -50,6 +50,17 @@ impl ShardUnion {
             overlapping,
             spans_regions: false,
         }
+    }
+
+    /// Records the current versions of the shards in `budget`, if its query is going to be cached.
+    /// Must be called before the shards are read.
+    pub(crate) fn record_versions_in(self, budget: &QueryBudget) -> Self {
+        if budget.records_versions() {
+            for shard in &self.shards {
+                budget.read_versions().record(shard.data_version());
+            }
+        }
+        self
     }
 
     /// Returns the label sets that occur in more than one shard.
@@ -227,6 +238,14 @@ impl SeriesSource for ShardUnion {
             digest.merge(shard.compute_label_digest(request)?);
         }
         Ok(digest)
+    }
+
+    fn sample_changes(&self, request: &ChangesRequest<'_>) -> Result<SampleChanges, Failure> {
+        let mut changes = SampleChanges::default();
+        for shard in &self.shards {
+            changes.merge(shard.sample_changes(request)?);
+        }
+        Ok(changes)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {

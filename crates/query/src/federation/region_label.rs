@@ -6,7 +6,8 @@ use engine::EvalContext;
 use engine::distribute::{Part, Partial, evaluate_subexpressions_with_external_aggregation};
 use model::scope::{GLOBAL, SCOPE_LABEL, has_global_rule_scope_label};
 use model::seam::{
-    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
+    ChangesRequest, Projection, SampleChanges, SelectRequest, SeriesData, SeriesExemplars,
+    SeriesIter, SeriesSource, ShardWork,
 };
 use model::{Failure, Labels, MatchOp, Matcher, MetricMetadata, TenantId};
 
@@ -220,6 +221,10 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         request: &SelectRequest,
     ) -> Result<model::digest::Digest, Failure> {
         self.source.compute_label_digest(request)
+    }
+
+    fn sample_changes(&self, request: &ChangesRequest<'_>) -> Result<SampleChanges, Failure> {
+        self.source.sample_changes(request)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {

@@ -123,6 +123,9 @@ impl Frontend {
             context: context.clone(),
         };
 
+        if fragment.reports_versions {
+            call.budget.start_recording_versions();
+        }
         let counts = call.budget.read_counts();
         let responses = loop {
             call.budget.restore_read_counts(counts);

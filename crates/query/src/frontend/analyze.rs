@@ -64,6 +64,7 @@ impl Frontend {
         let deadline = Instant::now() + options.timeout.map_or(limit, |timeout| timeout.min(limit));
         let options = || Options {
             timeout: Some(deadline.saturating_duration_since(Instant::now()) / 2),
+            uses_result_cache: false,
             ..options.clone()
         };
 
@@ -99,7 +100,12 @@ impl Frontend {
             false,
             model::seam::QueryBudget::unlimited(),
         );
-        let (groups, _) = self.locate_query_shards(&root, grid, &context);
+        let times = super::QueryTimes {
+            grid,
+            end_ms: range.1,
+            is_instant: false,
+        };
+        let (groups, _) = self.locate_query_shards(&root, times, &context);
         let mut shards = Vec::new();
         for shard in groups
             .into_iter()

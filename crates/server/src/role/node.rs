@@ -775,6 +775,7 @@ pub(super) fn query_config_from_flags(
         timeout: Duration::from_millis(flags.query_timeout.0.unsigned_abs()),
         max_concurrency: flags.query_concurrency.max(1),
         max_memory_bytes: flags.query_memory.0,
+        cache_bytes: sizes.result_cache,
         lookback_ms: flags.lookback.0,
         active_file: Some(flags.data_dir.join("queries.active")),
         parser: promql::ParseOptions {

@@ -9,8 +9,10 @@
 //! | `persist`, `load`, `keys` | head ⇄ records of the database |
 //! | `days`, `day_index` | partitions and their sealed indexes |
 //! | `replacement` | new values for stored samples |
+//! | `changes` | which sample times have changed, for the cache of query results |
 //! | `transfer` | snapshot export and import |
 
+mod changes;
 mod compact;
 mod day_index;
 mod days;
@@ -145,6 +147,8 @@ pub struct Shard {
     compaction: Arc<SharedCompaction>,
     oldest_samples: read::status::OldestSamples,
     state: RwLock<State>,
+    /// Updated while `state` is locked for writing, so a version never precedes its samples.
+    changes: Mutex<changes::ChangeHistory>,
     planner: Mutex<Planner>,
     days: Days,
     index_cache_keys: IndexCacheKeys,
@@ -278,6 +282,7 @@ impl Shard {
             out_of_order,
             oldest_samples: read::status::OldestSamples::default(),
             state: RwLock::new(state),
+            changes: Mutex::default(),
             planner: Mutex::default(),
             days,
             index_cache_keys: IndexCacheKeys::default(),
@@ -432,6 +437,9 @@ impl Shard {
                 .replacements
                 .update_pending_sample_replacements(last_ref);
         }
+        self.changes
+            .lock()
+            .record_entry(&mut state.apply_scratch.changes, &state.head);
         state.set_applied_raft_state(index, mark);
         state.entries += 1;
         state.entry_bytes += entry.len() as u64;
@@ -656,7 +664,12 @@ impl Shard {
     /// Makes reads fail with `reason`, including reads in progress, or allows them again if it is
     /// `None`. Installing a snapshot from another node also allows reads again.
     pub fn set_read_rejection_reason(&self, reason: Option<String>) {
-        self.state.write().read_block_reason = reason;
+        let mut state = self.state.write();
+        if reason.is_some() {
+            // Results that were read so far may be wrong.
+            *self.changes.lock() = changes::ChangeHistory::default();
+        }
+        state.read_block_reason = reason;
     }
 
     /// Locks the state for a read. Fails while reads are blocked.

@@ -226,6 +226,7 @@ impl Shard {
         self.newly_flushed_pages.lock().clear();
 
         *planner = super::Planner::default();
+        *self.changes.lock() = super::changes::ChangeHistory::default();
         *state = State {
             read_block_reason,
             ..State::new(head, mark, &self.days)

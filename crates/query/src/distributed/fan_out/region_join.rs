@@ -95,13 +95,15 @@ impl RegionMerger {
 
     /// Merges the series that global recording rules wrote in several regions, and warns if samples
     /// were recorded while a region was unavailable. `partial` holds the results of all regions.
-    pub(super) fn merge_global_rule_series(&self, partial: &mut Partial) {
+    pub(super) fn merge_global_rule_series(&self, partial: &mut Partial, context: &EvalContext) {
         let Some(gaps) = (!self.region_names.is_empty())
             .then(|| partial.merge_global_rule_series())
             .flatten()
         else {
             return;
         };
+        // The result then depends on more than the samples of its own steps, so it is not cached.
+        context.budget.read_versions().record(None);
         let in_many = if self.reads_ranges {
             gaps.in_many
         } else {

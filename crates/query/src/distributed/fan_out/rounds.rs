@@ -209,7 +209,7 @@ fn merge_responses_and_finish_query(
     if let Some(error) = merged.error() {
         return Ok((Err(error.to_owned()), moved));
     }
-    regions.merge_global_rule_series(&mut merged);
+    regions.merge_global_rule_series(&mut merged, context);
     Ok((
         Ok(plan
             .evaluate_query_from_merged_partials(merged, context)

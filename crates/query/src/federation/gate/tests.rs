@@ -312,6 +312,7 @@ fn encode_empty_query_fragment() -> Vec<u8> {
         memory_bytes: 0,
         is_rule: false,
         counts_series: false,
+        reports_versions: false,
         lookback_ms: 1,
         features: engine::Features::default(),
         step_count_grid: None,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use model::histogram::ResetHint;
 use model::seam::{
-    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, Terms,
-    Windows,
+    ChangesRequest, DataVersion, Projection, SampleChanges, SelectRequest, SeriesData,
+    SeriesExemplars, SeriesIter, SeriesSource, Terms, Windows,
 };
 use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, StringSet, TenantId};
 
@@ -118,6 +118,14 @@ impl SeriesSource for Reader {
         request: &SelectRequest,
     ) -> Result<model::digest::Digest, Failure> {
         self.0.compute_indexed_labels_digest(request)
+    }
+
+    fn data_version(&self) -> Option<DataVersion> {
+        Some(self.0.changes.lock().take_version())
+    }
+
+    fn sample_changes(&self, request: &ChangesRequest<'_>) -> Result<SampleChanges, Failure> {
+        Ok(self.0.changes.lock().changes_since(request))
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {

@@ -82,15 +82,30 @@ pub(crate) fn apply_log_entry(
             } => {
                 refs.append(&mut scratch.expired_refs);
                 if !refs.is_empty() && !is_sample_replacement_end_marker(&refs) {
+                    scratch.changes.add_removal(TimeRange { after, until });
                     head.delete_samples(index, refs, TimeRange { after, until });
                 }
             }
             Decision::Retention { floor } => {
+                scratch
+                    .changes
+                    .add_removal(TimeRange::from_inclusive_bounds(
+                        floor.min(head.floor),
+                        floor.max(head.floor),
+                    ));
                 head.floor = floor;
                 head.day_arrivals
                     .remove_days_before(day_number_of_timestamp(floor));
             }
             Decision::SeriesFloors(floors) => {
+                let all_floors = floors
+                    .selectors_with_retention_floors()
+                    .chain(head.series_floors.selectors_with_retention_floors());
+                if let Some(highest) = all_floors.map(|(_, floor)| *floor).max() {
+                    scratch
+                        .changes
+                        .add_removal(TimeRange::from_inclusive_bounds(i64::MIN, highest));
+                }
                 head.series_floors = floors.into();
                 head.changes.series_floors = true;
             }
@@ -107,8 +122,12 @@ pub(crate) fn apply_log_entry(
                     .into_iter()
                     .for_each(|id| head.retire_target_if_all_series_evicted(id, index));
             }
-            Decision::Evict { refs } if refs.is_empty() => head.finalize_series_evictions(index),
+            Decision::Evict { refs } if refs.is_empty() => {
+                scratch.changes.evicts_series = true;
+                head.finalize_series_evictions(index)
+            }
             Decision::Evict { refs } => {
+                scratch.changes.evicts_series = true;
                 head.evict_series(&refs, head.shard_time_after_log_entry(entry_head.now_ms))
             }
             Decision::Range { epoch, first, last } => {

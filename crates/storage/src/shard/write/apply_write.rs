@@ -191,6 +191,8 @@ impl WriteApplier<'_> {
             *index_and_clock,
             &mut work.rows,
         );
+        work.changes
+            .add_samples(row.source, &work.slots, row.timestamp, index_and_clock.1);
         outcome.written.samples += result.written;
         applied.out_of_order_samples += result.out_of_order;
         head.changes.out_of_order_samples += result.out_of_order as usize;
@@ -252,6 +254,9 @@ impl WriteApplier<'_> {
             check_series_slot_exists(self.head, id, slot)?;
 
             self.applied.days.insert(day_number_of_timestamp(timestamp));
+            self.scratch
+                .changes
+                .add_samples(id, &[slot], timestamp, self.index_and_clock.1);
             self.head
                 .record_delayed_sample_arrival(id, &[slot], timestamp, self.index_and_clock.1);
             self.head.rewind_far_future_series_timestamps(
@@ -361,6 +366,9 @@ impl WriteApplier<'_> {
             let slots: Vec<u32> = source_slots.iter().map(|(_, slot)| *slot).collect();
             let values = vec![STALE_NAN_BITS; slots.len()];
             let id = source_slots[0].0;
+            self.scratch
+                .changes
+                .add_samples(id, &slots, mark.timestamp, self.index_and_clock.1);
             let source = &mut self.head.sources[id];
             append_sample_row_to_head(
                 source,

@@ -7,6 +7,7 @@ use model::seam::{Counts, RejectReason, ShardReport};
 use crate::codec::DecodeError;
 use crate::entry::{EntryHeader, SlotId};
 use crate::head::rows::RowScratch;
+use crate::shard::changes::EntryChanges;
 
 /// The reason that a Raft log entry cannot be applied to the shard.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +70,7 @@ pub(crate) struct ApplyScratch {
     /// The refs of the series affected by a log entry that deletes expired samples. Each replica
     /// determines them itself, because the entry does not list them.
     pub(crate) expired_refs: Vec<u64>,
+    pub(in crate::shard) changes: EntryChanges,
     pub(in crate::shard) rows: RowScratch,
     pub(in crate::shard) slots: Vec<u32>,
     pub(in crate::shard) bases: Vec<u64>,
