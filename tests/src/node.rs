@@ -283,7 +283,7 @@ impl Node {
     pub fn instant_query(&self, expression: &str, time: Option<f64>) -> Result<Value> {
         let time = time.map_or(String::new(), |t| format!("&time={t}"));
         Ok(self.get_api_data(&format!(
-            "/api/v1/query?query={}{time}",
+            "/api/v1/query?nocache=1&query={}{time}",
             percent_encode(expression)
         ))?["result"]
             .clone())

@@ -432,7 +432,7 @@ impl Reader {
 
         let time = time_ms as f64 / 1000.0;
         let path = format!(
-            "/api/v1/query?query={}&time={time}",
+            "/api/v1/query?nocache=1&query={}&time={time}",
             percent_encode(expression)
         );
         let response: Value = serde_json::from_slice(&client.get(&path)?)?;

@@ -97,7 +97,7 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
 
     // Each query result takes 173 MB, and the client never reads the body.
     let path = format!(
-        "/api/v1/query_range?query=m&step=1&start={}&end={end}",
+        "/api/v1/query_range?nocache=1&query=m&step=1&start={}&end={end}",
         end - 10_800
     );
     let start_query = |_| {
@@ -146,7 +146,7 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
 
     // Queries of the tenant `shop` still succeed while the large queries use up the memory.
     let shop_query = format!(
-        "/api/v1/query_range?query=count(sort(m))&step=1&start={}&end={end}",
+        "/api/v1/query_range?nocache=1&query=count(sort(m))&step=1&start={}&end={end}",
         end - 10_800
     );
     assert!(request_as_tenant(&node, "shop", "GET", &shop_query, &[])?.contains(r#""400""#));
@@ -154,7 +154,7 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
         &node,
         "shop",
         "GET",
-        "/api/v1/query?query=count(orders)",
+        "/api/v1/query?nocache=1&query=count(orders)",
         &[],
     )?;
     assert!(

@@ -233,7 +233,7 @@ fn scrape_node_metric_value(node: &Node, series: &str) -> Result<f64> {
 /// Returns the path of an instant query that also requests statistics.
 fn instant_query_path(expression: &str) -> String {
     format!(
-        "/api/v1/query?stats=true&query={}",
+        "/api/v1/query?stats=true&nocache=1&query={}",
         percent_encode(expression)
     )
 }

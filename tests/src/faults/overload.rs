@@ -189,7 +189,7 @@ pub(super) fn run_query_storm(s: &mut Scenario) -> Result<u64> {
     let end = s.clock.now_ms() / 1000;
     let query = percent_encode("sum by (n) (rate(oracle[5m])) / count(oracle)");
     let path = format!(
-        "/api/v1/query_range?query={query}&start={}&end={end}&step=3",
+        "/api/v1/query_range?nocache=1&query={query}&start={}&end={end}&step=3",
         end - 9_000
     );
 

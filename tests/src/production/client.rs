@@ -179,7 +179,7 @@ impl Api {
         time_ms: i64,
     ) -> Result<Vec<ResultSeries>> {
         let path = format!(
-            "/api/v1/query?query={}&time={}",
+            "/api/v1/query?nocache=1&query={}&time={}",
             percent_encode(expression),
             time_ms as f64 / 1000.0
         );

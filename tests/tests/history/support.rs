@@ -138,7 +138,7 @@ impl History {
         );
         let result = |(query, step): &(&str, i64)| {
             let result = node.get_api_data(&format!(
-                "/api/v1/query_range?query={}&step={step}&{range}",
+                "/api/v1/query_range?nocache=1&query={}&step={step}&{range}",
                 percent_encode(query)
             ))?["result"]
                 .take();
