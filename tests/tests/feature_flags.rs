@@ -177,7 +177,7 @@ fn a_counter_is_not_stale_while_its_start_timestamp_is_synthesized_again() -> Re
 
     let file = dir.path().join("prometheus.yml");
     let config = std::fs::read_to_string(&file)?;
-    std::fs::write(&file, config + "  sample_limit: 1000\n")?;
+    std::fs::write(&file, config + "  scrape_timeout: 900ms\n")?;
     node.send_signal("HUP")?;
     wait_for_result(&mut node, "resets(plain_total[5m]) > 0")?;
 

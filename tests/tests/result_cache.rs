@@ -265,12 +265,7 @@ fn cached_responses_equal_uncached_ones_whatever_changes() -> Result<()> {
         "cluster.yml",
         json!({"storage": {"tsdb": {"out_of_order_time_window": "7d"}}}),
     )?;
-    let storage_flags = [
-        &config,
-        "--cluster.shards=4",
-        "--cluster.replication-factor=2",
-        "--web.enable-admin-api",
-    ];
+    let storage_flags = [&config, "--cluster.shards=4", "--web.enable-admin-api"];
     let (mut nodes, peer_address) =
         tests::three_nodes::start_cluster(dir.path(), &[&common[..], &storage_flags].concat())?;
 
