@@ -27,9 +27,9 @@ fn loss_counters(reference: &str) -> BTreeSet<&str> {
 
 /// Returns the words in the expressions of the shipped alerts.
 fn words_in_alert_expressions() -> BTreeSet<&'static str> {
-    let expressions = RULES
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("expr: "));
+    // An expression continues on the lines that are indented more than its key.
+    let pattern = Regex::new(r"(?m)^    expr: .*(\n     .*)*").expect("the pattern is valid");
+    let expressions = pattern.find_iter(RULES).map(|found| found.as_str());
     expressions
         .flat_map(|expr| expr.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'))
         .collect()
