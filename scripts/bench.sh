@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|dashboard|cluster|scale|rules|scrape|regions|stores|ha|relabel|import|history|cardinality|all]   (default: all)
-#   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|dashboard|sender|cluster|scale|rules|scrape|regions|stores|ha|relabel|import|history|cardinality|all]   (default: all)
+#   peers    Isobar beside Prometheus 3 and Debian's victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   dashboard  panels that refresh while samples arrive, beside victoria-metrics with its cache; results in benchmark-dashboard.json
 #            (PARTS=today,month)
+#   sender   a real Prometheus sends to one node, to three, and to victoria-metrics; results in benchmark-sender.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
 #   scale    writes, small queries and rules on 3 to 12 nodes with 8 to 128 shards; results in benchmark-scale.json
-#   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
+#   rules    10,000 rules, then 10,000 alerts, beside Prometheus 3; results in benchmark-rules.json (RULES=N)
 #   scrape   1,000 targets by stores and agents of all three; results in benchmark-scrape.json (TARGETS=N)
 #   regions  three regions behind a frontend: bytes and times; results in benchmark-regions.json
 #   stores   two Prometheus servers behind a frontend, with and without push-down; results in benchmark-stores.json
@@ -21,13 +22,13 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | dashboard | cluster | scale | rules | scrape | regions | stores | ha | relabel | import | history | cardinality | all) ;; *) sed -n '2,19p' "$0" >&2; exit 2 ;; esac
+case $what in peers | dashboard | sender | cluster | scale | rules | scrape | regions | stores | ha | relabel | import | history | cardinality | all) ;; *) sed -n '2,20p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
 size=(--series "${SERIES:-100000}" --runs "${RUNS:-2}")
-case $what in peers | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/peers.sh prometheus prometheus)} ;; esac
-case $what in peers | dashboard | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
+case $what in peers | sender | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/prometheus3.sh prometheus)} ;; esac
+case $what in peers | dashboard | sender | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
         "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-24}"
@@ -35,6 +36,10 @@ fi
 if [ "$what" = dashboard ] || [ "$what" = all ]; then
     "$target/dashboard" --isobar "$target/isobar" --victoria "$victoria" --parts "${PARTS:-today,month}" \
         --series "${SERIES:-100000}" --runs "${RUNS:-7}"
+fi
+if [ "$what" = sender ] || [ "$what" = all ]; then
+    "$target/cluster" --isobar "$target/isobar" --only sender --out benchmark-sender.json \
+        --prometheus "$prometheus" --victoria "$victoria" --runs "${RUNS:-2}"
 fi
 if [ "$what" = cluster ] || [ "$what" = all ]; then
     "$target/cluster" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"

@@ -2,8 +2,8 @@
 //!
 //! `generate` builds remote-write bodies from a fixed seed, `send` replays them, and `beside`
 //! replays them under query load. `process` starts servers and reads their CPU time and memory,
-//! `http` is a small HTTP client, and `options` parses the common command line options. Nothing
-//! here is part of the product.
+//! `targets` serves mock scrape targets, `http` is a small HTTP client, and `options` parses the
+//! common command line options. Nothing here is part of the product.
 
 pub mod beside;
 pub mod generate;
@@ -12,3 +12,4 @@ pub mod options;
 pub mod process;
 pub mod queries;
 pub mod send;
+pub mod targets;

@@ -5,11 +5,14 @@
 //!
 //! Prints Markdown tables and writes all results of every run as JSON to `--out`. `--only writes`
 //! skips the catch-up and scale-out measurements. `--only scale` instead compares clusters of 3 to
-//! 12 nodes and 8 to 128 shards ([`scale`]).
+//! 12 nodes and 8 to 128 shards ([`scale`]), and `--only sender` receives from a real Prometheus
+//! ([`sender`]).
 //!
-//! Usage: `cluster --isobar BIN [--only PART] [--series N] [--steps N] [--runs N] [--out FILE]`
+//! Usage: `cluster --isobar BIN [--only PART] [--series N] [--steps N] [--runs N] [--out FILE]`.
+//! `--only sender` also needs `--prometheus BIN --victoria BIN`.
 
 mod scale;
+mod sender;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,6 +24,7 @@ use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
+use benches::targets::MockTargets;
 use serde_json::{Value, json};
 
 /// The number of initial scrapes that are kept out of the main measurement, because they include
@@ -38,21 +42,21 @@ const QUERIES: &[&str] = &[
     "absent_over_time(http_requests_total[5m])",
 ];
 
-/// Parses the command line. Returns the Isobar binary, the common options, and the value of
-/// `--only`, which is empty by default.
-fn parse_options() -> Result<(String, Options, String)> {
+/// Parses the command line. Returns the binaries, the common options, and the value of `--only`,
+/// which is empty by default.
+fn parse_options() -> Result<(String, sender::Peers, Options, String)> {
+    let mut peers = sender::Peers::default();
     let mut isobar = String::new();
     let mut only = String::new();
-    let options = Options::from_args(40, "benchmark-cluster.json", |flag, value| match flag {
-        "--isobar" => {
-            value.clone_into(&mut isobar);
-            true
-        }
-        "--only" => {
-            value.clone_into(&mut only);
-            matches!(value, "writes" | "scale")
-        }
-        _ => false,
+    let options = Options::from_args(40, "benchmark-cluster.json", |flag, value| {
+        value.clone_into(match flag {
+            "--isobar" => &mut isobar,
+            "--prometheus" => &mut peers.prometheus,
+            "--victoria" => &mut peers.victoria,
+            "--only" if matches!(value, "writes" | "scale" | "sender") => &mut only,
+            _ => return false,
+        });
+        true
     })?;
 
     ensure!(!isobar.is_empty(), "--isobar is required");
@@ -61,7 +65,7 @@ fn parse_options() -> Result<(String, Options, String)> {
         "at least {} steps",
         2 * CREATION_STEPS
     );
-    Ok((isobar, options, only))
+    Ok((isobar, peers, options, only))
 }
 
 /// The Isobar binary and the scratch directory that one measurement starts its nodes with.
@@ -169,6 +173,11 @@ fn wait_until_shards_are_replicated(servers: &[Server], replication_factor: usiz
         );
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+#[allow(clippy::disallowed_methods, reason = "a benchmark waits for processes")]
+fn sleep(duration: Duration) {
+    std::thread::sleep(duration);
 }
 
 fn total_cpu_seconds(servers: &[Server]) -> Result<f64> {
@@ -487,7 +496,16 @@ fn print_benchmark_tables(result: &Value) {
     reason = "a standalone binary"
 )]
 fn main() -> Result<()> {
-    let (isobar, options, only) = parse_options()?;
+    let (isobar, peers, options, only) = parse_options()?;
+    if only == "sender" {
+        let mock = MockTargets::start()?;
+        let run = |_| sender::run_sender_benchmarks(&isobar, &peers, &mock);
+        let runs = (0..options.runs).map(run).collect::<Result<Vec<_>>>()?;
+        return Ok(std::fs::write(
+            &options.out,
+            serde_json::to_string_pretty(&runs)?,
+        )?);
+    }
     if only == "scale" {
         let run = |_| scale::run_scale_benchmarks(&isobar, &options.shape);
         let runs = (0..options.runs).map(run).collect::<Result<Vec<_>>>()?;

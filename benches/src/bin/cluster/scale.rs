@@ -12,7 +12,7 @@ use benches::process::Server;
 use benches::send::{send_write_requests, send_write_requests_paced};
 use serde_json::{Value, json};
 
-use crate::{Testbed, format_cell, remove_dir, sum_metric_across_nodes, total_cpu_seconds};
+use crate::{Testbed, format_cell, remove_dir, sleep, sum_metric_across_nodes, total_cpu_seconds};
 
 /// The numbers of nodes and of shards that are measured.
 const LAYOUTS: [(usize, u32); 6] = [(3, 8), (3, 32), (3, 128), (6, 32), (12, 32), (12, 128)];
@@ -52,11 +52,6 @@ fn measure_usage<T>(
         count: sum_metric_across_nodes(servers, counter)? - count,
     };
     Ok((result, usage))
-}
-
-#[allow(clippy::disallowed_methods, reason = "a benchmark waits for processes")]
-fn sleep(duration: Duration) {
-    std::thread::sleep(duration);
 }
 
 fn measure_writes(servers: &[Server], steps: &[Vec<Request>]) -> Result<Value> {
