@@ -63,7 +63,7 @@ impl ClassicSeries {
     /// Converts a histogram of the series `source` to classic samples, and updates `cached`, the
     /// classic series used so far. Returns `None` if the histogram has no custom buckets.
     pub(crate) fn convert_to_classic_samples(
-        cached: &mut Option<Self>,
+        cached: &mut Option<Box<Self>>,
         source: &PreparedSeries,
         (timestamp, histogram): (i64, &Histogram),
         version: Version,
@@ -79,7 +79,8 @@ impl ClassicSeries {
             .as_ref()
             .filter(|_| histogram.has_custom_buckets())?;
         let old = cached.take_if(|cached| cached.bounds != *bounds);
-        let cached = cached.get_or_insert_with(|| Self::new(source.labels(), bounds, version));
+        let cached =
+            cached.get_or_insert_with(|| Box::new(Self::new(source.labels(), bounds, version)));
 
         let is_still_present =
             |old: &PreparedSeries| cached.series.iter().any(|new| new.labels() == old.labels());

@@ -19,6 +19,7 @@ use model::{Labels, LabelsBuilder, MetricMetadata, is_stale};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::classic_histogram::ClassicSeries;
 use crate::cursor::{PendingRequest, QueueMark};
@@ -41,7 +42,10 @@ const MAX_FAMILIES: usize = 100_000;
 /// The state that the send queue of one remote write endpoint keeps for a series.
 #[derive(Debug)]
 struct EndpointSeries {
-    labels: Labels,
+    /// The hash of the labels in the queue, before external labels and relabelling.
+    source_hash: u128,
+    /// These labels, which select the metadata. Empty for remote write 1.0, which needs none.
+    source_labels: Labels,
     /// The series with external labels and relabelling applied, or `None` if relabelling drops it.
     outgoing: Option<PreparedSeries>,
     /// The hash of the relabelled series, which selects its shard of the send queue.
@@ -50,7 +54,7 @@ struct EndpointSeries {
     /// change counter at which it was looked up.
     metadata: (u64, Option<Arc<MetricMetadata>>),
     /// The classic series that are sent instead of the series' native histograms.
-    classic: Option<ClassicSeries>,
+    classic: Option<Box<ClassicSeries>>,
 }
 
 /// A shard of the send queue. It sends one request at a time, and batches the samples for the next
@@ -270,7 +274,7 @@ impl Queue {
         }
 
         if settings.version == Version::V2 && state.metadata.0 != self.metadata_version {
-            let found = find_metric_family_metadata(&state.labels, |family| {
+            let found = find_metric_family_metadata(&state.source_labels, |family| {
                 self.metadata.get(family).map(|metadata| &**metadata)
             });
             state.metadata = (
@@ -331,11 +335,12 @@ impl Queue {
         }
 
         let slot = &mut self.series[number];
+        let source_hash = xxh3_128(labels);
         // Each segment file of the on-disk queue defines its series again, so the labels for this
         // series number are often unchanged and need no processing.
         if slot
             .as_ref()
-            .is_some_and(|existing| existing.labels.as_bytes() == labels)
+            .is_some_and(|existing| existing.source_hash == source_hash)
         {
             return;
         }
@@ -358,7 +363,11 @@ impl Queue {
                 .map_or(0, |labels| labels.hash128() as u64);
             let outgoing = relabeled.map(|labels| PreparedSeries::new(labels, settings.version));
             EndpointSeries {
-                labels,
+                source_hash,
+                source_labels: match settings.version {
+                    Version::V1 => Labels::empty(),
+                    Version::V2 => labels,
+                },
                 outgoing,
                 hash,
                 metadata: (u64::MAX, None),

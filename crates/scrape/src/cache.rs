@@ -6,7 +6,6 @@
 //! labels of all entries are in one buffer that batches share. Eviction follows upstream's
 //! `scrapeCache`.
 
-use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,8 +14,10 @@ use formats::protobuf::Value;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use model::seam::{BatchSeries, Shared};
 use model::{Labels, MetricKind, MetricMetadata};
+use parking_lot::Mutex;
 
 use crate::fast_path::{CachedBody, FastPathTemplate};
+use crate::metadata_pool::MetadataPool;
 use crate::start_synthesis::StartSynthesis;
 
 /// The maximum total size in bytes of the labels of one target's series. Target labels are added to
@@ -73,7 +74,8 @@ pub(crate) struct SeriesCache {
     /// such as `up` and belongs to no cache entry.
     prefix_len: usize,
     len_at_last_success: usize,
-    metadata: HashMap<String, Metadata, DefaultHashBuilder>,
+    /// Keyed by the name of the family.
+    metadata: HashTable<Metadata>,
     has_unsent_metadata: bool,
     /// The body and series of the previous scrape, if they can be reused so that only the sample
     /// values of the next scrape need parsing.
@@ -132,7 +134,7 @@ impl SeriesCache {
         if all_entries_seen
             && self
                 .metadata
-                .values()
+                .iter()
                 .all(|metadata| metadata.last_scrape == self.scrape_number)
         {
             self.previous_scrape_for_fast_parsing =
@@ -270,11 +272,16 @@ impl SeriesCache {
         }
 
         if flush || forced {
+            if self.order.is_empty() {
+                // The first scrape has grown these by doubling, and most targets keep their series.
+                self.entries.shrink_to_fit();
+                self.new_order.shrink_to_fit();
+            }
             std::mem::swap(&mut self.order, &mut self.new_order);
             self.start_synthesis.evict_unseen_series();
             let scrape = self.scrape_number;
             self.metadata
-                .retain(|_, metadata| scrape - metadata.last_scrape <= METADATA_RETENTION_SCRAPES);
+                .retain(|metadata| scrape - metadata.last_scrape <= METADATA_RETENTION_SCRAPES);
             if self.seen_count < self.entries.len() {
                 self.evict_unseen_series();
             }
@@ -337,7 +344,9 @@ impl SeriesCache {
         is_current: impl FnOnce(&MetricMetadata) -> bool,
         update: impl FnOnce(&mut MetricMetadata),
     ) {
-        let Some(metadata) = self.metadata.get_mut(family) else {
+        let hash = self.hasher.hash_one(family);
+        let has_family = |metadata: &Metadata| metadata.value.family == family;
+        let Some(metadata) = self.metadata.find_mut(hash, has_family) else {
             let mut value = MetricMetadata {
                 family: family.to_owned(),
                 ..MetricMetadata::default()
@@ -350,30 +359,35 @@ impl SeriesCache {
                 last_scrape: self.scrape_number,
                 sent: false,
             };
-            self.metadata.insert(family.to_owned(), metadata);
+            let rehash = |metadata: &Metadata| self.hasher.hash_one(metadata.value.family.as_str());
+            self.metadata.insert_unique(hash, metadata, rehash);
             self.has_unsent_metadata = true;
             return;
         };
 
         metadata.last_scrape = self.scrape_number;
         if !is_current(&metadata.value) {
-            // Copy on write: the targets page keeps the old value until it reads the metadata
-            // again.
+            // Copy on write: other targets and the targets page keep the old value.
             update(Arc::make_mut(&mut metadata.value));
             metadata.sent = false;
             self.has_unsent_metadata = true;
         }
     }
 
-    /// Returns the metadata that changed since the last call, and marks it as sent.
-    pub(crate) fn take_unsent_metadata(&mut self) -> Vec<MetricMetadata> {
+    /// Returns the metadata that changed since the last call, and marks it as sent. From now on,
+    /// it is shared with other targets through `pool`.
+    pub(crate) fn take_unsent_metadata(
+        &mut self,
+        pool: &Mutex<MetadataPool>,
+    ) -> Vec<MetricMetadata> {
         if !std::mem::take(&mut self.has_unsent_metadata) {
             return Vec::new();
         }
-        let unsent = self.metadata.values_mut().filter(|metadata| !metadata.sent);
+        let unsent = self.metadata.iter_mut().filter(|metadata| !metadata.sent);
         unsent
             .map(|metadata| {
                 metadata.sent = true;
+                pool.lock().deduplicate(&mut metadata.value);
                 MetricMetadata::clone(&metadata.value)
             })
             .collect()
@@ -388,7 +402,7 @@ impl SeriesCache {
     pub(crate) fn all_metadata(&self) -> Vec<Arc<MetricMetadata>> {
         let mut sorted: Vec<_> = self
             .metadata
-            .values()
+            .iter()
             .map(|metadata| Arc::clone(&metadata.value))
             .collect();
         sorted.sort_by(|a, b| a.family.cmp(&b.family));
@@ -397,7 +411,7 @@ impl SeriesCache {
 
     /// Marks all metadata as unsent, after a failed write.
     pub(crate) fn mark_metadata_unsent(&mut self) {
-        for metadata in self.metadata.values_mut() {
+        for metadata in &mut self.metadata {
             metadata.sent = false;
         }
         self.has_unsent_metadata = !self.metadata.is_empty();
@@ -502,7 +516,7 @@ mod tests {
             cache.begin_scrape();
             cache.record_metadata("m", |m| m.help == text, |m| m.help = text.to_owned());
             cache.finish_scrape(true);
-            cache.take_unsent_metadata().len()
+            cache.take_unsent_metadata(&Mutex::default()).len()
         };
         assert_eq!(count_sent_after_help(&mut cache, "x"), 1);
         assert_eq!(count_sent_after_help(&mut cache, "x"), 0);

@@ -6,10 +6,12 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use discovery::Discovery;
 use http_client::HttpClient;
 use model::text::mask_url_passwords;
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::JobConfig;
+use crate::metadata_pool::MetadataPool;
 use crate::shared::Shared;
 
 /// The state of a scrape job that is replaced when the configuration is reloaded.
@@ -56,6 +58,7 @@ pub(crate) struct PoolShared {
     pub(crate) job_wide_scrape_error: ArcSwapOption<String>,
     /// The number of metric families with metadata, summed over the targets of this node.
     pub(crate) metadata_entries: Gauge,
+    pub(crate) metadata_pool: Mutex<MetadataPool>,
 }
 
 impl PoolShared {
@@ -66,6 +69,7 @@ impl PoolShared {
             runtime: ArcSwap::from_pointee(JobRuntime::new(job, shared)),
             job_wide_scrape_error: ArcSwapOption::empty(),
             metadata_entries: Gauge::default(),
+            metadata_pool: Mutex::default(),
         })
     }
 

@@ -37,6 +37,7 @@ mod error;
 mod fast_path;
 mod job;
 mod manager;
+mod metadata_pool;
 mod metrics;
 mod options;
 mod peer_request;

@@ -131,6 +131,7 @@ impl Pool {
         drop(shared.metrics.sync_failures.get_or_create(&label));
         let pool_shared = Arc::new(PoolShared {
             metadata_entries: shared.metrics.metadata_entries.get_or_create_owned(&label),
+            metadata_pool: Mutex::default(),
             name: runtime.job.job_name.clone(),
             runtime: ArcSwap::from_pointee(runtime),
             job_wide_scrape_error: ArcSwapOption::empty(),

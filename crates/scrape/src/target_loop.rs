@@ -454,7 +454,7 @@ impl Scraper {
             &report,
         );
         if report.up {
-            batch.metadata = self.cache.take_unsent_metadata();
+            batch.metadata = self.cache.take_unsent_metadata(&self.pool.metadata_pool);
         }
 
         if let Some(cached_body) = cached_body {

@@ -352,7 +352,9 @@ fn openmetrics_exemplars_and_metadata_are_ingested() {
         fixture.scrape_and_format(body),
         ["__name__=req_total 5 +1", "1/1/1"]
     );
-    let metadata = fixture.cache.take_unsent_metadata();
+    let metadata = fixture
+        .cache
+        .take_unsent_metadata(&parking_lot::Mutex::default());
     assert_eq!(
         (metadata[0].family.as_str(), metadata[0].help.as_str()),
         ("req", "Requests.")
@@ -452,7 +454,10 @@ fn protobuf_histograms_follow_native_histogram_settings_and_limits() {
         (1, 1, 0)
     );
     assert_eq!(
-        fixture.cache.take_unsent_metadata()[0].kind,
+        fixture
+            .cache
+            .take_unsent_metadata(&parking_lot::Mutex::default())[0]
+            .kind,
         MetricKind::Histogram
     );
     assert!(
