@@ -368,6 +368,7 @@ fn only_changes_of_the_same_metric_and_tenant_cause_an_evaluation() -> Result<()
     let flags = [
         &format!("--config.file={}", file.display()),
         "--web.enable-lifecycle",
+        "--web.enable-admin-api",
     ];
     let node = Node::start(&dir.path().join("data"), &flags)?;
 
@@ -398,6 +399,7 @@ fn only_changes_of_the_same_metric_and_tenant_cause_an_evaluation() -> Result<()
 
     write("a", "lagging", &[1000, 2000])?;
     write("b", "m", &[1000, 2000])?;
+    post_admin_request(&node, "/api/v1/admin/tsdb/delete_series?match[]=lagging")?;
     assert_eq!(refresh(now_s)?, hit);
     let other_tenant = compare_with_uncached(&node, "b", &format!("query_range?{}", times(now_s)))?;
     assert_eq!(other_tenant["result"], "miss");
@@ -414,13 +416,122 @@ fn only_changes_of_the_same_metric_and_tenant_cause_an_evaluation() -> Result<()
         json!({"blocked_queries": [{"pattern": "sum(m)"}]}),
     ] {
         write_config(limits)?;
-        let (status, _) = node
-            .client()
-            .fetch_status_and_body("POST", "/-/reload", &[], &[])?;
-        ensure!(
-            status == 200 && refresh(now_s)?.is_null(),
-            "the query must fail"
-        );
+        reload_config(&node)?;
+        ensure!(refresh(now_s)?.is_null(), "the query must fail");
     }
     Ok(())
+}
+
+fn reload_config(node: &Node) -> Result<()> {
+    let (status, _) = node
+        .client()
+        .fetch_status_and_body("POST", "/-/reload", &[], &[])?;
+    ensure!(status == 200, "the reload returned {status}");
+    Ok(())
+}
+
+/// A node whose configuration a test replaces.
+struct ReloadableNode {
+    node: Node,
+    dir: tempfile::TempDir,
+}
+
+impl ReloadableNode {
+    fn start(role: &str, isobar: &Value) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let file = dir.path().join("prometheus.yml");
+        std::fs::write(&file, json!({"isobar": isobar}).to_string())?;
+        let config = format!("--config.file={}", file.display());
+        let flags = [&config, role, "--tenancy.enabled", "--web.enable-lifecycle"];
+        let node = Node::start(&dir.path().join("data"), &flags)?;
+        Ok(Self { node, dir })
+    }
+
+    fn reload(&self, isobar: &Value) -> Result<()> {
+        let file = self.dir.path().join("prometheus.yml");
+        std::fs::write(file, json!({"isobar": isobar}).to_string())?;
+        reload_config(&self.node)
+    }
+
+    /// Returns the configuration of a frontend that has this node as its `region`.
+    fn frontend_config(&self, mut region: Value) -> Value {
+        region["endpoints"] = json!([format!("http://{}", self.node.address)]);
+        json!({"federation": {"regions": [region]}})
+    }
+}
+
+/// Starts a node with `count` series of `m` for the tenants `a` and `b`, at 10 s for the 50 minutes
+/// from the returned time.
+fn start_node_with_series(count: usize) -> Result<(ReloadableNode, i64)> {
+    let store = ReloadableNode::start("--cluster.shards=1", &json!({}))?;
+    let start_s = SystemClock::new().now_ms() / 1000 - 3300;
+    for tenant in ["a", "b"] {
+        let series = (0..count).map(|number| {
+            let labels = [("__name__", "m"), ("owner", tenant), ("n", &number.to_string())];
+            (0..300).fold(Series::from_labels(&labels), |series, scrape| {
+                series.with_float((start_s + 10 * scrape) * 1000, 1.0)
+            })
+        });
+        write_series(&store.node, tenant, &Vec::from_iter(series))?;
+    }
+    Ok((store, start_s))
+}
+
+#[test]
+fn a_frontend_reuses_nothing_after_a_region_serves_another_tenant_or_label() -> Result<()> {
+    let (store, start_s) = start_node_with_series(1)?;
+    let inner_config = |name: &str, tenant: &str| {
+        let headers = json!({"X-Scope-OrgID": {"values": [tenant]}});
+        store.frontend_config(json!({"name": name, "http_headers": headers}))
+    };
+    let inner = ReloadableNode::start("--role=query", &inner_config("eu", "a"))?;
+    let outer_config = inner.frontend_config(json!({"name": "europe", "kind": "federation"}));
+    let outer = ReloadableNode::start("--role=query", &outer_config)?;
+
+    let end_s = start_s + 1200;
+    let path = format!("query_range?query=m&start={start_s}&end={end_s}&step=60");
+    for (name, tenant) in [("eu", "a"), ("eu", "b"), ("eu-west", "b")] {
+        inner.reload(&inner_config(name, tenant))?;
+        for expected in ["miss", "hit"] {
+            let usage = compare_with_uncached(&outer.node, "a", &path)?;
+            assert_eq!(usage["result"], expected, "{name}, {tenant}: {usage}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_growing_range_fails_at_the_same_limit_as_without_the_cache() -> Result<()> {
+    let (store, start_s) = start_node_with_series(100)?;
+    let config = store.frontend_config(json!({"name": "eu"}));
+    let frontend = ReloadableNode::start("--role=query", &config)?;
+    let path = |query: &str, steps: i64, step_s: i64| {
+        let end_s = start_s + (steps - 1) * step_s;
+        format!("query_range?query={query}&start={start_s}&end={end_s}&step={step_s}&lookback_delta=20s")
+    };
+    let expect_reuse_then_failure = |node: &Node, paths: &[String]| -> Result<()> {
+        let usages = paths.iter().map(|path| compare_with_uncached(node, "a", path));
+        let usages = usages.collect::<Result<Vec<_>>>()?;
+        ensure!(
+            usages[1]["result"] == "partial" && usages[usages.len() - 1].is_null(),
+            "{usages:?}"
+        );
+        Ok(())
+    };
+
+    // Most samples lie between the steps.
+    store.reload(&json!({"tenancy": {"limits": {"max_query_samples": 23_000}}}))?;
+    let paths = Vec::from_iter((8..16).map(|steps| path("sum(m)", steps, 200)));
+    expect_reuse_then_failure(&store.node, &paths)?;
+    expect_reuse_then_failure(&frontend.node, &paths)?;
+
+    let paths = [256, 257, 300, 400, 500].map(|steps| path("quantile(0.5,m)", steps, 5));
+    store.reload(&json!({}))?;
+    let uncached = format!("/api/v1/{}&nocache=1&stats=true", paths[0]);
+    let (_, body) = (store.node.client()).fetch_status_and_body("GET", &uncached, &[("X-Scope-OrgID", "a")], &[])?;
+    let response: Value = serde_json::from_slice(&body)?;
+    let peak_bytes = response["data"]["stats"]["isobar"]["peakBytes"].as_u64();
+    let limit = format!("{}KiB", peak_bytes.context("peakBytes")? * 5 / 4 / 1024);
+    store.reload(&json!({"tenancy": {"limits": {"max_query_memory": limit}}}))?;
+    expect_reuse_then_failure(&store.node, &paths)
 }

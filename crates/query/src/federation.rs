@@ -25,6 +25,7 @@ pub(crate) mod serve;
 pub(crate) mod tenancy;
 pub(crate) mod transport;
 mod version_fallback;
+mod view;
 
 use std::sync::Arc;
 use std::time::Duration;

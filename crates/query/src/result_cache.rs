@@ -1,9 +1,10 @@
 //! The cache of query results. It is never stale: before a result is reused, every shard reports
 //! which sample times have changed since it was read, and the affected steps are evaluated again.
 //!
-//! This module stores the entries. `steps.rs` selects and joins steps, and `frontend/cached.rs`
-//! runs a query with the cache.
+//! This module stores the entries. `steps.rs` selects and joins steps, `cost.rs` applies the limits,
+//! and `frontend/cached.rs` runs a query with the cache.
 
+pub(crate) mod cost;
 pub(crate) mod steps;
 
 use std::collections::{BTreeMap, HashMap};
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::{EvalResult, Features, Series, Value};
-use model::seam::{DataVersion, QueryBudget, QueryLimits};
+use model::seam::DataVersion;
 use model::{Epoch, StepGrid, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -21,6 +22,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
 use crate::stats::CacheUse;
+use cost::{Cost, CostLimits};
 
 /// How long an entry is kept without being used, once its tenant stores another.
 const MAX_IDLE: Duration = Duration::from_secs(3600);
@@ -59,34 +61,9 @@ pub(crate) struct Key {
     pub(crate) spans_regions: bool,
     /// The version of the shard map, or of the list of regions.
     pub(crate) epoch: Epoch,
-    /// Whether [`Cost::series`] includes the series of other nodes.
-    pub(crate) counts_series: bool,
-}
-
-/// An upper estimate of what a query would use without the cache, so that the same limits apply.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Cost {
-    samples: u64,
-    series: u64,
-    peak_bytes: u64,
-}
-
-impl Cost {
-    /// Returns this cost plus that of the steps which were evaluated under `budget`.
-    pub(crate) fn add_usage_of(self, budget: &QueryBudget) -> Self {
-        Self {
-            samples: self.samples.saturating_add(budget.samples_read()),
-            series: self.series.saturating_add(budget.series_read()),
-            peak_bytes: self.peak_bytes.max(budget.peak_bytes()),
-        }
-    }
-
-    pub(crate) fn is_within(self, limits: QueryLimits) -> bool {
-        let fits = |used: u64, limit: u64| limit == 0 || used <= limit;
-        fits(self.samples, limits.samples)
-            && fits(self.series, limits.series)
-            && fits(self.peak_bytes, limits.memory_bytes)
-    }
+    /// A query is evaluated again when these change, because other nodes do not report their
+    /// memory, and their series only if there is a limit.
+    pub(crate) limits: CostLimits,
 }
 
 /// A cached result.
@@ -286,7 +263,7 @@ mod tests {
             features: Features::default(),
             spans_regions: false,
             epoch: Epoch(0),
-            counts_series: false,
+            limits: CostLimits::default(),
         })
     }
 

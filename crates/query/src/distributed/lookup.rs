@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::union::distinct_metadata;
+use crate::result_cache::cost::CostLimits;
 
 /// The first byte of an encoded label or metadata lookup. It distinguishes lookups from query
 /// fragments, which begin with their encoding version, a small number.
@@ -51,7 +52,8 @@ pub(crate) enum LookupResponse {
     Strings(StringList),
     Metadata(Vec<MetricMetadata>),
     Digest(Digest),
-    Changes(SampleChanges),
+    /// With the strictest query limits of the regions that responded.
+    Changes(SampleChanges, CostLimits),
 }
 
 impl LookupRequest {
@@ -76,11 +78,12 @@ impl LookupRequest {
                 ),
                 Self::Digest(_) => LookupResponse::Digest(source.compute_label_digest(request)?),
                 Self::Changes { metrics, since } => {
-                    LookupResponse::Changes(source.sample_changes(&ChangesRequest {
+                    let changes = source.sample_changes(&ChangesRequest {
                         tenant: &request.tenant,
                         metrics: metrics.as_deref(),
                         since: &versions_from_pairs(since),
-                    })?)
+                    })?;
+                    LookupResponse::Changes(changes, CostLimits::default())
                 }
                 Self::Metadata(family) => {
                     LookupResponse::Metadata(source.metadata(&request.tenant, family.as_deref())?)
@@ -102,7 +105,7 @@ impl LookupRequest {
             Self::Names | Self::Values(_) => LookupResponse::Strings(StringList::default()),
             Self::Digest(_) => LookupResponse::Digest(Digest::default()),
             Self::Metadata(_) => LookupResponse::Metadata(Vec::new()),
-            Self::Changes { .. } => LookupResponse::Changes(SampleChanges::default()),
+            Self::Changes { .. } => LookupResponse::Changes(SampleChanges::default(), CostLimits::default()),
         }
     }
 }
@@ -142,7 +145,7 @@ impl LookupResponse {
                 .map(|text| (size_of::<&str>() + text.len()) as u64)
                 .sum(),
             Self::Metadata(entries) => entries.iter().map(metadata).sum::<usize>() as u64,
-            Self::Digest(_) | Self::Changes(_) => 0,
+            Self::Digest(_) | Self::Changes(..) => 0,
         }
     }
 
@@ -179,9 +182,9 @@ impl LookupResponse {
                 all.merge(more);
                 Self::Digest(all)
             }
-            (Self::Changes(mut all), Self::Changes(more)) => {
+            (Self::Changes(mut all, limits), Self::Changes(more, other_limits)) => {
                 all.merge(more);
-                Self::Changes(all)
+                Self::Changes(all, limits.intersect(other_limits))
             }
             // Responses to the same request always have the same variant.
             (first, _) => first,
@@ -195,7 +198,8 @@ impl LookupResponse {
             }
             Self::Strings(strings) => ResponseJson::Strings(strings.into()),
             Self::Digest(digest) => ResponseJson::Digest(digest.0.clone()),
-            Self::Changes(changes) => ResponseJson::Changes {
+            Self::Changes(changes, limits) => ResponseJson::Changes {
+ limits: *limits,
                 versions: versions_to_pairs(&changes.versions),
                 ranges: changes
                     .ranges
@@ -232,13 +236,14 @@ impl LookupResponse {
             }
             ResponseJson::Strings(strings) => Self::Strings(strings.iter().collect()),
             ResponseJson::Digest(labels) => Self::Digest(Digest(labels)),
-            ResponseJson::Changes { versions, ranges } => Self::Changes(SampleChanges {
-                versions: versions_from_pairs(&versions),
-                ranges: ranges
-                    .into_iter()
-                    .map(|(after, until)| TimeRange { after, until })
-                    .collect(),
-            }),
+            ResponseJson::Changes { versions, ranges, limits } => {
+                let ranges = ranges.into_iter();
+                let changes = SampleChanges {
+                    versions: versions_from_pairs(&versions),
+                    ranges: ranges.map(|(after, until)| TimeRange { after, until }).collect(),
+                };
+                Self::Changes(changes, limits)
+            }
             ResponseJson::Metadata(entries) => Self::Metadata(
                 entries
                     .into_iter()
@@ -282,6 +287,7 @@ enum ResponseJson {
     Changes {
         versions: Vec<(u64, u64)>,
         ranges: Vec<(i64, i64)>,
+        limits: CostLimits,
     },
 }
 

@@ -11,6 +11,7 @@ use engine::distribute::Fragment;
 use model::{Failure, TenantId, TimeRange};
 
 use super::missing_regions::Warnings;
+use super::view::View;
 use crate::distributed::candidates::{SelectorScope, candidate_shards_for_selectors};
 use crate::distributed::fan_out::{FanOut, FanOutRequest, NodeShards, merge_partial_query_results};
 use crate::distributed::lookup::{LOOKUP_TAG, Lookup, LookupRequest, LookupResponse};
@@ -88,6 +89,7 @@ impl Frontend {
             self.record_metrics_read_by_expr(&options.tenant, &expr);
         }
 
+        let view = View::new(self, &options.tenant, fragment.extra_label.as_ref());
         let mut limits = self.expression_limits(&options.tenant);
         if fragment.counts_series && !limits.query.counts_series() {
             // The nodes of this region report their series only to a query with a limit.
@@ -100,7 +102,7 @@ impl Frontend {
         loop {
             let result = call
                 .run_cancellable_query_attempt(
-                    self.gather_and_merge_partial_results(&call, &fragment, warnings),
+                    self.gather_and_merge_partial_results(&call, &fragment, view, warnings),
                 )
                 .await;
             if let Some(result) = call.finish_query_or_await_restart(result).await {
@@ -113,6 +115,7 @@ impl Frontend {
         &self,
         call: &CallContext,
         fragment: &Fragment,
+        view: View,
         warnings: &Warnings,
     ) -> Result<Vec<u8>, QueryError> {
         let mut context = fragment.eval_context(Arc::clone(&call.budget));
@@ -159,6 +162,7 @@ impl Frontend {
                     .unwrap_or_default(),
             );
             account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
+            view.export_read_versions(&mut context.budget.read_versions());
             Ok(fragment.encode_response(&merged, &context.budget))
         };
         self.query_fragment_permit_pool()
@@ -173,7 +177,7 @@ impl Frontend {
         warnings: &Warnings,
     ) -> Result<Vec<u8>, QueryError> {
         let Lookup {
-            request: lookup_request,
+            request: mut lookup_request,
             read_level,
             deadline,
             selectors,
@@ -187,6 +191,8 @@ impl Frontend {
             read_level,
             ..options
         };
+        let view = View::new(self, &options.tenant, label.as_ref());
+        view.import_request(&mut lookup_request);
         let mut call = self
             .begin_query_tracking(
                 "region",
@@ -218,7 +224,10 @@ impl Frontend {
                             )
                             .encode()?);
                         }
-                        (Some(found), _) => return Ok(found.encode()?),
+                        (Some(mut found), _) => {
+                            view.export_response(&mut found);
+                            return Ok(found.encode()?);
+                        }
                         (None, _) => {}
                     }
                 }

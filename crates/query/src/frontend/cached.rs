@@ -19,7 +19,8 @@ use crate::distributed::fan_out::{FanOut, are_all_shards_local, is_cross_region_
 use crate::distributed::lookup::{LookupRequest, LookupResponse, versions_to_pairs};
 use crate::error::QueryError;
 use crate::result_cache::steps::FreshSteps;
-use crate::result_cache::{Cost, Entry, Key, StepsKey, result_memory_bytes};
+use crate::result_cache::cost::{Cost, CostLimits};
+use crate::result_cache::{Entry, Key, StepsKey, result_memory_bytes};
 use crate::stats::{CacheStatus, CacheUse, QueryStats};
 
 /// The number of samples from which an instant query is cached. Few are ever repeated, and asking
@@ -35,7 +36,7 @@ const REGION_CHANGES_TIMEOUT: Duration = Duration::from_secs(2);
 type Reason = &'static str;
 
 const MAY_EXCEED_LIMIT: Reason = "the query may exceed a limit";
-const OTHER_REPLICA: Reason = "another replica serves a shard, or one has restarted";
+const OTHER_REPLICA: Reason = "another replica serves a shard, one has restarted, or a region's settings have changed";
 
 /// A request that may use the cache.
 struct CachedQuery<'a> {
@@ -55,6 +56,8 @@ struct Reuse {
     /// The shards' versions, up to which the reused steps are unchanged.
     versions: Vec<DataVersion>,
     fresh: FreshSteps,
+    /// The limits of this node and of the regions.
+    limits: CostLimits,
 }
 
 impl Reuse {
@@ -87,6 +90,7 @@ impl CachedQuery<'_> {
         &self,
         entry: &Entry,
         changes: &[TimeRange],
+        limits: CostLimits,
     ) -> Result<FreshSteps, Reason> {
         let QueryTimes { grid, end_ms, .. } = self.times;
         if self.independence.is_err() {
@@ -103,7 +107,9 @@ impl CachedQuery<'_> {
 
         let scopes = self.selector_scopes(StepGrid::for_instant_query(0), 0);
         let windows: Vec<TimeRange> = scopes.iter().map(|scope| scope.range).collect();
-        let mut fresh = FreshSteps::select(grid, entry.grid, &windows, changes);
+        // A full evaluation counts the samples between steps too.
+        let margin = usize::from(limits.limits_reads());
+        let mut fresh = FreshSteps::select(grid, entry.grid, &windows, changes, margin);
         // Only an evaluation can show that the remaining steps have the same annotations.
         if entry.grid != grid && !entry.result.annotations.is_empty() {
             fresh.ensure_not_empty();
@@ -248,7 +254,7 @@ impl Frontend {
             features: context.features,
             spans_regions: is_cross_region_reader(self.shard_reader()),
             epoch: self.shard_reader.shard_map_epoch(),
-            counts_series: call.limits.query.counts_series(),
+            limits: call.limits.query.into(),
         };
         Ok(CachedQuery {
             call,
@@ -291,13 +297,13 @@ impl Frontend {
         let (result, mut stats) = self
             .evaluate_steps(call, expr, times, times, options)
             .await?;
-        let cost = Cost::default().add_usage_of(budget);
+        let cost = Cost::of_full_evaluation(times.grid.count, budget);
         let (result, stored) = match query.recorded_versions() {
             None => (result, Err("a region or node cannot report changes")),
             Some(_) if times.is_instant && stats.samples < MIN_INSTANT_QUERY_SAMPLES => {
                 (result, Err("the query is too small to cache"))
             }
-            Some(versions) => self.store_result(query, result, versions, cost).await?,
+            Some(versions) => self.store_result(query, result, versions, cost).await,
         };
         if stored.is_err() {
             self.inner.result_cache.remove(&call.tenant, &query.key);
@@ -317,9 +323,6 @@ impl Frontend {
             let no_entry = "no earlier request had this query, step and alignment";
             return Ok(Err(query.independence.err().unwrap_or(no_entry)));
         };
-        if !entry.cost.is_within(query.call.limits.query) {
-            return Ok(Err(MAY_EXCEED_LIMIT));
-        }
 
         let changes = self.request_sample_changes(query, &entry.versions);
         let changes = if query.key.spans_regions {
@@ -338,33 +341,37 @@ impl Frontend {
                 changes => changes.ok().flatten(),
             }
         };
-        let Some(SampleChanges {
-            mut versions,
-            ranges,
-        }) = changes
-        else {
+        let Some((changes, region_limits)) = changes else {
             return Ok(Err("a region or node did not report its changes"));
         };
 
+        let limits = query.key.limits.intersect(region_limits);
+        if limits.series != 0 && query.key.limits.series == 0 {
+            return Ok(Err("a region has max_query_series, but this node does not"));
+        } else if !entry.cost.is_within(limits, query.times.grid.count) {
+            return Ok(Err(MAY_EXCEED_LIMIT));
+        }
+        let mut versions = changes.versions;
         versions.sort_unstable();
         if !are_same_replicas(&versions, &entry.versions) {
             return Ok(Err(OTHER_REPLICA));
         }
-        let fresh = query.select_fresh_steps(&entry, &ranges);
+        let fresh = query.select_fresh_steps(&entry, &changes.ranges, limits);
         Ok(fresh.map(|fresh| Reuse {
             entry,
             versions,
             fresh,
+            limits,
         }))
     }
 
-    /// Asks the query's shards or regions what has changed `since`. Returns `None` if the shard map
-    /// has changed meanwhile.
+    /// Asks the query's shards or regions what has changed `since`, and the regions for their
+    /// limits. Returns `None` if the shard map has changed meanwhile.
     async fn request_sample_changes(
         &self,
         query: &CachedQuery<'_>,
         since: &[DataVersion],
-    ) -> Result<Option<SampleChanges>, QueryError> {
+    ) -> Result<Option<(SampleChanges, CostLimits)>, QueryError> {
         let call = query.call;
         let scopes = query.selector_scopes(query.times.grid, query.times.end_ms);
         let metrics = selected_metric_names(&scopes);
@@ -378,7 +385,7 @@ impl Frontend {
                 metrics: metrics.as_deref(),
                 since,
             };
-            return Ok(Some(source.sample_changes(&request)?));
+            return Ok(Some((source.sample_changes(&request)?, CostLimits::default())));
         }
 
         // A failure of this request must not omit a region from the query's result.
@@ -397,7 +404,7 @@ impl Frontend {
             groups,
         );
         Ok(match response.await? {
-            Some(LookupResponse::Changes(changes)) => Some(changes),
+            Some(LookupResponse::Changes(changes, limits)) => Some((changes, limits)),
             _ => None,
         })
     }
@@ -422,6 +429,7 @@ impl Frontend {
             entry,
             versions,
             fresh,
+            limits,
         } = reuse;
 
         if fresh.is_empty() && entry.grid == times.grid {
@@ -460,7 +468,7 @@ impl Frontend {
         }
 
         let cost = entry.cost.add_usage_of(&call.budget);
-        if !cost.is_within(call.limits.query) {
+        if !cost.is_within(limits, times.grid.count) {
             return Ok(Err(MAY_EXCEED_LIMIT));
         }
         let reused_times = fresh.reused_times();
@@ -481,7 +489,7 @@ impl Frontend {
             .copy_result(call, entry.result_bytes + fresh_bytes, join)
             .await?;
         call.budget.release_memory(fresh_bytes);
-        let (result, _) = self.store_result(query, result, versions, cost).await?;
+        let (result, _) = self.store_result(query, result, versions, cost).await;
         Ok(Ok((result, stats)))
     }
 
@@ -492,17 +500,22 @@ impl Frontend {
         result: EvalResult,
         versions: Vec<DataVersion>,
         cost: Cost,
-    ) -> Result<(EvalResult, Result<(), Reason>), QueryError> {
+    ) -> (EvalResult, Result<(), Reason>) {
         let cache = &self.inner.result_cache;
         let result_bytes = result_memory_bytes(&result);
         if !cache.has_room_for_result(result_bytes) {
-            return Ok((
-                result,
-                Err("the result exceeds an eighth of --query.cache-size"),
-            ));
+            let reason = "the result exceeds an eighth of --query.cache-size";
+            return (result, Err(reason));
         }
-        let copy = move || Ok((Arc::new(result.clone()), result));
-        let (copy, result) = self.run_copy(query.call, result_bytes, copy).await?;
+        let result = Arc::new(result);
+        let original = Arc::clone(&result);
+        let copy = move || Ok(Arc::new((*original).clone()));
+        // The query has succeeded, so it must not fail for want of a permit.
+        let copy = self.run_copy(query.call, result_bytes, copy).await;
+        let result = Arc::unwrap_or_clone(result);
+        let Ok(copy) = copy else {
+            return (result, Err("the node is too busy to copy the result"));
+        };
         let entry = Entry {
             grid: query.times.grid,
             result: copy,
@@ -511,7 +524,7 @@ impl Frontend {
             cost,
         };
         cache.insert(&query.call.tenant, &query.key, entry);
-        Ok((result, Ok(())))
+        (result, Ok(()))
     }
 
     /// Runs `build`, which copies about `bytes` into the query's result, and charges these to the

@@ -21,12 +21,13 @@ pub(crate) struct FreshSteps {
 impl FreshSteps {
     /// Returns the steps of `grid` that `cached` lacks or that a sample in `changes` may affect.
     /// The step at time 0 would read the samples in `windows`. Both grids must have the same step
-    /// and phase.
+    /// and phase. `margin` more steps are selected on each side.
     pub(crate) fn select(
         grid: StepGrid,
         cached: StepGrid,
         windows: &[TimeRange],
         changes: &[TimeRange],
+        margin: usize,
     ) -> Self {
         let steps_up_to = |time: i128| {
             let count = (time - i128::from(grid.start)).div_euclid(grid.step.into()) + 1;
@@ -45,6 +46,9 @@ impl FreshSteps {
 
         let mut ranges = unordered;
         ranges.retain(|range| !range.is_empty());
+        for range in &mut ranges {
+            *range = range.start.saturating_sub(margin)..(range.end + margin).min(grid.count);
+        }
         ranges.sort_unstable_by_key(|range| range.start);
         ranges.dedup_by(|next, kept| {
             let is_joined = next.start <= kept.end;
@@ -180,7 +184,7 @@ mod tests {
         };
         for changed in -60..120 {
             let change = TimeRange::from_inclusive_bounds(changed, changed);
-            let fresh = FreshSteps::select(grid, cached, &[window], &[change]);
+            let fresh = FreshSteps::select(grid, cached, &[window], &[change], 0);
             for time in (0..grid.count).map(|step| grid.time_at_step(step)) {
                 let is_reused = fresh
                     .reused_times()
@@ -194,7 +198,7 @@ mod tests {
                 );
             }
         }
-        let fresh = FreshSteps::select(grid, cached, &[window], &[TimeRange::ALL]);
+        let fresh = FreshSteps::select(grid, cached, &[window], &[TimeRange::ALL], 0);
         assert_eq!(fresh.reused_count(), 0);
     }
 }

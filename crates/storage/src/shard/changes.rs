@@ -3,7 +3,8 @@
 //!
 //! Changes accumulate in an open period, which ends when a query takes the version. Without
 //! queries there is only that period. Timely samples affect only the last steps of any query, so
-//! they are tracked for the whole shard, at no cost per sample. Late samples are tracked by metric.
+//! they are tracked for the whole shard, at no cost per sample. Late samples and deletions are
+//! tracked by metric.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -12,7 +13,7 @@ use model::TimeRange;
 use model::seam::{ChangesRequest, DataVersion, SampleChanges};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::head::Head;
+use crate::head::{Head, Tombstone};
 use crate::head::slots::{iter_set_bits, set_bit};
 use crate::head::source::NO_SERIES;
 
@@ -20,13 +21,15 @@ use crate::head::source::NO_SERIES;
 const LATE_AFTER_MS: i64 = 60_000;
 /// The number of periods above which two are merged.
 const MAX_PERIODS: usize = 32;
-/// The number of metrics in all periods above which the oldest period stops telling them apart.
+/// The number of metrics that all periods together tell apart.
 const MAX_METRICS: usize = 16_384;
+/// The number of series in a deletion above which their metric names are not looked up.
+const MAX_NAMED_DELETED_SERIES: usize = 20_000;
 
 /// A hash of a tenant or metric name. A collision only makes a query evaluate more steps.
 type NameHash = u32;
 
-/// The cached hash of a series whose metric name is not known. No name has this hash.
+/// Stands for a metric name that is not known, and so for all of a tenant's. No name has this hash.
 const UNKNOWN_NAME: NameHash = 0;
 
 fn hash_name(name: &str) -> NameHash {
@@ -59,8 +62,9 @@ impl Cover {
 #[derive(Debug, Default)]
 pub(crate) struct EntryChanges {
     timely: Cover,
-    /// Deletions and changes of the retention, which may concern any metric.
+    /// Changes of the retention, which may concern any metric.
     removed: Cover,
+    pub(in crate::shard) deletion: Option<Tombstone>,
     /// The source, timestamp and number of `late_slots` of each row of late samples.
     late_rows: Vec<(u32, i64, usize)>,
     late_slots: Vec<u32>,
@@ -98,7 +102,7 @@ struct Period {
     end: u64,
     timely: Cover,
     any_metric: Cover,
-    /// The late samples by tenant and metric name.
+    /// The late and the deleted samples by tenant and metric name.
     by_metric: HashMap<(NameHash, NameHash), Cover>,
 }
 
@@ -107,18 +111,44 @@ impl Period {
         self.end = later.end;
         self.timely.add_cover(later.timely);
         self.any_metric.add_cover(later.any_metric);
-        if self.by_metric.len() < later.by_metric.len() {
-            std::mem::swap(&mut self.by_metric, &mut later.by_metric);
+        self.add_metric_changes(later.by_metric);
+    }
+
+    fn add_metric_changes(&mut self, mut more: HashMap<(NameHash, NameHash), Cover>) {
+        if self.by_metric.len() < more.len() {
+            std::mem::swap(&mut self.by_metric, &mut more);
         }
-        for (metric, cover) in later.by_metric {
+        for (metric, cover) in more {
             self.by_metric.entry(metric).or_default().add_cover(cover);
         }
     }
 
-    fn forget_metric_names(&mut self) {
-        for cover in std::mem::take(&mut self.by_metric).into_values() {
-            self.any_metric.add_cover(cover);
+    /// Tells only tenants apart if there are too many metrics.
+    fn limit_metric_names(&mut self) {
+        if self.by_metric.len() <= MAX_METRICS {
+            return;
         }
+        for ((tenant, _), cover) in std::mem::take(&mut self.by_metric) {
+            let all_metrics = self.by_metric.entry((tenant, UNKNOWN_NAME));
+            all_metrics.or_default().add_cover(cover);
+        }
+    }
+
+    fn record_deletion(&mut self, deletion: &Tombstone, head: &Head) {
+        let refs = deletion.series_refs();
+        for reference in refs {
+            let Some(series) = head.series.find_any_by_ref(*reference) else {
+                return self.any_metric.add_range(deletion.range);
+            };
+            let tenant = &head.tenants[head.series.tenant_number(series) as usize];
+            let metric = match refs.len() {
+                ..=MAX_NAMED_DELETED_SERIES => hash_name(head.series_labels(series).metric_name()),
+                _ => UNKNOWN_NAME,
+            };
+            let cover = self.by_metric.entry((hash_name(tenant.as_str()), metric));
+            cover.or_default().add_range(deletion.range);
+        }
+        self.limit_metric_names();
     }
 
     fn changed_ranges(&self, tenants: &[NameHash], metrics: Option<&[NameHash]>) -> Vec<TimeRange> {
@@ -126,7 +156,10 @@ impl Period {
         match metrics {
             Some(metrics) => tenants
                 .iter()
-                .flat_map(|tenant| metrics.iter().map(|metric| (*tenant, *metric)))
+                .flat_map(|tenant| {
+                    let names = metrics.iter().chain(&[UNKNOWN_NAME]);
+                    names.map(|metric| (*tenant, *metric))
+                })
                 .filter_map(|key| self.by_metric.get(&key))
                 .for_each(|cover| late.add_cover(*cover)),
             None => (self.by_metric.iter())
@@ -182,6 +215,10 @@ impl ChangeHistory {
     pub(super) fn record_entry(&mut self, entry: &mut EntryChanges, head: &Head) {
         if entry.timely.0.is_some() || entry.removed.0.is_some() || !entry.late_rows.is_empty() {
             self.version.sequence += 1;
+        }
+        if let Some(deletion) = entry.deletion.take() {
+            self.version.sequence += 1;
+            self.open.record_deletion(&deletion, head);
         }
         self.open
             .timely
@@ -247,9 +284,7 @@ impl ChangeHistory {
             }
             late.written_slots.clear();
         }
-        if self.open.by_metric.len() > MAX_METRICS {
-            self.open.forget_metric_names();
-        }
+        self.open.limit_metric_names();
     }
 
     /// Returns the current version. Later changes are tracked apart from earlier ones.
@@ -264,18 +299,23 @@ impl ChangeHistory {
             self.merge_two_periods();
         }
 
-        let mut metrics: usize = self
-            .periods
-            .iter()
-            .map(|period| period.by_metric.len())
-            .sum();
-        for period in &mut self.periods {
-            if metrics > MAX_METRICS {
-                metrics -= period.by_metric.len();
-                period.forget_metric_names();
-            }
-        }
+        self.limit_metrics_of_all_periods();
         self.version
+    }
+
+    /// Moves the metrics of the oldest periods to later ones, which mostly have the same, until
+    /// they fit. A change that is reported as later than it was only causes an evaluation.
+    fn limit_metrics_of_all_periods(&mut self) {
+        let count_metrics =
+            |periods: &[Period]| -> usize { periods.iter().map(|p| p.by_metric.len()).sum() };
+        for later in 1..self.periods.len() {
+            if count_metrics(&self.periods) <= MAX_METRICS {
+                return;
+            }
+            let moved = std::mem::take(&mut self.periods[later - 1].by_metric);
+            self.periods[later].add_metric_changes(moved);
+            self.periods[later].limit_metric_names();
+        }
     }
 
     /// Merges the adjacent periods that are shortest for their age. A version between them then
@@ -367,5 +407,38 @@ mod tests {
             );
         }
         assert_eq!(history.periods.len(), MAX_PERIODS);
+    }
+
+    #[test]
+    fn late_samples_of_many_metrics_affect_no_other_tenant_and_stay_bounded() {
+        let [lagging, other] = ["lagging", "other"].map(|name| TenantId::new(name).unwrap());
+        for (names, affects_own_tenant) in [(1500, false), (2 * MAX_METRICS, true)] {
+            let mut history = ChangeHistory::default();
+            let since = [history.take_version()];
+            for timestamp in 0..40 {
+                for name in 0..names {
+                    let key = (hash_name(lagging.as_str()), hash_name(&name.to_string()));
+                    let cover = history.open.by_metric.entry(key).or_default();
+                    cover.add_timestamp(timestamp);
+                }
+                history.version.sequence += 1;
+                history.take_version();
+                let kept = history.periods.iter().map(|period| period.by_metric.len());
+                assert!(kept.sum::<usize>() <= MAX_METRICS);
+            }
+
+            let mut changed_ranges = |tenant, metric: &str| {
+                let request = ChangesRequest {
+                    tenant,
+                    metrics: Some(&[metric.to_owned()]),
+                    since: &since,
+                };
+                history.changes_since(&request).ranges
+            };
+            let all = [TimeRange::from_inclusive_bounds(0, 39)];
+            assert_eq!(changed_ranges(&lagging, "7"), all);
+            assert_eq!(changed_ranges(&lagging, "m") == all, affects_own_tenant);
+            assert_eq!(changed_ranges(&other, "7"), []);
+        }
     }
 }

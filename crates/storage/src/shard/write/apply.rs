@@ -82,8 +82,8 @@ pub(crate) fn apply_log_entry(
             } => {
                 refs.append(&mut scratch.expired_refs);
                 if !refs.is_empty() && !is_sample_replacement_end_marker(&refs) {
-                    scratch.changes.add_removal(TimeRange { after, until });
                     head.delete_samples(index, refs, TimeRange { after, until });
+                    scratch.changes.deletion = head.tombstones.last().cloned();
                 }
             }
             Decision::Retention { floor } => {
