@@ -467,7 +467,11 @@ fn start_node_with_series(count: usize) -> Result<(ReloadableNode, i64)> {
     let start_s = SystemClock::new().now_ms() / 1000 - 3300;
     for tenant in ["a", "b"] {
         let series = (0..count).map(|number| {
-            let labels = [("__name__", "m"), ("owner", tenant), ("n", &number.to_string())];
+            let labels = [
+                ("__name__", "m"),
+                ("owner", tenant),
+                ("n", &number.to_string()),
+            ];
             (0..300).fold(Series::from_labels(&labels), |series, scrape| {
                 series.with_float((start_s + 10 * scrape) * 1000, 1.0)
             })
@@ -507,10 +511,14 @@ fn a_growing_range_fails_at_the_same_limit_as_without_the_cache() -> Result<()> 
     let frontend = ReloadableNode::start("--role=query", &config)?;
     let path = |query: &str, steps: i64, step_s: i64| {
         let end_s = start_s + (steps - 1) * step_s;
-        format!("query_range?query={query}&start={start_s}&end={end_s}&step={step_s}&lookback_delta=20s")
+        format!(
+            "query_range?query={query}&start={start_s}&end={end_s}&step={step_s}&lookback_delta=20s"
+        )
     };
     let expect_reuse_then_failure = |node: &Node, paths: &[String]| -> Result<()> {
-        let usages = paths.iter().map(|path| compare_with_uncached(node, "a", path));
+        let usages = paths
+            .iter()
+            .map(|path| compare_with_uncached(node, "a", path));
         let usages = usages.collect::<Result<Vec<_>>>()?;
         ensure!(
             usages[1]["result"] == "partial" && usages[usages.len() - 1].is_null(),
@@ -528,7 +536,12 @@ fn a_growing_range_fails_at_the_same_limit_as_without_the_cache() -> Result<()> 
     let paths = [256, 257, 300, 400, 500].map(|steps| path("quantile(0.5,m)", steps, 5));
     store.reload(&json!({}))?;
     let uncached = format!("/api/v1/{}&nocache=1&stats=true", paths[0]);
-    let (_, body) = (store.node.client()).fetch_status_and_body("GET", &uncached, &[("X-Scope-OrgID", "a")], &[])?;
+    let (_, body) = (store.node.client()).fetch_status_and_body(
+        "GET",
+        &uncached,
+        &[("X-Scope-OrgID", "a")],
+        &[],
+    )?;
     let response: Value = serde_json::from_slice(&body)?;
     let peak_bytes = response["data"]["stats"]["isobar"]["peakBytes"].as_u64();
     let limit = format!("{}KiB", peak_bytes.context("peakBytes")? * 5 / 4 / 1024);

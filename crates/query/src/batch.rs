@@ -3,8 +3,10 @@
 //!
 //! The overhead of a query (confirming each shard's leader, a thread, an entry among the active
 //! queries) is paid once per batch, also on the other nodes that serve its shards ([`distributed`]).
+//! Expressions that do not finish within a [`time_slice`] run as separate queries.
 
 mod distributed;
+pub(crate) mod time_slice;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +15,11 @@ use engine::{EvalContext, Value};
 use futures::future::join_all;
 use model::seam::{QueryBudget, SeriesSource};
 use model::{ShardId, StepGrid};
+use promql::ast::Expr;
 use tokio::time::Instant;
 
 use self::distributed::LocatedBatch;
+use self::time_slice::evaluate_within_time_slice;
 use crate::distributed::candidates::{self, SelectorScope};
 use crate::distributed::fan_out::{are_all_shards_local, is_cross_region_reader};
 use crate::distributed::snapshot;
@@ -28,7 +32,14 @@ use crate::select_cache::{CachingSource, SelectCache};
 /// The result of one expression of a batch, and the duration of its evaluation.
 pub type TimedResult = (Result<Value, QueryError>, Duration);
 
-/// Cancels the evaluations of a batch on drop, when the caller has disconnected or timed out.
+/// An expression whose shards are all local, with their snapshots and its own budget.
+type LocalExpr = (
+    (Result<Expr, QueryError>, CachingSource<ShardUnion>),
+    (Arc<QueryBudget>, Arc<Account>),
+);
+
+/// Cancels the evaluations of a batch on drop: when the caller has disconnected, or the time slice
+/// has ended.
 pub(crate) struct CancelOnDrop(Vec<Arc<QueryBudget>>);
 
 impl CancelOnDrop {
@@ -161,7 +172,12 @@ impl Frontend {
                 epoch,
                 context: &context,
             };
-            let run = self.evaluate_batch_across_nodes(&call, &batch);
+            let run = async {
+                // The separate queries have the whole timeout again.
+                let run = self.evaluate_batch_across_nodes(&call, &batch);
+                let limited = tokio::time::timeout(call.limits.timeout / 4, run).await;
+                limited.unwrap_or_else(|_| Ok(no_results(texts.len())))
+            };
             return match call.run_cancellable_query_attempt(run).await {
                 Err(error) if !matches!(error, QueryError::Cancelled(_)) => {
                     tracing::debug!(%error, "repeating all expressions of a batch separately");
@@ -215,38 +231,29 @@ impl Frontend {
 
             let metrics = inner.metrics.clone();
             let usage = Arc::clone(&inner.tenant_usage);
-            let work = move || {
-                let evaluate_one = |expr: Result<_, QueryError>,
-                                    source: CachingSource<ShardUnion>,
-                                    budget: Arc<QueryBudget>,
-                                    account: Arc<Account>| {
-                    let started = Instant::now();
-                    let context = EvalContext {
-                        budget: Arc::clone(&budget),
-                        ..context.clone()
-                    };
-                    let value = expr.and_then(|expr| {
-                        let result = engine::evaluate_promql_query(&expr, grid, &source, &context)
-                            .map_err(model::Failure::from)?;
-                        budget.check_read_limits()?;
-                        account.reserve_memory_for_query_result(budget.used_bytes())?;
-                        Ok(result.value)
-                    });
-                    metrics.samples.inc_by(budget.samples_read());
-                    usage.count_query(&context.tenant, budget.samples_read(), started.elapsed());
-                    (value, started.elapsed())
+            let evaluate = move |((expr, source), (budget, account)): LocalExpr| {
+                let started = Instant::now();
+                let context = EvalContext {
+                    budget: Arc::clone(&budget),
+                    ..context.clone()
                 };
-
-                let inputs = exprs.into_iter().zip(sources).zip(budgets);
-                Ok(inputs
-                    .map(|((expr, source), (budget, account))| {
-                        Some(evaluate_one(expr, source, budget, account))
-                    })
-                    .collect())
+                let value = expr.and_then(|expr| {
+                    let result = engine::evaluate_promql_query(&expr, grid, &source, &context)
+                        .map_err(model::Failure::from)?;
+                    budget.check_read_limits()?;
+                    account.reserve_memory_for_query_result(budget.used_bytes())?;
+                    Ok(result.value)
+                });
+                metrics.samples.inc_by(budget.samples_read());
+                usage.count_query(&context.tenant, budget.samples_read(), started.elapsed());
+                Some((value, started.elapsed()))
             };
-            self.evaluation_permit_pool()
-                .run_on_compute_thread(permit, call.deadline, &call.budget, work)
-                .await
+
+            let inputs = exprs.into_iter().zip(sources).zip(budgets).collect();
+            let permit = (self.evaluation_permit_pool(), permit);
+            let mut results = evaluate_within_time_slice(permit, &call, inputs, evaluate).await?;
+            results.resize_with(texts.len(), || None);
+            Ok(results)
         };
         call.run_cancellable_query_attempt(run).await
     }

@@ -337,6 +337,30 @@ async fn only_the_failing_rule_of_a_batch_is_repeated() {
 }
 
 #[tokio::test]
+async fn only_the_slow_rule_of_a_batch_times_out() {
+    let config = Config {
+        timeout: std::time::Duration::from_secs(3),
+        ..Config::default()
+    };
+    let slow =
+        "max_over_time(quantile_over_time(0.5, vector(time())[2h:1s])[2d:1s]) + sum(c_total)";
+    for count in [0, 3] {
+        let nodes = build_test_query_cluster(count, false, &config);
+        let texts = ["sum(c_total)", slow, "count(c_total)"];
+        let results = nodes.frontends[0]
+            .instant_query_batch(&texts, 900_000, &default_query_options())
+            .await;
+        assert!(
+            matches!(
+                results[..],
+                [(Ok(_), _), (Err(QueryError::Timeout(_)), _), (Ok(_), _)]
+            ),
+            "{results:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn rule_batch_falls_back_for_failing_nodes_old_nodes_and_overlapping_shards() {
     let count = QUERIES.len() as u32;
     let nodes = build_test_query_cluster(3, false, &Config::default());

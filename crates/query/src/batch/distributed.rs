@@ -17,7 +17,8 @@ use model::{Epoch, Failure, NodeId, ShardId, StepGrid};
 use promql::ast::Expr;
 use tokio::time::Instant;
 
-use super::{CancelOnDrop, TimedResult};
+use super::time_slice::evaluate_within_time_slice;
+use super::{CancelOnDrop, TimedResult, no_results};
 use crate::distributed::fan_out::{
     FanOutRequest, FanOutResponse, NodeShards, merge_partial_query_results,
 };
@@ -89,32 +90,27 @@ impl Frontend {
 
         let shared_time =
             started.elapsed() / u32::try_from(planned.len().max(1)).unwrap_or(u32::MAX);
-        let mut results: Vec<Option<TimedResult>> = batch.exprs.iter().map(|_| None).collect();
         let batch_budget = Arc::clone(&call.budget);
         let metrics = inner.metrics.clone();
         let usage = Arc::clone(&inner.tenant_usage);
-        let work = move || {
-            for expr in planned {
-                let started = Instant::now();
-                let (position, context) = (expr.position, expr.context.clone());
-                match expr.merge_and_evaluate(&snapshots, &batch_budget) {
-                    Ok(value) => {
-                        let duration = shared_time + started.elapsed();
-                        let samples = context.budget.samples_read();
-                        metrics.samples.inc_by(samples);
-                        usage.count_query(&context.tenant, samples, duration);
-                        results[position] = Some((Ok(value), duration));
-                    }
-                    Err(error) => {
-                        tracing::debug!(%error, "repeating an expression of a batch separately");
-                    }
-                }
-            }
-            Ok(results)
+        let evaluate = move |expr: PlannedExpr| {
+            let started = Instant::now();
+            let (position, context) = (expr.position, expr.context.clone());
+            let value = expr
+                .merge_and_evaluate(&snapshots, &batch_budget)
+                .inspect_err(|error| tracing::debug!(%error, "repeating an expression of a batch separately"))
+                .ok()?;
+            let duration = shared_time + started.elapsed();
+            let samples = context.budget.samples_read();
+            metrics.samples.inc_by(samples);
+            usage.count_query(&context.tenant, samples, duration);
+            Some((position, value, duration))
         };
-        let results = pool
-            .run_on_compute_thread(permit, call.deadline, &call.budget, work)
-            .await?;
+        let finished = evaluate_within_time_slice((pool, permit), call, planned, evaluate).await?;
+        let mut results = no_results(batch.exprs.len());
+        for (position, value, duration) in finished.into_iter().flatten() {
+            results[position] = Some((Ok(value), duration));
+        }
 
         for (expr, result) in batch.exprs.iter().zip(&results) {
             if let (Ok(expr), Some(_)) = (expr, result) {

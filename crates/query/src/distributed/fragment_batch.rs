@@ -20,6 +20,7 @@ use model::{Code, Failure, NodeId, ShardId};
 use super::runner::Leaf;
 use super::snapshot::{self, ShardSnapshots};
 use crate::batch::CancelOnDrop;
+use crate::batch::time_slice::evaluate_within_time_slice;
 use crate::frontend::Options;
 use crate::memory::Account;
 
@@ -101,17 +102,22 @@ impl Leaf {
                 .collect();
             let _cancel_on_drop = CancelOnDrop::for_budgets(&budgets);
             let response_budget = Arc::clone(&call.budget);
-            let work = move || {
-                let mut response = Vec::new();
-                for (fragment, (budget, account)) in fragments.iter().zip(budgets) {
-                    let result = evaluate_fragment(fragment, &snapshots, budget, &account)
-                        .and_then(|partial| charge_memory_for_partial(&response_budget, partial));
-                    encode_result(&mut response, result.map_err(|failure| failure.message));
-                }
-                Ok(response)
+            let evaluate = move |(fragment, (budget, account)): (Fragment, (_, Arc<Account>))| {
+                evaluate_fragment(&fragment, &snapshots, budget, &account)
+                    .and_then(|partial| charge_memory_for_partial(&response_budget, partial))
+                    .map_err(|failure| failure.message)
             };
-            pool.run_on_compute_thread(permit, call.deadline, &call.budget, work)
-                .await
+            let count = fragments.len();
+            let inputs = fragments.into_iter().zip(budgets).collect();
+            let mut results =
+                evaluate_within_time_slice((pool, permit), &call, inputs, evaluate).await?;
+            results.resize(count, Err("the batch's time slice has ended".to_owned()));
+
+            let mut response = Vec::new();
+            for result in results {
+                encode_result(&mut response, result);
+            }
+            Ok(response)
         };
         Ok(call.run_cancellable_query_attempt(run).await?)
     }

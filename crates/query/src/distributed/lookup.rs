@@ -105,7 +105,9 @@ impl LookupRequest {
             Self::Names | Self::Values(_) => LookupResponse::Strings(StringList::default()),
             Self::Digest(_) => LookupResponse::Digest(Digest::default()),
             Self::Metadata(_) => LookupResponse::Metadata(Vec::new()),
-            Self::Changes { .. } => LookupResponse::Changes(SampleChanges::default(), CostLimits::default()),
+            Self::Changes { .. } => {
+                LookupResponse::Changes(SampleChanges::default(), CostLimits::default())
+            }
         }
     }
 }
@@ -199,7 +201,7 @@ impl LookupResponse {
             Self::Strings(strings) => ResponseJson::Strings(strings.into()),
             Self::Digest(digest) => ResponseJson::Digest(digest.0.clone()),
             Self::Changes(changes, limits) => ResponseJson::Changes {
- limits: *limits,
+                limits: *limits,
                 versions: versions_to_pairs(&changes.versions),
                 ranges: changes
                     .ranges
@@ -236,11 +238,17 @@ impl LookupResponse {
             }
             ResponseJson::Strings(strings) => Self::Strings(strings.iter().collect()),
             ResponseJson::Digest(labels) => Self::Digest(Digest(labels)),
-            ResponseJson::Changes { versions, ranges, limits } => {
+            ResponseJson::Changes {
+                versions,
+                ranges,
+                limits,
+            } => {
                 let ranges = ranges.into_iter();
                 let changes = SampleChanges {
                     versions: versions_from_pairs(&versions),
-                    ranges: ranges.map(|(after, until)| TimeRange { after, until }).collect(),
+                    ranges: ranges
+                        .map(|(after, until)| TimeRange { after, until })
+                        .collect(),
                 };
                 Self::Changes(changes, limits)
             }

@@ -21,11 +21,15 @@ pub(super) struct View {
 }
 
 impl View {
-    pub(super) fn new(node: &Frontend, tenant: &TenantId, label: Option<&(String, String)>) -> Self {
+    pub(super) fn new(
+        node: &Frontend,
+        tenant: &TenantId,
+        label: Option<&(String, String)>,
+    ) -> Self {
         let limits = CostLimits::from(node.expression_limits(tenant).query);
         // The default depends on the machine, and all nodes of a region should agree on the hash.
-        let memory_bytes =
-            Some(limits.memory_bytes).filter(|bytes| *bytes != node.node_limits().query.memory_bytes);
+        let memory_bytes = Some(limits.memory_bytes)
+            .filter(|bytes| *bytes != node.node_limits().query.memory_bytes);
         let settings = (tenant, label, limits.samples, limits.series, memory_bytes);
         let hash = xxh3_64(format!("{settings:?}").as_bytes());
         Self { hash, limits }

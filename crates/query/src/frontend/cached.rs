@@ -18,8 +18,8 @@ use crate::distributed::candidates::{SelectorScope, selector_matchers_and_time_r
 use crate::distributed::fan_out::{FanOut, are_all_shards_local, is_cross_region_reader};
 use crate::distributed::lookup::{LookupRequest, LookupResponse, versions_to_pairs};
 use crate::error::QueryError;
-use crate::result_cache::steps::FreshSteps;
 use crate::result_cache::cost::{Cost, CostLimits};
+use crate::result_cache::steps::FreshSteps;
 use crate::result_cache::{Entry, Key, StepsKey, result_memory_bytes};
 use crate::stats::{CacheStatus, CacheUse, QueryStats};
 
@@ -36,7 +36,8 @@ const REGION_CHANGES_TIMEOUT: Duration = Duration::from_secs(2);
 type Reason = &'static str;
 
 const MAY_EXCEED_LIMIT: Reason = "the query may exceed a limit";
-const OTHER_REPLICA: Reason = "another replica serves a shard, one has restarted, or a region's settings have changed";
+const OTHER_REPLICA: Reason =
+    "another replica serves a shard, one has restarted, or a region's settings have changed";
 
 /// A request that may use the cache.
 struct CachedQuery<'a> {
@@ -385,7 +386,10 @@ impl Frontend {
                 metrics: metrics.as_deref(),
                 since,
             };
-            return Ok(Some((source.sample_changes(&request)?, CostLimits::default())));
+            return Ok(Some((
+                source.sample_changes(&request)?,
+                CostLimits::default(),
+            )));
         }
 
         // A failure of this request must not omit a region from the query's result.

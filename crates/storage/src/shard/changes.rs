@@ -13,9 +13,9 @@ use model::TimeRange;
 use model::seam::{ChangesRequest, DataVersion, SampleChanges};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::head::{Head, Tombstone};
 use crate::head::slots::{iter_set_bits, set_bit};
 use crate::head::source::NO_SERIES;
+use crate::head::{Head, Tombstone};
 
 /// The age in ms from which a sample counts as late.
 const LATE_AFTER_MS: i64 = 60_000;
@@ -107,7 +107,7 @@ struct Period {
 }
 
 impl Period {
-    fn append(&mut self, mut later: Self) {
+    fn append(&mut self, later: Self) {
         self.end = later.end;
         self.timely.add_cover(later.timely);
         self.any_metric.add_cover(later.any_metric);
