@@ -1,5 +1,5 @@
-//! Measures what receiving costs when a real Prometheus with the default `queue_config` is the
-//! sender. Its requests arrive one at a time and far below saturation, so they share little work.
+//! Measures what receiving costs when a real Prometheus is the sender. Its requests arrive one at
+//! a time and far below saturation, so they share little work.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -17,6 +17,28 @@ const INTERVAL_S: u64 = 5;
 /// Covers the start of scraping and the creation of all series.
 const WARMUP: Duration = Duration::from_secs(30);
 const WINDOW: Duration = Duration::from_secs(60);
+/// Prometheus's default for `max_samples_per_send`.
+const DEFAULT_REQUEST_SAMPLES: usize = 2000;
+
+/// A receiver's name, its numbers of nodes and replicas, and the number of samples in a request.
+type Setup = (&'static str, Option<(usize, usize)>, usize);
+
+const SETUPS: [Setup; 6] = [
+    ("Isobar, one node", Some((1, 1)), DEFAULT_REQUEST_SAMPLES),
+    (
+        "Isobar, three nodes, one replica",
+        Some((3, 1)),
+        DEFAULT_REQUEST_SAMPLES,
+    ),
+    (
+        "Isobar, three replicas",
+        Some((3, 3)),
+        DEFAULT_REQUEST_SAMPLES,
+    ),
+    ("VictoriaMetrics", None, DEFAULT_REQUEST_SAMPLES),
+    ("Isobar, three replicas", Some((3, 3)), 10_000),
+    ("VictoriaMetrics", None, 10_000),
+];
 
 /// The binaries that the benchmark starts besides Isobar.
 #[derive(Default)]
@@ -25,10 +47,20 @@ pub(crate) struct Peers {
     pub(crate) victoria: String,
 }
 
-fn start_prometheus(binary: &str, receiver: &Server, dir: &Path) -> Result<Server> {
+fn start_prometheus(
+    binary: &str,
+    receiver: &Server,
+    request_samples: usize,
+    dir: &Path,
+) -> Result<Server> {
     let mut config = scrape_config(TARGETS, INTERVAL_S)?;
     let url = format!("http://{}/api/v1/write", receiver.address);
-    writeln!(config, "remote_write: [{{url: '{url}'}}]")?;
+    let queue = json!({"max_samples_per_send": request_samples, "capacity": 5 * request_samples});
+    writeln!(
+        config,
+        "remote_write: [{}]",
+        json!({"url": url, "queue_config": queue})
+    )?;
     let config_file = dir.join("sender.yml");
     std::fs::write(&config_file, config)?;
 
@@ -51,14 +83,9 @@ fn start_victoria(binary: &str, dir: &Path) -> Result<Server> {
     Server::start(binary, &args, address, "/health", &dir.join("victoria.log"))
 }
 
-/// Lets a new Prometheus send to the first of `receivers`, and returns the cost for all of them.
-fn measure_receivers(
-    prometheus: &str,
-    receivers: &[Server],
-    mock: &MockTargets,
-    dir: &Path,
-) -> Result<Value> {
-    let sender = [start_prometheus(prometheus, &receivers[0], dir)?];
+/// Returns the cost of the samples of `sender` for all `receivers` together.
+fn measure_receivers(sender: Server, receivers: &[Server], mock: &MockTargets) -> Result<Value> {
+    let sender = [sender];
     let read_counter =
         |name: &str| sum_metric_across_nodes(&sender, &format!("prometheus_remote_storage_{name}"));
     sleep(WARMUP);
@@ -106,18 +133,12 @@ pub(crate) fn run_sender_benchmarks(
     ];
     let header = columns.map(|(name, _)| name).join(" | ");
     println!(
-        "| receiver | {header} |\n|---|{}",
+        "| receiver | samples per request | {header} |\n|---|---:|{}",
         "---:|".repeat(columns.len())
     );
 
-    let mut results = json!({});
-    let layouts = [
-        ("Isobar, one node", Some((1, 1))),
-        ("Isobar, three nodes, one replica", Some((3, 1))),
-        ("Isobar, three nodes, three replicas", Some((3, 3))),
-        ("VictoriaMetrics", None),
-    ];
-    for (name, layout) in layouts {
+    let mut rows = Vec::new();
+    for (name, layout, request_samples) in SETUPS {
         let dir = std::env::temp_dir().join(format!("isobar-bench-sender-{}", std::process::id()));
         std::fs::create_dir_all(&dir)?;
         let testbed = Testbed {
@@ -130,13 +151,19 @@ pub(crate) fn run_sender_benchmarks(
             Some((nodes, replicas)) => testbed.start_cluster(nodes, replicas)?,
             None => vec![start_victoria(&peers.victoria, &testbed.dir)?],
         };
-        let row = measure_receivers(&peers.prometheus, &receivers, mock, &testbed.dir)?;
+        let sender = start_prometheus(
+            &peers.prometheus,
+            &receivers[0],
+            request_samples,
+            &testbed.dir,
+        )?;
+        let row = measure_receivers(sender, &receivers, mock)?;
         drop(receivers);
         remove_dir(&testbed.dir)?;
 
         let cells = columns.map(|(_, key)| format_cell(&row[key]));
-        println!("| {name} | {} |", cells.join(" | "));
-        results[name] = row;
+        println!("| {name} | {request_samples} | {} |", cells.join(" | "));
+        rows.push(json!({"receiver": name, "request_samples": request_samples, "cost": row}));
     }
-    Ok(results)
+    Ok(Value::Array(rows))
 }
