@@ -13,6 +13,7 @@ use model::seam::{
     SeriesExemplars, SeriesIter, SeriesSource, ShardWork, Terms,
 };
 use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
+use parking_lot::Mutex;
 
 use super::lookup::estimate_label_sets_bytes;
 use super::tenant_union::TenantUnionSource;
@@ -21,6 +22,8 @@ use crate::federation::replicas;
 /// The minimum number of label sets for which helper threads are started. Reading that many takes
 /// several times as long as starting a thread.
 const MIN_SERIES_FOR_THREADS: usize = 512;
+/// The time range from which label lookups use helper threads. Each day has its own index.
+const MIN_RANGE_FOR_THREADS_MS: i64 = 32 * 86_400_000;
 
 /// A series source over the snapshots of several shards.
 pub(crate) struct ShardUnion {
@@ -224,9 +227,33 @@ impl SeriesSource for ShardUnion {
         limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        self.shards.iter().try_for_each(|shard| {
-            shard.collect_label_names_or_values_into(request, terms, limit, found)
-        })
+        let is_long =
+            request.range.until.saturating_sub(request.range.after) >= MIN_RANGE_FOR_THREADS_MS;
+        if !is_long || request.budget.is_on_shared_thread() {
+            return self.shards.iter().try_for_each(|shard| {
+                shard.collect_label_names_or_values_into(request, terms, limit, found)
+            });
+        }
+
+        // A set passes from shard to shard, because each skips what has been found.
+        let idle_sets = Mutex::new(vec![std::mem::take(found)]);
+        let failure = OnceLock::new();
+        crate::scheduler::threads::for_each_parallel(&self.shards, |shard, more_threads| {
+            more_threads();
+            let mut set = idle_sets.lock().pop().unwrap_or_default();
+            if let Err(error) =
+                shard.collect_label_names_or_values_into(request, terms, limit, &mut set)
+            {
+                failure.get_or_init(|| error);
+            }
+            idle_sets.lock().push(set);
+            failure.get().is_none()
+        });
+
+        let mut sets = idle_sets.into_inner().into_iter();
+        *found = sets.next().unwrap_or_default();
+        sets.for_each(|set| found.extend(set.into_sorted(limit).iter()));
+        failure.into_inner().map_or(Ok(()), Err)
     }
 
     fn compute_label_digest(

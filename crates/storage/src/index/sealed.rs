@@ -127,20 +127,25 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         if number >= self.n_names {
             return Err(IndexError::Format("name number"));
         }
-        let entry = HEADER_LEN + NAME_LEN * number;
-        let field =
-            |i: usize| read_u32_at(self.serialized_bytes(), entry + 4 * i).map(|n| n as usize);
-        let text = Reader {
-            bytes: self.serialized_bytes(),
-            offset: field(0)?,
-        }
-        .take_bytes(field(1)?)?;
-        let text = std::str::from_utf8(text).map_err(|_| IndexError::Format("label name"))?;
+        let text = std::str::from_utf8(self.read_label_name_bytes(number)?);
         Ok(NameEntry {
-            text,
-            n_values: field(2)?,
-            groups_offset: field(3)?,
+            text: text.map_err(|_| IndexError::Format("label name"))?,
+            n_values: self.read_label_name_field(number, 2)?,
+            groups_offset: self.read_label_name_field(number, 3)?,
         })
+    }
+
+    fn read_label_name_field(&self, number: usize, field: usize) -> Result<usize, IndexError> {
+        let offset = HEADER_LEN + NAME_LEN * number + 4 * field;
+        Ok(read_u32_at(self.serialized_bytes(), offset)? as usize)
+    }
+
+    fn read_label_name_bytes(&self, number: usize) -> Result<&[u8], IndexError> {
+        let mut reader = Reader {
+            bytes: self.serialized_bytes(),
+            offset: self.read_label_name_field(number, 0)?,
+        };
+        reader.take_bytes(self.read_label_name_field(number, 1)?)
     }
 
     /// Returns a reader at the start of the prefix-compressed group number `group` among the sorted
@@ -287,7 +292,7 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         let mut high = self.n_names;
         while low < high {
             let middle = low.midpoint(high);
-            match self.read_label_name_entry(middle)?.text.cmp(name) {
+            match self.read_label_name_bytes(middle)?.cmp(name.as_bytes()) {
                 std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Greater => high = middle,
                 std::cmp::Ordering::Equal => return Ok(u32::try_from(middle).ok()),
