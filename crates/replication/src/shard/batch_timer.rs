@@ -59,13 +59,14 @@ struct Window {
 }
 
 impl Window {
-    /// Returns by how much this load lengthens the interval. The factor grows with the square of
-    /// the number of shards, so that a few more than [`FEW_SHARDS`] add little latency.
+    /// Returns by how much this load lengthens the interval. The factor grows with the cube of the
+    /// number of shards: a few more than [`FEW_SHARDS`] add little latency, and many soon reach an
+    /// interval in which several requests arrive.
     fn interval_factor(self) -> u32 {
         if self.batches <= BUSY_BATCHES {
             return 1;
         }
-        let factor = self.shards.saturating_pow(2).div_ceil(FEW_SHARDS.pow(2));
+        let factor = self.shards.saturating_pow(3).div_ceil(FEW_SHARDS.pow(3));
         factor.min(MAX_FACTOR).next_power_of_two()
     }
 }
@@ -277,8 +278,10 @@ mod tests {
         assert_eq!(count_requests_and_entries(8, 10, false), (1000, 1000));
         assert_eq!(count_requests_and_entries(43, 500, false), (20, 20));
 
-        let (requests, entries) = count_requests_and_entries(43, 40, false);
-        assert!(requests == 250 && entries < 90, "{requests}, {entries}");
+        for shards in [24, 43] {
+            let (requests, entries) = count_requests_and_entries(shards, 40, false);
+            assert!(requests == 250 && entries < 100, "{requests}, {entries}");
+        }
         let (requests, entries) = count_requests_and_entries(16, 5, false);
         assert!(requests == 2000 && entries < 700, "{requests}, {entries}");
     }
