@@ -497,7 +497,7 @@ fn a_frontend_reuses_nothing_after_a_region_serves_another_tenant_or_label() -> 
     for (name, tenant) in [("eu", "a"), ("eu", "b"), ("eu-west", "b")] {
         inner.reload(&inner_config(name, tenant))?;
         for expected in ["miss", "hit"] {
-            let usage = compare_with_uncached(&outer.node, "a", &path)?;
+            let usage = compare_with_uncached(&outer.node, "anonymous", &path)?;
             assert_eq!(usage["result"], expected, "{name}, {tenant}: {usage}");
         }
     }
