@@ -370,10 +370,14 @@ fn stored_rules_are_limited_and_slow_ones_do_not_block_other_tenants() -> Result
         store_group(&a, 400, "third", "1s", 1, "1")?.contains("max_rule_groups of 2 is reached")
     );
 
+    // The batch, whose text joins its expressions with semicolons, soon becomes separate queries.
     let running_query_id = || {
-        a.get_json("/api/v1/status/active_queries")?["data"]
-            .get(0)
-            .map(|query| query["id"].clone())
+        let active = a.get_json("/api/v1/status/active_queries")?;
+        let queries = active["data"].as_array().into_iter().flatten();
+        queries
+            .filter(|query| !query.to_string().contains(';'))
+            .filter_map(|query| query["id"].as_u64())
+            .min()
             .context("no evaluation")
     };
     let slow_query_id = retry_until_ok(running_query_id)?;
