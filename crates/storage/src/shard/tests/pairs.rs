@@ -280,6 +280,22 @@ fn standby_samples_are_stored_while_the_active_replicas_scrapes_fail() {
 }
 
 #[test]
+fn standby_that_writes_every_series_becomes_active_when_the_active_replica_stops() {
+    let mut node = build_node_with_healthy_ha_pair();
+    assert!(node.write_ha_replica_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
+    assert!(
+        (67..130)
+            .step_by(15)
+            .all(|at| node.write_ha_replica_scrape("b", at, at))
+    );
+    assert_eq!(
+        node.stored_sample_seconds("x_total"),
+        [0, 15, 30, 45, 67, 82, 97, 112, 127]
+    );
+    assert_eq!(node.active_ha_replica().as_deref(), Some("b"));
+}
+
+#[test]
 fn ha_standby_continues_a_series_abandoned_by_the_active_replica_without_failover() {
     let mut node = build_node_with_healthy_ha_pair();
     for at in [60, 75] {

@@ -193,14 +193,15 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
             lookup,
         );
         let newest = listed.series.newest;
+        let interval = listed.series.scrape_interval_or_longest();
         match verdict {
-            // If the HA pair writes through a relay (an intermediate remote write sender), the
-            // standby replica can take over every series without a failover, so check here whether
-            // one is due.
+            // A standby can take over every series without a failover, so check here whether one
+            // is due.
             Verdict::Store
                 if !is_active
-                    && self.pair.is_active_replica_stalled()
-                    && self.pair.is_behind_shared_ha_proxy(self.context.now_ms) =>
+                    && self
+                        .pair
+                        .is_active_replica_missing(interval, self.context.now_ms) =>
             {
                 self.try_fail_over(sample);
             }

@@ -103,8 +103,11 @@ impl PairState {
             .is_some_and(|at| now_ms - at < RELAY_MEMORY_MS)
     }
 
-    pub(super) fn is_active_replica_stalled(&self) -> bool {
-        self.stalled_ms.is_some()
+    /// Returns whether the active replica may have failed, judged by a series with the scrape
+    /// interval `interval_ms` whose samples already come from a standby.
+    pub(super) fn is_active_replica_missing(&self, interval_ms: i64, now_ms: i64) -> bool {
+        let is_silent = now_ms - self.last_progress_ms >= interval_ms + FAILOVER_MS;
+        is_silent || self.stalled_ms.is_some() && self.is_behind_shared_ha_proxy(now_ms)
     }
 
     pub(super) fn is_active_replica(&self, replica: &str) -> bool {

@@ -167,6 +167,10 @@ impl<'b> PairSeries<'b> {
         Some(offset.min(interval - offset) <= interval / 100)
     }
 
+    pub(super) fn scrape_interval_or_longest(&self) -> i64 {
+        self.state.scrape_interval().unwrap_or(MAX_INTERVAL_MS)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.newest == NEVER
     }

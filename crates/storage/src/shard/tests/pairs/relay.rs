@@ -120,6 +120,34 @@ fn ha_pair_behind_a_write_relay_fails_over_without_delay() {
     assert_eq!(node.active_ha_replica().as_deref(), Some("b"));
 }
 
+#[test]
+fn relayed_standby_whose_samples_arrive_first_becomes_active_when_the_active_replica_stops() {
+    let mut node = Node::new();
+    for at in (0..20).step_by(5) {
+        assert!(node.send_mixed_replica_write_request(
+            (at + 1) * SECOND,
+            &[counter_sample("a", at), counter_sample("b", at + 1)]
+        ));
+    }
+    // The standby takes over the series, and the active replica's late samples are all covered.
+    for at in [25, 30, 35] {
+        assert!(node.write_ha_replica_scrape("b", at + 1, at + 1));
+        assert!(node.write_ha_replica_scrape("a", at + 2, at - 5));
+    }
+    assert_eq!(node.active_ha_replica().as_deref(), Some("a"));
+
+    assert!(
+        (41..75)
+            .step_by(5)
+            .all(|at| node.write_ha_replica_scrape("b", at, at))
+    );
+    assert_eq!(
+        node.stored_sample_seconds("x_total")[3..8],
+        [15, 26, 31, 36, 41]
+    );
+    assert_eq!(node.active_ha_replica().as_deref(), Some("b"));
+}
+
 /// A temporary fault of one Prometheus replica in the relay simulation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum ReplicaFault {
