@@ -16,6 +16,7 @@ use futures::future::join_all;
 use model::seam::{QueryBudget, SeriesSource};
 use model::{ShardId, StepGrid};
 use promql::ast::Expr;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use self::distributed::LocatedBatch;
@@ -28,6 +29,10 @@ use crate::error::QueryError;
 use crate::frontend::{Frontend, Options};
 use crate::memory::Account;
 use crate::select_cache::{CachingSource, SelectCache};
+
+/// How many expressions of a slow batch run at once. All of them at once could fill the query
+/// queue, and would use up their timeouts while they wait for each other.
+const SLOW_BATCH_CONCURRENCY: usize = 4;
 
 /// The result of one expression of a batch, and the duration of its evaluation.
 pub type TimedResult = (Result<Value, QueryError>, Duration);
@@ -59,8 +64,20 @@ impl Drop for CancelOnDrop {
     }
 }
 
-fn no_results(count: usize) -> Vec<Option<TimedResult>> {
-    (0..count).map(|_| None).collect()
+/// The outcome of evaluating the expressions of a batch together.
+struct SharedAttempt {
+    /// The result of each expression, or `None` if it needs a separate query.
+    results: Vec<Option<TimedResult>>,
+    has_exceeded_time_slice: bool,
+}
+
+impl SharedAttempt {
+    fn without_results(count: usize) -> Self {
+        Self {
+            results: (0..count).map(|_| None).collect(),
+            has_exceeded_time_slice: false,
+        }
+    }
 }
 
 impl Frontend {
@@ -73,11 +90,11 @@ impl Frontend {
         options: &Options,
     ) -> Vec<TimedResult> {
         // With the query log enabled, the expressions run separately so that each gets a log line.
-        let mut results = no_results(texts.len());
+        let mut attempt = SharedAttempt::without_results(texts.len());
         if texts.len() > 1 && !self.shared_state().query_log.is_enabled() {
             let run = self.evaluate_queries_together(texts, time_ms, options);
             match self.run_query_recording_metrics("rules", run).await {
-                Ok(evaluated) => results = evaluated,
+                Ok(evaluated) => attempt = evaluated,
                 Err(error) => {
                     return texts
                         .iter()
@@ -87,10 +104,23 @@ impl Frontend {
             }
         }
 
+        // After other failures the queries mostly wait for the network, and so run all at once.
+        let mut concurrency = texts.len();
+        if attempt.has_exceeded_time_slice {
+            concurrency = SLOW_BATCH_CONCURRENCY;
+            self.shared_state().metrics.slow_batches.inc();
+            tracing::debug!(
+                tenant = %options.tenant,
+                "a batch of rule queries exceeded its time slice; running the rest separately"
+            );
+        }
+        let slots = &Semaphore::new(concurrency);
+        let results = attempt.results;
         let completed = texts.iter().zip(results).map(|(text, result)| async move {
             if let Some(result) = result {
                 return result;
             }
+            let _slot = slots.acquire().await;
             let started = Instant::now();
             // Boxed, so that only the expressions that run separately hold a query's large future.
             let outcome = Box::pin(self.instant_query(text, time_ms, options)).await;
@@ -99,14 +129,13 @@ impl Frontend {
         join_all(completed).await
     }
 
-    /// Evaluates `texts` over one snapshot of each shard. The result is `None` for each expression
-    /// that needs a separate query.
+    /// Evaluates `texts` over one snapshot of each shard.
     async fn evaluate_queries_together(
         &self,
         texts: &[&str],
         time_ms: i64,
         options: &Options,
-    ) -> Result<Vec<Option<TimedResult>>, QueryError> {
+    ) -> Result<SharedAttempt, QueryError> {
         let inner = self.shared_state();
         let limits = self.expression_limits(&options.tenant);
         let call =
@@ -163,7 +192,7 @@ impl Frontend {
         let groups = reader.group_shards_by_node(&all_shards);
         if !are_all_shards_local(&groups) {
             if is_cross_region_reader(reader) {
-                return Ok(no_results(texts.len()));
+                return Ok(SharedAttempt::without_results(texts.len()));
             }
             let batch = LocatedBatch {
                 exprs: &exprs,
@@ -176,12 +205,12 @@ impl Frontend {
                 // The separate queries have the whole timeout again.
                 let run = self.evaluate_batch_across_nodes(&call, &batch);
                 let limited = tokio::time::timeout(call.limits.timeout / 4, run).await;
-                limited.unwrap_or_else(|_| Ok(no_results(texts.len())))
+                limited.unwrap_or_else(|_| Ok(SharedAttempt::without_results(texts.len())))
             };
             return match call.run_cancellable_query_attempt(run).await {
                 Err(error) if !matches!(error, QueryError::Cancelled(_)) => {
                     tracing::debug!(%error, "repeating all expressions of a batch separately");
-                    Ok(no_results(texts.len()))
+                    Ok(SharedAttempt::without_results(texts.len()))
                 }
                 result => result,
             };
@@ -252,8 +281,12 @@ impl Frontend {
             let inputs = exprs.into_iter().zip(sources).zip(budgets).collect();
             let permit = (self.evaluation_permit_pool(), permit);
             let mut results = evaluate_within_time_slice(permit, &call, inputs, evaluate).await?;
+            let has_exceeded_time_slice = results.len() < texts.len();
             results.resize_with(texts.len(), || None);
-            Ok(results)
+            Ok(SharedAttempt {
+                results,
+                has_exceeded_time_slice,
+            })
         };
         call.run_cancellable_query_attempt(run).await
     }

@@ -33,6 +33,7 @@ pub(crate) struct Metrics {
     pub(crate) waiting: Gauge,
     pub(crate) panics: Counter,
     pub(crate) snapshot_retries: Counter,
+    pub(crate) slow_batches: Counter,
     pub(crate) log_failures: Counter,
 }
 
@@ -54,6 +55,7 @@ impl Metrics {
             waiting: Gauge::default(),
             panics: Counter::default(),
             snapshot_retries: Counter::default(),
+            slow_batches: Counter::default(),
             log_failures: Counter::default(),
         };
 
@@ -90,6 +92,11 @@ impl Metrics {
             "isobar_query_snapshot_retries",
             "Shard snapshot requests that were retried",
             metrics.snapshot_retries.clone(),
+        );
+        registry.register(
+            "isobar_query_slow_rule_batches",
+            "Batches of rule queries that took so long that their remaining queries ran separately",
+            metrics.slow_batches.clone(),
         );
 
         // These deprecated metrics are always 0. They are still exported because a release included

@@ -361,6 +361,27 @@ async fn only_the_slow_rule_of_a_batch_times_out() {
 }
 
 #[tokio::test]
+async fn slow_rules_of_a_batch_do_not_overflow_the_query_queue() {
+    let config = Config {
+        timeout: std::time::Duration::from_secs(1),
+        max_concurrency: 4,
+        max_queued: 4,
+        ..Config::default()
+    };
+    let slow = "max_over_time(quantile_over_time(0.5, vector(time())[2h:1s])[2d:1s])";
+    let nodes = build_test_query_cluster(0, false, &config);
+    let results = nodes.frontends[0]
+        .instant_query_batch(&[slow; 10], 900_000, &default_query_options())
+        .await;
+    assert!(
+        results
+            .iter()
+            .all(|(result, _)| matches!(result, Err(QueryError::Timeout(_)))),
+        "{results:?}"
+    );
+}
+
+#[tokio::test]
 async fn rule_batch_falls_back_for_failing_nodes_old_nodes_and_overlapping_shards() {
     let count = QUERIES.len() as u32;
     let nodes = build_test_query_cluster(3, false, &Config::default());

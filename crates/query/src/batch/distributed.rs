@@ -17,8 +17,8 @@ use model::{Epoch, Failure, NodeId, ShardId, StepGrid};
 use promql::ast::Expr;
 use tokio::time::Instant;
 
-use super::time_slice::evaluate_within_time_slice;
-use super::{CancelOnDrop, TimedResult, no_results};
+use super::time_slice::{TIME_SLICE_ENDED, evaluate_within_time_slice};
+use super::{CancelOnDrop, SharedAttempt};
 use crate::distributed::fan_out::{
     FanOutRequest, FanOutResponse, NodeShards, merge_partial_query_results,
 };
@@ -57,12 +57,11 @@ struct PlannedExpr {
 }
 
 impl Frontend {
-    /// Evaluates `batch`. The result is `None` for each expression that needs a separate query.
     pub(super) async fn evaluate_batch_across_nodes(
         &self,
         call: &CallContext,
         batch: &LocatedBatch<'_>,
-    ) -> Result<Vec<Option<TimedResult>>, QueryError> {
+    ) -> Result<SharedAttempt, QueryError> {
         let started = Instant::now();
         let inner = self.shared_state();
         let pool = self.evaluation_permit_pool();
@@ -106,18 +105,24 @@ impl Frontend {
             usage.count_query(&context.tenant, samples, duration);
             Some((position, value, duration))
         };
+        let is_slow_on_other_node = planned
+            .iter()
+            .flat_map(|expr| &expr.responses)
+            .any(|(_, result)| matches!(result, Err(error) if error == TIME_SLICE_ENDED));
+        let planned_count = planned.len();
         let finished = evaluate_within_time_slice((pool, permit), call, planned, evaluate).await?;
-        let mut results = no_results(batch.exprs.len());
+        let mut attempt = SharedAttempt::without_results(batch.exprs.len());
+        attempt.has_exceeded_time_slice = is_slow_on_other_node || finished.len() < planned_count;
         for (position, value, duration) in finished.into_iter().flatten() {
-            results[position] = Some((Ok(value), duration));
+            attempt.results[position] = Some((Ok(value), duration));
         }
 
-        for (expr, result) in batch.exprs.iter().zip(&results) {
+        for (expr, result) in batch.exprs.iter().zip(&attempt.results) {
             if let (Ok(expr), Some(_)) = (expr, result) {
                 self.record_metrics_read_by_expr(&call.tenant, expr);
             }
         }
-        Ok(results)
+        Ok(attempt)
     }
 
     /// Plans the expression at `position`. Returns `None` if it is invalid, or needs a request for

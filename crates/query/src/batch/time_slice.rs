@@ -14,6 +14,8 @@ use crate::scheduler::pool::{Permit, PermitPool};
 const MAX_TIME_SLICE: Duration = Duration::from_secs(1);
 /// The longest time slice, as a fraction of the query timeout.
 const SLICES_PER_TIMEOUT: u32 = 16;
+/// The error with which a node responds for each expression that it did not finish in time.
+pub(crate) const TIME_SLICE_ENDED: &str = "the batch's time slice has ended";
 
 /// Applies `evaluate` to each of `items` on a compute thread, and returns the results that are ready
 /// when the time slice ends. The caller must then cancel the budgets of the other items.

@@ -20,7 +20,7 @@ use model::{Code, Failure, NodeId, ShardId};
 use super::runner::Leaf;
 use super::snapshot::{self, ShardSnapshots};
 use crate::batch::CancelOnDrop;
-use crate::batch::time_slice::evaluate_within_time_slice;
+use crate::batch::time_slice::{TIME_SLICE_ENDED, evaluate_within_time_slice};
 use crate::frontend::Options;
 use crate::memory::Account;
 
@@ -111,7 +111,7 @@ impl Leaf {
             let inputs = fragments.into_iter().zip(budgets).collect();
             let mut results =
                 evaluate_within_time_slice((pool, permit), &call, inputs, evaluate).await?;
-            results.resize(count, Err("the batch's time slice has ended".to_owned()));
+            results.resize(count, Err(TIME_SLICE_ENDED.to_owned()));
 
             let mut response = Vec::new();
             for result in results {
