@@ -4,7 +4,9 @@ import { api } from "./base.js";
 import { chartPanel, inGrid } from "./dashboard/build.js";
 import { showDashboard } from "./dashboard/view.js";
 import { quoted, selectorOf } from "./series.js";
-import { kindOf, latencyQueries, sampleIntervals, withInterval } from "./signals.js";
+import { jobScope, latencyLines } from "./services/queries.js";
+import { kindOf } from "./services/recognition.js";
+import { sampleIntervals, withInterval } from "./signals.js";
 
 const MAX_METRICS = 1000;
 const MAX_SERIES = 20;
@@ -16,7 +18,9 @@ function familiesOf(names, metadata) {
     const base = name.replace(/_(bucket|sum|count)$/, "");
     return names.has(`${base}_sum`) && names.has(`${base}_count`) ? base : name;
   };
-  return [...new Set([...names].map(familyOf))].map((name) => {
+  // Clients expose when each counter, histogram and summary was created. A gauge such as kube_pod_created has no such sibling.
+  const isCreationTime = (name) => name.endsWith("_created") && ["_total", "_count"].some((suffix) => names.has(name.replace(/_created$/, suffix)));
+  return [...new Set([...names].filter((name) => !isCreationTime(name)).map(familyOf))].map((name) => {
     const [{ type = "unknown", help = "" } = {}] = metadata.get(name) ?? metadata.get(name.replace(/_(total|info)$/, "")) ?? [];
     const guess = names.has(`${name}_bucket`) ? "histogram" : names.has(`${name}_sum`) ? "summary" : name.endsWith("_total") ? "counter" : type;
     return { name, help, type: type === "unknown" ? guess : type };
@@ -29,7 +33,7 @@ function panelOf({ name, type, help }, job, names) {
   const chart = (shown, ...rest) => ({ ...chartPanel(name, ...rest), subtitle: [`${type}, ${shown}`, help].filter(Boolean).join(": ") });
   if (["histogram", "summary"].includes(type)) {
     const kind = kindOf(name, (one) => names.has(one));
-    return chart(kind === "mean" ? kind : "quantiles", latencyQueries(kind, select), { unit });
+    return chart(kind === "mean" ? kind : "quantiles", latencyLines({ metric: name, kind }, jobScope(job, "$__rate_interval")), { unit });
   }
   if (type === "counter") return chart("rate", { "sum per second": `sum(rate(${select("")}[$__rate_interval]))` }, { unit: name.endsWith("_bytes_total") ? "binBps" : "short" });
   // A sum of gauges often means nothing.

@@ -1,0 +1,183 @@
+// @ts-check
+// Writes the PromQL of a service's signals, and runs it.
+
+import { api } from "../base.js";
+import { escapeRegex } from "../dashboard/interpolate.js";
+import { labelName, numberOf, quoted, selectorOf } from "../series.js";
+
+/**
+ * @typedef {import("./recognition.js").Labels} Labels
+ * @typedef {import("./recognition.js").Counter} Counter
+ * @typedef {import("./recognition.js").Distribution} Distribution
+ * @typedef {object} Scope The series that an expression covers, and how it groups them.
+ * @property {(metric: string, suffix: string, matchers: string[]) => string} select
+ * @property {string} window
+ * @property {string[]} [by]
+ * @property {string} [offset]
+ * @typedef {{metric: Labels, value: number}} Sample
+ */
+
+/**
+ * A PromQL string in which neither a dashboard nor a rule template finds a variable.
+ * @param {string} text
+ * @returns {string}
+ */
+export const literal = (text) =>
+  quoted(text).replace(/\$|\[(?=\[)|\{(?=\{)/g, (/** @type {string} */ sign) => `\\x${sign.charCodeAt(0).toString(16)}`);
+
+/**
+ * A matcher for any of `values`.
+ * @param {string} label
+ * @param {string[]} values
+ */
+export const oneOf = (label, values) => `${label}=~${literal([...new Set(values)].map(escapeRegex).join("|"))}`;
+
+/**
+ * @param {string} job
+ * @param {string} window
+ * @returns {Scope}
+ */
+export const jobScope = (job, window) => ({
+  window,
+  select: (metric, suffix, matchers) => selectorOf(metric + suffix, `job=${literal(job)}`, ...matchers),
+});
+
+/** @param {Counter} counter */
+export const matcherTexts = ({ matchers }) => matchers.map(({ name, op, value }) => labelName(name) + op + literal(value));
+
+/** @param {string[]} labels */
+const grouping = (labels = []) => (labels.length ? ` by (${labels.map(labelName).join(", ")}) ` : "");
+
+/** @param {Scope} scope */
+const offsetOf = ({ offset }) => (offset ? ` offset ${offset}` : "");
+
+/**
+ * @param {Scope} scope
+ * @param {string} metric
+ * @param {string} suffix
+ * @param {string[]} [matchers]
+ */
+const rateOf = (scope, metric, suffix, matchers = []) =>
+  `rate(${scope.select(metric, suffix, matchers)}[${scope.window}]${offsetOf(scope)})`;
+
+/**
+ * Events per second.
+ * @param {Counter} counter
+ * @param {Scope} scope
+ */
+export function eventRate(counter, scope) {
+  const rate = rateOf(scope, counter.metric, "", matcherTexts(counter));
+  return `sum${grouping(scope.by)}(${counter.isNative ? `histogram_count(${rate})` : rate})`;
+}
+
+/**
+ * Zero while there are requests but no series of errors yet, and empty without requests.
+ * @param {Counter} errors
+ * @param {Counter} requests
+ * @param {Scope} scope
+ */
+export function errorRatio(errors, requests, scope) {
+  const total = eventRate(requests, scope);
+  return `(${eventRate(errors, scope)} or 0 * ${total}) / (${total} > 0)`;
+}
+
+/**
+ * The counter of a distribution's observations.
+ * @param {Distribution} distribution
+ * @returns {Counter}
+ */
+export const countOf = ({ metric, kind }) => ({
+  metric: kind === "native" ? metric : `${metric}_count`,
+  matchers: [],
+  isNative: kind === "native",
+});
+
+/**
+ * Null if the distribution does not provide this quantile.
+ * @param {Distribution} distribution
+ * @param {number} quantile
+ * @param {Scope} scope
+ */
+export function quantileOf({ metric, kind, quantiles }, quantile, scope) {
+  const { by = [] } = scope;
+  if (kind === "native") return `histogram_quantile(${quantile}, sum${grouping(by)}(${rateOf(scope, metric, "")}))`;
+  if (kind === "classic") {
+    return `histogram_quantile(${quantile}, sum${grouping([...by, "le"])}(${rateOf(scope, metric, "_bucket")}))`;
+  }
+  if (!quantiles.includes(quantile)) return null;
+  // The quantiles of summaries cannot be aggregated, so this is the highest.
+  return `max${grouping(by)}(${scope.select(metric, "", [`quantile="${quantile}"`])}${offsetOf(scope)})`;
+}
+
+/**
+ * @param {Distribution} distribution
+ * @param {Scope} scope
+ */
+export function meanOf({ metric, kind }, scope) {
+  const sum = (/** @type {string} */ suffix) => `sum${grouping(scope.by)}(${rateOf(scope, metric, suffix)})`;
+  return kind === "native" ? `histogram_avg(${sum("")})` : `${sum("_sum")} / ${sum("_count")}`;
+}
+
+/**
+ * Observations per second that are at most `le`; null unless the distribution is a histogram.
+ * @param {Distribution} distribution
+ * @param {string | number} le
+ * @param {Scope} scope
+ */
+export function rateWithin({ metric, kind, buckets }, le, scope) {
+  if (kind === "native") {
+    const histogram = `sum(${rateOf(scope, metric, "")})`;
+    // The fraction of an empty histogram is NaN.
+    return `(histogram_fraction(-Inf, ${Number(le)}, ${histogram}) >= 0) * histogram_count(${histogram})`;
+  }
+  const stored = buckets.find((bound) => Number(bound) === Number(le)) ?? String(le);
+  return kind === "classic" ? `sum(${rateOf(scope, metric, "_bucket", [`le=${literal(stored)}`])})` : null;
+}
+
+/**
+ * The one latency that tables show: the 99th percentile, or the closest that the distribution has.
+ * @param {Distribution} distribution
+ * @returns {{name: string, expression: (scope: Scope) => string}}
+ */
+export function headlineLatency(distribution) {
+  const { kind, quantiles } = distribution;
+  const quantile = kind === "classic" || kind === "native" ? 0.99 : Math.max(0, ...quantiles.filter((one) => one <= 0.99));
+  return {
+    name: quantile ? `p${Math.round(quantile * 100)}` : "mean",
+    expression: (scope) => (quantile && quantileOf(distribution, quantile, scope)) || meanOf(distribution, scope),
+  };
+}
+
+/**
+ * The lines of a latency chart, by legend.
+ * @param {Pick<Distribution, "metric" | "kind">} source
+ * @param {Scope} scope
+ * @returns {Record<string, string>}
+ */
+export function latencyLines({ metric, kind }, scope) {
+  const distribution = { metric, kind, quantiles: [], buckets: [] };
+  if (kind === "mean") return { mean: meanOf(distribution, scope) };
+  if (kind === "summary") return { "{{quantile}} quantile, highest": `max by (quantile) (${scope.select(metric, "", [])})` };
+  return Object.fromEntries([50, 95, 99].map((rank) => [`p${rank}`, String(quantileOf(distribution, rank / 100, scope))]));
+}
+
+/**
+ * The bound that `histogram_quantile` returns for any quantile beyond it; infinite for other distributions.
+ * @param {Distribution | null | undefined} distribution
+ */
+export const lastBound = (distribution) => Number(distribution?.buckets.at(-1) ?? Infinity);
+
+/**
+ * Runs an instant query at `time` (ms).
+ * @param {string} query
+ * @param {number} time
+ * @param {(text: string) => void} warn
+ * @returns {Promise<Sample[]>}
+ */
+export async function queryAt(query, time, warn) {
+  const { data, warnings = [] } = await api("query", { query, time: time / 1000 }, { post: true });
+  for (const text of warnings) warn(text);
+  /** @type {{metric: Labels, value: [number, string]}[]} */
+  const result = data.result;
+  return result.map(({ metric, value }) => ({ metric, value: numberOf(value[1]) }));
+}
