@@ -168,14 +168,14 @@ export function latencyLines({ metric, kind }, scope) {
 export const lastBound = (distribution) => Number(distribution?.buckets.at(-1) ?? Infinity);
 
 /**
- * Runs an instant query at `time` (ms).
+ * Runs an instant query.
  * @param {string} query
- * @param {number} time
+ * @param {number | undefined} time In ms; by default, the server's time.
  * @param {(text: string) => void} warn
  * @returns {Promise<Sample[]>}
  */
 export async function queryAt(query, time, warn) {
-  const { data, warnings = [] } = await api("query", { query, time: time / 1000 }, { post: true });
+  const { data, warnings = [] } = await api("query", { query, time: time && time / 1000 }, { post: true });
   for (const text of warnings) warn(text);
   /** @type {{metric: Labels, value: [number, string]}[]} */
   const result = data.result;

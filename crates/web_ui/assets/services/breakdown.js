@@ -1,0 +1,190 @@
+// @ts-check
+// The routes, instances and error types of one job.
+
+import { api, el, errorNote } from "../base.js";
+import { pill, table } from "../parts.js";
+import { selectorOf } from "../series.js";
+import { countOf, eventRate, headlineLatency, jobScope, literal, meanOf, queryAt } from "./queries.js";
+import { errorLevel, ratioOf } from "./state.js";
+import { errorValue, latencyValue, valueText } from "./table.js";
+
+/**
+ * @typedef {import("../signals.js").Service} Service
+ * @typedef {import("./recognition.js").Counter} Counter
+ * @typedef {import("./recognition.js").Distribution} Distribution
+ * @typedef {{job: string, service: Service | undefined, range: {start: number, end: number}, window: string}} Subject
+ * @typedef {Subject & {labelsOf: (counter: Counter) => Promise<string[]>, warn: (text: string) => void}} Context
+ * @typedef {{name: string, up: number, requests: number, errorRatio: number, latency: number, mean: number}} Part
+ */
+
+/** The most specific first. */
+const ROUTE_LABELS = [
+  ...["http_route", "http.route", "route", "handler", "view", "uri", "url_rule", "path", "endpoint", "exported_endpoint"],
+  ...["rpc_method", "rpc.method", "grpc_method", "operation"],
+];
+const TYPE_LABELS = ["error_type", "error.type", "exception", "error", "type", "reason", "kind", "code", "status"];
+const MAX_ROWS = 50;
+
+/**
+ * The signals of a job by the values of `label`, worst first. A signal whose metric lacks the label is NaN.
+ * @param {Context} context
+ * @param {string} label
+ * @param {Distribution | null | undefined} duration
+ * @returns {Promise<Part[]>}
+ */
+async function loadParts({ job, service, range, window, labelsOf, warn }, label, duration) {
+  const scope = { ...jobScope(job, window), by: [label] };
+  /** @type {(counter: Counter | null | undefined) => Promise<Counter | null>} */
+  const ifLabelled = async (counter) => (counter && (await labelsOf(counter)).includes(label) ? counter : null);
+  const [counted, errors, timed] = await Promise.all(
+    [service?.requests, service?.errors, duration && countOf(duration)].map(ifLabelled),
+  );
+  const requests = counted ?? timed;
+  const queries = [
+    label === "instance" && `min by (instance) (up{job=${literal(job)}})`,
+    requests && eventRate(requests, scope),
+    errors && eventRate(errors, scope),
+    timed && duration && headlineLatency(duration).expression(scope),
+    timed && duration && meanOf(duration, scope),
+  ];
+  const results = await Promise.all(queries.map((query) => (query ? queryAt(query, range.end, warn) : [])));
+  const values = results.map((samples) => new Map(samples.map(({ metric, value }) => [metric[label] ?? "", value])));
+
+  const parts = [...new Set(values.flatMap((byName) => [...byName.keys()]))].map((name) => {
+    const [up, rate, failed, latency, mean] = values.map((byName) => byName.get(name) ?? NaN);
+    return { name, up, requests: rate, errorRatio: errors ? ratioOf(failed, rate) : NaN, latency, mean };
+  });
+  const failing = (/** @type {Part} */ part) =>
+    errorLevel(part.errorRatio) === "neutral" ? 0 : part.errorRatio * part.requests;
+  return parts.sort(
+    (a, b) =>
+      Number(b.up === 0) - Number(a.up === 0) ||
+      failing(b) - failing(a) ||
+      (b.requests || 0) - (a.requests || 0) ||
+      a.name.localeCompare(b.name, undefined, { numeric: true }),
+  );
+}
+
+/** @param {unknown} content */
+const numberCell = (content) => el("td", { class: "num" }, content);
+
+/** @param {string} text */
+const hint = (text) => el("p", { class: "hint" }, text);
+
+/**
+ * @template Item
+ * @param {string[]} heads
+ * @param {Item[]} items
+ * @param {(item: Item) => HTMLElement[]} cellsOf
+ */
+function shortTable(heads, items, cellsOf) {
+  const rest = items.length - MAX_ROWS;
+  return [
+    table(heads, items.slice(0, MAX_ROWS).map(cellsOf)),
+    rest > 0 && hint(`${rest.toLocaleString()} more are not shown.`),
+  ];
+}
+
+/**
+ * @param {Context} context
+ * @param {string} label
+ * @param {Distribution | null | undefined} duration
+ */
+async function partsTable(context, label, duration) {
+  const parts = await loadParts(context, label, duration);
+  if (!parts.length) return hint(`No samples in the last ${context.window}.`);
+  const { service } = context;
+  const quantile = duration && duration.kind !== "mean" ? headlineLatency(duration).name : undefined;
+  const heads = [label, ...(service ? ["#Requests", "#Errors"] : []), ...(duration ? ["#Mean"] : [])];
+  return shortTable(quantile ? [...heads, `#${quantile}`] : heads, parts, (part) => [
+    el("td", {}, el("span", { class: "mono" }, part.name || "(none)"), part.up === 0 && [" ", pill("bad", "down")]),
+    ...(service ? [valueText(part.requests, "reqps"), errorValue(part.errorRatio)].map(numberCell) : []),
+    ...(service && duration ? [numberCell(valueText(part.mean, service.unit))] : []),
+    ...(service && duration && quantile ? [numberCell(latencyValue(part.latency, duration, service.unit))] : []),
+  ]);
+}
+
+/**
+ * @param {Context} context
+ * @param {Service} service
+ */
+async function routes(context, { requests, routeDuration }) {
+  const counters = routeDuration ? [requests, countOf(routeDuration)] : [requests];
+  const labels = await Promise.all(counters.map(context.labelsOf));
+  const label = labels.map((names) => ROUTE_LABELS.find((name) => names.includes(name))).find(Boolean);
+  return label
+    ? partsTable(context, label, routeDuration)
+    : hint("The metrics have no label such as route, handler or path.");
+}
+
+/**
+ * @param {Context} context
+ * @param {Counter} counter
+ * @returns {Promise<{name: string, count: number}[]>}
+ */
+async function countByType({ job, range, labelsOf, warn }, counter) {
+  const labels = await labelsOf(counter);
+  const selecting = counter.matchers.map(({ name }) => name);
+  const by = [...new Set([...selecting, ...TYPE_LABELS])].filter((name) => labels.includes(name));
+  const seconds = Math.ceil((range.end - range.start) / 1000);
+  const query = `${eventRate(counter, { ...jobScope(job, `${seconds}s`), by })} * ${seconds} > 0`;
+  return (await queryAt(query, range.end, warn))
+    .map(({ metric, value }) => ({
+      name: by.flatMap((name) => (metric[name] ? [`${name}=${metric[name]}`] : [])).join(", ") || counter.metric,
+      count: Math.max(1, Math.round(value)),
+    }))
+    .sort((a, b) => b.count - a.count);
+}
+
+/**
+ * @param {Context} context
+ * @param {Service} service
+ */
+async function errorTypes(context, { errors, exceptions, errorsNote }) {
+  if (!errors) return hint(errorsNote);
+  const types = (
+    await Promise.all([errors, exceptions].map((counter) => (counter ? countByType(context, counter) : [])))
+  ).flat();
+  if (!types.length) return hint("No errors were counted in this time range.");
+  return shortTable(["Type", "#Errors"], types, ({ name, count }) => [
+    el("td", { class: "mono" }, name),
+    numberCell(count.toLocaleString()),
+  ]);
+}
+
+/**
+ * The cards of the breakdown. A card whose query fails shows the error.
+ * @param {Subject} subject
+ * @returns {Promise<HTMLElement[]>}
+ */
+export function breakdownCards(subject) {
+  const { job, service, range, window } = subject;
+  /** @type {Map<string, Promise<string[]>>} */
+  const labels = new Map();
+  const labelsOf = (/** @type {Counter} */ { metric }) => {
+    const params = {
+      "match[]": selectorOf(metric, `job=${literal(job)}`),
+      start: range.end / 1000 - 3600,
+      end: range.end / 1000,
+    };
+    const names = labels.get(metric) ?? api("labels", params).then(({ data }) => data);
+    labels.set(metric, names);
+    return names;
+  };
+
+  /** @type {(title: string, period: string, load: (context: Context) => Promise<unknown>) => Promise<HTMLElement>} */
+  const card = async (title, period, load) => {
+    const warnings = new Set();
+    const content = await load({ ...subject, labelsOf, warn: (text) => void warnings.add(text) }).catch(errorNote);
+    const heading = el("h3", {}, title, " ", el("small", { class: "soft" }, period));
+    return el("section", { class: "card" }, heading, content, [...warnings].map(hint));
+  };
+
+  const instances = card("Instances", `last ${window}`, (context) => partsTable(context, "instance", service?.duration));
+  if (!service) return Promise.all([instances]);
+  return Promise.all([
+    card("Routes", `last ${window}`, (context) => routes(context, service)),
+    instances,
+    card("Error types", "in the time range", (context) => errorTypes(context, service)),
+  ]);
+}
