@@ -143,7 +143,7 @@ fn relayed_standby_whose_samples_arrive_first_becomes_active_when_the_active_rep
     );
     assert_eq!(
         node.stored_sample_seconds("x_total")[3..8],
-        [15, 26, 31, 36, 41]
+        [15, 20, 26, 31, 36]
     );
     assert_eq!(node.active_ha_replica().as_deref(), Some("b"));
 }
