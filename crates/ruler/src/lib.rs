@@ -5,7 +5,7 @@
 //! `group` (runs the queries) → `output` (samples and alerts). `scheduler` schedules evaluations,
 //! `manager` decides which groups run, and `assignment` on which node. `resume`, `restore` and
 //! `keep_firing` recover state from another node or an earlier run; `resend` keeps alerts firing
-//! while their rule cannot be evaluated.
+//! while their rule cannot be evaluated. `preview` replays evaluations over stored samples.
 //!
 //! This crate does not distribute queries, store samples or deliver alerts; see [`Queries`],
 //! [`AlertSink`] and `model::seam::SampleSink`.
@@ -55,6 +55,7 @@ mod manager;
 mod metrics;
 pub mod notifier;
 mod output;
+mod preview;
 pub mod quorum_alert;
 mod resend;
 mod restore;
@@ -84,6 +85,7 @@ pub use file::{
 pub use global::{Coverage, Evidence, Outages};
 pub use group::Settings;
 pub use manager::{LoadError, Manager, load_rule_groups_from_text};
+pub use preview::{Preview, PreviewEnvironment, PreviewResult, PreviewedAlert};
 pub use restore::{
     GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, alerts_for_state_matchers,
     restore_pending_alert_start_times,

@@ -220,6 +220,14 @@ impl Manager {
         (previous, replacements)
     }
 
+    /// Returns the settings with which alerts are previewed.
+    pub fn preview_environment(&self) -> crate::PreviewEnvironment {
+        crate::PreviewEnvironment {
+            templates: Arc::clone(&self.shared.template_env.read()),
+            has_tenancy: self.shared.settings.tenancy,
+        }
+    }
+
     /// Sets whether retention rules select series by their labels, in which case an SLO's error
     /// series may expire before its series of total events.
     pub fn set_has_per_series_retention(&self, is_selective: bool) {

@@ -15,6 +15,7 @@ use model::{Failure, Labels, LabelsBuilder, TenantId, stale_nan};
 
 use crate::evaluation::OutgoingAlert;
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
+use crate::rule::Group;
 use crate::sample::SampleValue;
 use crate::templates::TemplateEnvironment;
 
@@ -46,6 +47,37 @@ struct RuleOutput {
     samples: Samples,
     stale_series: Vec<Labels>,
     error: String,
+}
+
+impl Group {
+    /// Returns the labels of an alert of this group with its tenant, and with the external labels
+    /// that it does not already have.
+    pub(crate) fn alert_labels_for_sending(
+        &self,
+        mut labels: Labels,
+        has_tenancy: bool,
+        template_env: &TemplateEnvironment,
+    ) -> Labels {
+        // `tenant` is an ordinary label without tenancy, and in the operator's rule files while the
+        // default tenant has no name.
+        if self.tenant != TenantId::anonymous() || self.is_from_api && has_tenancy {
+            labels = self.tenant.with_tenant_label(&labels);
+        }
+        // Global alerts get no external labels, because every region must send the same alert.
+        if model::scope::has_global_rule_scope_label(&labels) {
+            return labels;
+        }
+
+        let mut builder = LabelsBuilder::from_labels(&labels);
+        for (name, value) in template_env
+            .external_labels
+            .iter()
+            .filter(|(name, _)| labels.get(name).is_none())
+        {
+            builder.set(name, value);
+        }
+        builder.build().unwrap_or(labels)
+    }
 }
 
 impl RunningGroup {
@@ -143,34 +175,11 @@ impl RunningGroup {
         template_env: &TemplateEnvironment,
     ) -> OutgoingAlert {
         alert.owner = Some(self.group.tenant.clone());
-        if let Some(tenant) = self.enforced_tenant_label() {
-            alert.labels = tenant.with_tenant_label(&alert.labels);
-        }
-        // Global alerts get no external labels, because every region must send the same alert.
-        if model::scope::has_global_rule_scope_label(&alert.labels) {
-            return alert;
-        }
-
-        let mut builder = LabelsBuilder::from_labels(&alert.labels);
-        for (name, value) in template_env
-            .external_labels
-            .iter()
-            .filter(|(name, _)| alert.labels.get(name).is_none())
-        {
-            builder.set(name, value);
-        }
-        alert.labels = builder.build().unwrap_or(alert.labels);
+        let has_tenancy = self.shared.settings.tenancy;
+        alert.labels = self
+            .group
+            .alert_labels_for_sending(alert.labels, has_tenancy, template_env);
         alert
-    }
-
-    /// Returns the tenant that the `tenant` label of the group's alerts must name. Returns `None`
-    /// where that is an ordinary label: without tenancy, and in the operator's rule files while the
-    /// default tenant has no name.
-    fn enforced_tenant_label(&self) -> Option<&TenantId> {
-        let group = &self.group;
-        let belongs_to_tenant = group.tenant != TenantId::anonymous()
-            || group.is_from_api && self.shared.settings.tenancy;
-        belongs_to_tenant.then_some(&group.tenant)
     }
 
     /// Stores the samples of all rules, and records which series each rule now has.

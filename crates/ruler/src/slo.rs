@@ -4,7 +4,7 @@
 //! count exactly the stored events. `inputs`, `buckets` and `groups` determine when there is data
 //! to count. `rules` and `alerts` expand each SLO to a rule group. `recompute` computes an SLO's
 //! past from stored samples, and `backfill` schedules that. `expiry` detects expired or deleted
-//! samples.
+//! samples. `preview` prepares the alerts of an SLO that is not loaded for a replay.
 
 mod alerts;
 mod backfill;
@@ -19,6 +19,7 @@ mod groups;
 mod indicator;
 mod inputs;
 mod operands;
+mod preview;
 mod recompute;
 mod rules;
 #[cfg(test)]

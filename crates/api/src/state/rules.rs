@@ -6,7 +6,7 @@ use std::sync::Arc;
 use alert::Alerting;
 use model::seam::BoxFuture;
 use model::{Failure, TenantId};
-use ruler::GroupSpec;
+use ruler::{Defaults, Group, GroupSpec};
 
 /// The rule evaluation and alerting components of a node.
 #[derive(Clone)]
@@ -33,6 +33,17 @@ pub type Namespaces = BTreeMap<String, Vec<GroupSpec>>;
 pub trait RuleStore: Send + Sync {
     /// Returns all rule groups of `tenant`.
     fn list_rule_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure>;
+
+    /// Returns the interval and query offset of groups that set none.
+    fn rule_group_defaults(&self) -> Result<Defaults, Failure>;
+
+    /// Returns the group as it would be evaluated if it were stored.
+    fn build_rule_group(
+        &self,
+        tenant: &TenantId,
+        namespace: &str,
+        group: GroupSpec,
+    ) -> Result<Group, Failure>;
 
     /// Stores a rule group, replacing any group with the same name. Fails with
     /// [`model::Code::Invalid`] if the group is invalid.

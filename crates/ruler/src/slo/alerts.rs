@@ -1,6 +1,8 @@
 //! The alerts of an SLO: multi-window burn rates as in Sloth, missing data, and an invalid
 //! indicator.
 
+use std::convert::Infallible;
+
 use super::counting::selector_text;
 use super::filters::format_label_list;
 use super::rules::{ABSENT, GROUP_ABSENT, INVALID, RATIO, Recorder, string_map_from_pairs};
@@ -13,8 +15,14 @@ const INVALID_ALERT: &str = "SLOIndicatorInvalid";
 /// The `for` duration of the [`INVALID_ALERT`] alert, in ms.
 const INVALID_ALERT_FOR: i64 = 15 * MINUTE;
 
+/// The range and offset of the check whether a service reports, in ms. With them, a stopped service
+/// counts as absent before the shortest burn rate window has too few samples for a rate, and as
+/// present again once that window has enough.
+pub(super) const REPORTING_RANGE: i64 = 2 * MINUTE;
+pub(super) const REPORTING_OFFSET: i64 = MINUTE;
+
 const SEVERITY_LABEL: &str = "sloth_severity";
-const SEVERITIES: [&str; 2] = ["page", "ticket"];
+pub(super) const SEVERITIES: [&str; 2] = ["page", "ticket"];
 /// For each alert severity, the pairs of a short and a long window that must both exceed a burn
 /// rate threshold.
 const WINDOWS: [[[&str; 2]; 2]; 2] = [[["5m", "1h"], ["30m", "6h"]], [["2h", "1d"], ["6h", "3d"]]];
@@ -144,33 +152,35 @@ impl Slo {
         }
     }
 
+    /// Returns the condition of a burn rate alert. `ratio` returns the error ratio of a window.
+    pub(super) fn burn_rate_condition<E>(
+        &self,
+        severity: usize,
+        ratio: impl Fn(&str) -> Result<String, E>,
+    ) -> Result<String, E> {
+        let budget = self.error_budget();
+        let limits = self.period.slo_burn_rate_thresholds()[severity];
+        let mut conditions = Vec::new();
+        for (limit, [short, long]) in limits.into_iter().zip(WINDOWS[severity]) {
+            let exceeds =
+                |ratio| format!("max without (sloth_window) ({ratio} > {limit} * {budget})");
+            let (short, long) = (exceeds(ratio(short)?), exceeds(ratio(long)?));
+            conditions.push(format!("({short} and {long})"));
+        }
+        Ok(conditions.join(" or "))
+    }
+
     fn burn_rate_rule(&self, severity: usize, recorder: &Recorder<'_>) -> Option<RuleSpec> {
         let slo_matchers = &recorder.slo_matchers;
         let settings = self.alerts[severity].as_ref()?;
         let budget = self.error_budget();
-        let limits = self.period.slo_burn_rate_thresholds()[severity];
-
-        let condition = |(limit, windows): (f64, [&str; 2])| {
-            let exceeds = |window| {
-                format!(
-                    "max without (sloth_window) ({RATIO}{window}{{{slo_matchers}}} > {limit} * {budget})"
-                )
-            };
-            format!("({})", windows.map(exceeds).join(" and "))
-        };
-        let conditions: Vec<String> = limits
-            .into_iter()
-            .zip(WINDOWS[severity])
-            .map(condition)
-            .collect();
+        let Ok(condition) = self.burn_rate_condition::<Infallible>(severity, |window| {
+            Ok(format!("{RATIO}{window}{{{slo_matchers}}}"))
+        });
 
         let annotations = burn_rate_annotations(SEVERITIES[severity], budget);
-        let mut rule = self.build_alerting_rule(
-            settings,
-            SEVERITIES[severity],
-            annotations,
-            conditions.join(" or "),
-        );
+        let mut rule =
+            self.build_alerting_rule(settings, SEVERITIES[severity], annotations, condition);
         if self.no_data.is_some() {
             extend_rule_to_keep_firing_without_data(&mut rule, recorder);
         }
@@ -309,14 +319,9 @@ fn format_label_names_set_by_alert(rule: &RuleSpec) -> String {
 /// Extends a burn rate rule to keep firing when a failing service or group stops reporting, which
 /// empties its windows.
 fn extend_rule_to_keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
-    // Choose the range and offset of the check for missing samples so that a stopped service counts
-    // as absent before the shortest burn rate window has too few samples for a rate, and as present
-    // again once that window has enough.
-    let range_ms = 2 * MINUTE;
-    let offset_ms = MINUTE;
     let Some(is_reporting) = recorder
         .analyzed_sli_query_inputs()
-        .build_slo_inputs_present_expr(range_ms, offset_ms)
+        .build_slo_inputs_present_expr(REPORTING_RANGE, REPORTING_OFFSET)
     else {
         return;
     };
@@ -335,7 +340,9 @@ fn extend_rule_to_keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recor
     let added = format_label_names_set_by_alert(rule);
 
     let mut keep_firing_expr = format!("{firing} unless on () {is_reporting}");
-    if let Some(missing) = recorder.expr_for_slo_label_sets_without_data(range_ms, offset_ms) {
+    if let Some(missing) =
+        recorder.expr_for_slo_label_sets_without_data(REPORTING_RANGE, REPORTING_OFFSET)
+    {
         let ignored = recorder.slo_label_list();
         keep_firing_expr = format!(
             "{keep_firing_expr} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}"

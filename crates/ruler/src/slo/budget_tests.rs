@@ -2,6 +2,7 @@
 //! backfill, and the alerts.
 
 mod missing_data;
+mod preview;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

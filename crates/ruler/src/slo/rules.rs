@@ -102,6 +102,35 @@ impl Slo {
         Ok((queries.hash128() >> 88) as u64 + 1)
     }
 
+    fn unchecked_error_ratio_expr(
+        &self,
+        window: &str,
+        options: &ParseOptions,
+    ) -> Result<String, String> {
+        let (indicator, _) = self
+            .indicator
+            .normalize_slo_queries_for_window(window, options)?;
+        Ok(match indicator {
+            Indicator::Events { errors, total } => {
+                build_error_ratio_promql(&errors.to_string(), &total.to_string())
+            }
+            Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
+        })
+    }
+
+    /// Returns an expression for the error ratio of a window, from the series of the service. It has
+    /// no result if a histogram bucket is missing in the window.
+    pub(super) fn error_ratio_from_inputs_expr(
+        &self,
+        window: &str,
+        inputs: &Inputs,
+        options: &ParseOptions,
+    ) -> Result<String, String> {
+        let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
+        let ratio = self.unchecked_error_ratio_expr(window, options)?;
+        Ok(inputs.wrap_expr_with_histogram_bucket_check(ratio, window_ms))
+    }
+
     /// Expands the SLO to its recording and alerting rules, as they would appear in a rule file.
     pub fn to_group_spec(
         &self,
@@ -377,23 +406,12 @@ impl Recorder<'_> {
 
     fn add_windowed_error_ratio_rules(&mut self, options: &ParseOptions) -> Result<(), String> {
         for window in SHORT_WINDOWS.into_iter().chain(LONG_WINDOWS) {
-            let window_ratio = match self
+            let inputs = self.analyzed_sli_query_inputs();
+            let mut expr = self
                 .slo
-                .indicator
-                .normalize_slo_queries_for_window(window, options)?
-                .0
-            {
-                Indicator::Events { errors, total } => {
-                    build_error_ratio_promql(&errors.to_string(), &total.to_string())
-                }
-                Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
-            };
-
+                .error_ratio_from_inputs_expr(window, inputs, options)?;
             let window_ms =
                 model::time::parse_duration(window).map_err(|error| error.to_string())?;
-            let mut expr = self
-                .analyzed_sli_query_inputs()
-                .wrap_expr_with_histogram_bucket_check(window_ratio.clone(), window_ms);
             // If the range window starts before the latency SLO's histogram bucket existed, fall
             // back to the ratio of the SLO's recorded error and event counts in that window.
             if window_ms > COUNTED_WINDOW && !self.analyzed_sli_query_inputs().buckets.is_empty() {
@@ -401,6 +419,7 @@ impl Recorder<'_> {
                     &self.error_ratio_from_recorded_series_expr(window),
                 );
                 if self.analysis.is_ratio_filtered {
+                    let window_ratio = self.slo.unchecked_error_ratio_expr(window, options)?;
                     recorded_ratio = format!(
                         "{recorded_ratio} and {}",
                         self.wrap_expr_in_slo_group_aggregation(&window_ratio)

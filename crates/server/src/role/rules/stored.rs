@@ -32,6 +32,8 @@ pub(super) struct StoredRuleGroups {
     coordinator: Coordinator,
     options: ParseOptions,
     pub(super) limits: Arc<ArcSwap<LimitTable>>,
+    /// The defaults with which the groups were last loaded.
+    defaults: Arc<Mutex<Option<Defaults>>>,
     /// The parsed groups by key, so that changing one group does not parse the others again.
     loaded: Arc<Mutex<HashMap<Vec<u8>, LoadedGroup>>>,
 }
@@ -83,6 +85,7 @@ impl StoredRuleGroups {
             coordinator,
             options,
             limits: Arc::default(),
+            defaults: Arc::default(),
             loaded: Arc::default(),
         }
     }
@@ -132,6 +135,7 @@ impl StoredRuleGroups {
 
     /// Returns the stored groups of all tenants, ready to run.
     pub(super) fn load_all_groups(&self, defaults: Defaults) -> Result<Vec<Group>, Failure> {
+        *self.defaults.lock() = Some(defaults);
         let records = self
             .coordinator
             .list_entries_with_key_prefix(KEY_PREFIX.as_bytes())?;
@@ -253,6 +257,31 @@ impl RuleStore for StoredRuleGroups {
             namespaces.entry(namespace).or_default().push(group);
         }
         Ok(namespaces)
+    }
+
+    fn rule_group_defaults(&self) -> Result<Defaults, Failure> {
+        let not_loaded =
+            || Failure::unavailable("rules are not loaded yet", Duration::from_secs(1));
+        self.defaults.lock().ok_or_else(not_loaded)
+    }
+
+    fn build_rule_group(
+        &self,
+        tenant: &TenantId,
+        namespace: &str,
+        group: GroupSpec,
+    ) -> Result<Group, Failure> {
+        let file = RuleFile {
+            groups: vec![group],
+        };
+        let defaults = self.rule_group_defaults()?;
+        let groups = Group::from_rule_file(namespace, &file, defaults, &self.options);
+        let mut group = groups.map_err(Failure::invalid)?.swap_remove(0);
+        let limits = self.limits.load();
+        let min_interval = limits.for_tenant(tenant.as_str()).min_rule_interval;
+        group.interval = group.interval.max(min_interval);
+        group.is_from_api = true;
+        Ok(group.with_tenant(tenant.clone()))
     }
 
     fn store_rule_group<'a>(

@@ -1,0 +1,112 @@
+//! `rules_preview`: returns the alerts that a rule group or an SLO would have produced in the past.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use model::time::format_rfc3339;
+use model::{Failure, Labels, StepGrid};
+use ruler::{Preview, PreviewedAlert, SloPeriod};
+use serde_json::{Value, json};
+
+use crate::error::ApiError;
+use crate::http::body::success_with_warnings;
+use crate::options::parse_query_options;
+use crate::params::Params;
+use crate::state::{ApiState, RuleStore, SharedState};
+
+/// The last millisecond of the year 9999. The bound keeps the arithmetic on times from overflowing.
+const MAX_TIME_MS: i64 = 253_402_300_799_999;
+
+/// Previews `group`, a rule group as the rule group API would store it in `namespace`, or `slo`, a
+/// file with one SLO, from `start` to `end`.
+pub(crate) async fn preview_rules(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let start = params.parse_required_time("start")?;
+    let end = params.parse_required_time("end")?;
+    if !(0 <= start && start <= end && end <= MAX_TIME_MS) {
+        let reason = "the range must begin after 1970, and must not end before it begins";
+        return Err(ApiError::invalid_parameter("end", reason));
+    }
+    let rules = state
+        .rules
+        .as_ref()
+        .ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))?;
+    let preview = match (params.get("group"), params.get("slo")) {
+        (group, "") if !group.is_empty() => prepare_group(&state, &*rules.store, &params)?,
+        ("", slo) if !slo.is_empty() => prepare_slo(&state, &*rules.store, &params)?,
+        _ => return Err(ApiError::bad_data("either group or slo is required")),
+    };
+
+    let frontend = &state
+        .local_frontend
+        .frontend_for_local_rules(Arc::clone(&state.federation));
+    let options = &parse_query_options(&params)?;
+    let range_query = |text: String, grid: StepGrid| async move {
+        let end = grid.last_step_time();
+        let query = frontend.range_query(&text, grid.start, end, grid.step, options);
+        match Box::pin(query).await?.value {
+            query::Value::Matrix(series) => Ok(series),
+            _ => Err(Failure::internal("a range query returned no matrix")),
+        }
+    };
+    let environment = rules.rules.preview_environment();
+    let result = preview.run((start, end), &environment, range_query).await?;
+
+    let data = json!({
+        "interval": preview.interval() as f64 / 1000.0,
+        "ruleLabels": Vec::from_iter(result.rule_labels.iter().map(labels_json)),
+        "alerts": Vec::from_iter(result.alerts.iter().map(alert_json)),
+    });
+    Ok(success_with_warnings(&result.warnings, |out| {
+        out.push_str(&data.to_string())
+    }))
+}
+
+fn prepare_group(
+    state: &ApiState,
+    store: &dyn RuleStore,
+    params: &Params,
+) -> Result<Preview, ApiError> {
+    let spec = ruler::parse_rule_group(params.get("group"), &state.frontend.config().parser)
+        .map_err(|errors| ApiError::invalid_parameter("group", errors.join("; ")))?;
+    let group = store.build_rule_group(&params.tenant(), params.get("namespace"), spec)?;
+    Preview::for_group(group).map_err(|error| ApiError::invalid_parameter("group", error))
+}
+
+fn prepare_slo(
+    state: &ApiState,
+    store: &dyn RuleStore,
+    params: &Params,
+) -> Result<Preview, ApiError> {
+    let invalid = |reason: String| ApiError::invalid_parameter("slo", reason);
+    let options = &state.frontend.config().parser;
+    let slos = ruler::parse_slos(params.get("slo"), SloPeriod::default(), options)
+        .map_err(|errors| invalid(errors.join("; ")))?;
+    let [slo] = &slos[..] else {
+        return Err(invalid(format!("expected one SLO, found {}", slos.len())));
+    };
+    let preview = slo.to_preview(store.rule_group_defaults()?, options);
+    Ok(preview.map_err(invalid)?.with_tenant(params.tenant()))
+}
+
+fn labels_json(labels: &Labels) -> Value {
+    labels
+        .iter()
+        .map(|(name, value)| (name, json!(value)))
+        .collect()
+}
+
+fn alert_json(alert: &PreviewedAlert) -> Value {
+    let mut value = String::new();
+    model::number::append_float_in_api_format(&mut value, alert.value);
+    json!({
+        "labels": labels_json(&alert.labels),
+        "activeAt": format_rfc3339(alert.active_at),
+        "firedAt": format_rfc3339(alert.fired_at),
+        "resolvedAt": alert.resolved_at.map(format_rfc3339),
+        "value": value,
+    })
+}

@@ -1,0 +1,380 @@
+//! Computes when alerting rules would have fired on stored samples, without sending or storing
+//! anything.
+//!
+//! A range query provides the result of each evaluation, and [`evaluate_rule`] turns the results
+//! into alerts, as it does for a running group.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use engine::Series;
+use model::time::format_rfc3339;
+use model::{Failure, Labels, LabelsBuilder, StepGrid, TenantId};
+use promql::ast::{At, Modifiers};
+use promql::functions::Action;
+use promql::{Expr, ExprKind};
+
+use crate::evaluation::{AlertState, EvaluationTime, RuleState, Step, evaluate_rule};
+use crate::rule::{Group, Rule, RuleKind};
+use crate::sample::{Sample, SampleValue};
+use crate::templates::{TemplateEnvironment, TemplateQueryResults};
+
+/// The evaluations in one range query, which bounds the memory of its result.
+const STEPS_PER_QUERY: usize = 2000;
+/// The limits of a preview, over all its rules. A month at 15 s has 178,560 evaluations.
+const MAX_EVALUATIONS: usize = 1_000_000;
+const MAX_SAMPLES: usize = 5_000_000;
+const MAX_ALERTS: usize = 10_000;
+
+/// Alerting rules that are ready to be previewed.
+#[derive(Clone, Debug)]
+pub struct Preview {
+    pub(crate) group: Group,
+    pub(crate) rules: Vec<PreviewedRule>,
+    /// A query that has results where the preview may be inexact, and the warning for that case.
+    pub(crate) caveat: Option<(String, &'static str)>,
+}
+
+/// An alerting rule, and the queries that reproduce the results of its expression.
+#[derive(Clone, Debug)]
+pub(crate) struct PreviewedRule {
+    pub(crate) rule: Rule,
+    pub(crate) query: String,
+    /// The labels that each result of `query` lacks.
+    pub(crate) series_labels: Labels,
+    /// A query that has a result while a firing alert must keep firing although `query` has none.
+    pub(crate) keep_firing_query: Option<String>,
+}
+
+/// One period in which an alert would have fired. Times are in ms.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PreviewedAlert {
+    /// The labels with which the alert would have been sent.
+    pub labels: Labels,
+    /// When the alert's condition became true.
+    pub active_at: i64,
+    /// When the alert started firing.
+    pub fired_at: i64,
+    /// When the alert resolved; `None` if it still fires at the end of the preview.
+    pub resolved_at: Option<i64>,
+    /// The value of the expression when the alert started firing.
+    pub value: f64,
+}
+
+/// The result of a preview.
+#[derive(Clone, Debug, Default)]
+pub struct PreviewResult {
+    /// The alerts, in the order in which they fired.
+    pub alerts: Vec<PreviewedAlert>,
+    /// For each rule, the labels of its alerts that do not come from a series or a template.
+    pub rule_labels: Vec<Labels>,
+    /// The reasons why the result may be inexact.
+    pub warnings: Vec<String>,
+}
+
+/// The settings of a node that affect the labels of alerts.
+#[derive(Clone, Debug, Default)]
+pub struct PreviewEnvironment {
+    pub(crate) templates: Arc<TemplateEnvironment>,
+    pub(crate) has_tenancy: bool,
+}
+
+impl Preview {
+    /// Prepares the preview of a group. Fails unless all its rules can be previewed exactly.
+    pub fn for_group(group: Group) -> Result<Self, String> {
+        if group.source_tenants.is_some() {
+            return Err("a group with source_tenants cannot be previewed".to_owned());
+        }
+        let prepare = |rule: &Rule| {
+            let problem = if !rule.is_alerting() {
+                "it is a recording rule"
+            } else if may_depend_on_query_range(&rule.tree) {
+                "it uses start(), end(), range(), step() or a duration expression"
+            } else {
+                return Ok(PreviewedRule::new(rule, rule.expr.clone()));
+            };
+            Err(format!("{:?} cannot be previewed: {problem}", rule.name))
+        };
+        Ok(Self {
+            rules: group.rules.iter().map(prepare).collect::<Result<_, _>>()?,
+            group,
+            caveat: None,
+        })
+    }
+
+    /// Returns this preview for the alerts of `tenant`.
+    #[must_use]
+    pub fn with_tenant(mut self, tenant: TenantId) -> Self {
+        self.group.tenant = tenant;
+        self
+    }
+
+    /// Returns the evaluation interval in ms.
+    pub fn interval(&self) -> i64 {
+        self.group.interval
+    }
+
+    /// Returns the alerts that would have fired at some time from `start` to `end`.
+    pub async fn run<F: Future<Output = Result<Vec<Series>, Failure>>>(
+        &self,
+        (start, end): (i64, i64),
+        environment: &PreviewEnvironment,
+        range_query: impl Fn(String, StepGrid) -> F,
+    ) -> Result<PreviewResult, Failure> {
+        let grids: Vec<StepGrid> = (self.rules.iter())
+            .map(|rule| self.evaluation_times(&rule.rule, start, end))
+            .collect();
+        if grids.iter().map(|grid| grid.count as u128).sum::<u128>() > MAX_EVALUATIONS as u128 {
+            return Err(limit_error(MAX_EVALUATIONS, "evaluations"));
+        }
+        let query = |text: &String, mut times: StepGrid| {
+            times.start -= self.group.query_offset;
+            range_query(text.clone(), times)
+        };
+
+        let mut result = PreviewResult::default();
+        let mut sample_count = 0;
+        for (rule, grid) in self.rules.iter().zip(grids) {
+            let mut replay = Replay::new(&self.group, rule, environment);
+            for times in split_into_queries(grid) {
+                let series = query(&rule.query, times).await?;
+                let lengths = series.iter().map(|s| s.floats.len() + s.histograms.len());
+                sample_count += lengths.sum::<usize>();
+                if sample_count > MAX_SAMPLES {
+                    return Err(limit_error(MAX_SAMPLES, "samples that meet the condition"));
+                }
+                let keep_firing = match &rule.keep_firing_query {
+                    Some(text) if !series.is_empty() || replay.is_firing() => {
+                        query(text, times).await?
+                    }
+                    _ => Vec::new(),
+                };
+                let work = move || replay.evaluate_steps(times, &series, &keep_firing);
+                replay = tokio::task::spawn_blocking(work)
+                    .await
+                    .map_err(|error| Failure::internal(error.to_string()))??;
+                if result.alerts.len() + replay.alerts.len() > MAX_ALERTS {
+                    return Err(limit_error(MAX_ALERTS, "alerts"));
+                }
+            }
+            result.rule_labels.push(replay.constant_labels()?);
+            result.alerts.extend(replay.alerts);
+        }
+        result
+            .alerts
+            .retain(|alert| alert.resolved_at.is_none_or(|at| at > start));
+        result.alerts.sort_by_key(|alert| alert.fired_at);
+
+        if let Some((text, warning)) = &self.caveat {
+            let grid = StepGrid::for_range_query(start, end, self.group.interval);
+            for times in split_into_queries(grid) {
+                if !query(text, times).await?.is_empty() {
+                    result.warnings.push((*warning).to_owned());
+                    break;
+                }
+            }
+        }
+        Ok(result)
+    }
+
+    /// Returns the times at which `rule` is evaluated. They begin early enough for its alerts to
+    /// have the right state at `start`.
+    fn evaluation_times(&self, rule: &Rule, start: i64, end: i64) -> StepGrid {
+        let interval = self.group.interval;
+        let pending = self.group.firing_start_time(rule, 0);
+        let first = start - pending - rule.keep_firing_for() - interval;
+        StepGrid::for_range_query(self.group.eval_time_at_or_before(first), end, interval)
+    }
+}
+
+impl PreviewedRule {
+    pub(crate) fn new(rule: &Rule, query: String) -> Self {
+        let mut rule = rule.clone();
+        // Annotations do not affect when an alert fires, and are costly to expand.
+        if let RuleKind::Alerting { annotations, .. } = &mut rule.kind {
+            annotations.clear();
+        }
+        Self {
+            rule,
+            query,
+            series_labels: Labels::empty(),
+            keep_firing_query: None,
+        }
+    }
+}
+
+fn limit_error(limit: usize, what: &str) -> Failure {
+    Failure::invalid(format!(
+        "the preview has more than {limit} {what}; choose a shorter time range or a stricter condition"
+    ))
+}
+
+fn split_into_queries(grid: StepGrid) -> impl Iterator<Item = StepGrid> {
+    (0..grid.count)
+        .step_by(STEPS_PER_QUERY)
+        .map(move |first| StepGrid {
+            start: grid.time_at_step(first),
+            count: STEPS_PER_QUERY.min(grid.count - first),
+            ..grid
+        })
+}
+
+/// Returns whether `expr` may have other results in a range query than in instant queries.
+fn may_depend_on_query_range(expr: &Expr) -> bool {
+    let is_dependent = |modifiers: &Modifiers| {
+        matches!(modifiers.at, Some(At::Start | At::End)) || modifiers.offset_expr.is_some()
+    };
+    let is_itself_dependent = match &expr.kind {
+        ExprKind::Selector(selector) => is_dependent(&selector.modifiers),
+        ExprKind::Matrix(matrix) => {
+            matrix.range_expr.is_some() || is_dependent(&matrix.selector.modifiers)
+        }
+        ExprKind::Subquery(subquery) => {
+            subquery.range_expr.is_some()
+                || subquery.step_expr.is_some()
+                || is_dependent(&subquery.modifiers)
+        }
+        ExprKind::Call(call) => matches!(call.function.action, Action::Query(_)),
+        _ => false,
+    };
+    is_itself_dependent || expr.children().into_iter().any(may_depend_on_query_range)
+}
+
+/// The evaluations of one rule so far.
+struct Replay {
+    group: Group,
+    rule: Rule,
+    series_labels: Labels,
+    environment: PreviewEnvironment,
+    state: RuleState,
+    last_result: Vec<Sample>,
+    alerts: Vec<PreviewedAlert>,
+    /// The index in `alerts` of each alert that is firing.
+    firing: BTreeMap<Labels, usize>,
+}
+
+impl Replay {
+    fn new(group: &Group, rule: &PreviewedRule, environment: &PreviewEnvironment) -> Self {
+        Self {
+            group: group.clone(),
+            rule: rule.rule.clone(),
+            series_labels: rule.series_labels.clone(),
+            environment: environment.clone(),
+            state: RuleState::default(),
+            last_result: Vec::new(),
+            alerts: Vec::new(),
+            firing: BTreeMap::new(),
+        }
+    }
+
+    fn is_firing(&self) -> bool {
+        !self.firing.is_empty()
+    }
+
+    fn evaluate_steps(
+        mut self,
+        times: StepGrid,
+        series: &[Series],
+        keep_firing: &[Series],
+    ) -> Result<Self, Failure> {
+        let results = self.samples_by_step(times, series);
+        let keep_firing = self.samples_by_step(times, keep_firing);
+        for (step, (result, keep_firing)) in results.into_iter().zip(keep_firing).enumerate() {
+            if !result.is_empty() || keep_firing.is_empty() || !self.is_firing() {
+                self.last_result = result;
+            }
+            let time = times.time_at_step(step);
+            self.evaluate_step(time).map_err(|error| {
+                let (name, time) = (&self.rule.name, format_rfc3339(time));
+                Failure::invalid(format!("{name:?} fails at {time}: {error}"))
+            })?;
+        }
+        Ok(self)
+    }
+
+    fn samples_by_step(&self, times: StepGrid, series: &[Series]) -> Vec<Vec<Sample>> {
+        let mut steps = vec![Vec::new(); times.count];
+        for series in series {
+            let labels = (self.series_labels.iter())
+                .fold(series.labels.clone(), |labels, (name, value)| {
+                    labels.with_label(name, value)
+                });
+            let floats = (series.floats.iter())
+                .map(|point| (point.timestamp, SampleValue::Float(point.value)));
+            let histograms = series.histograms.iter().map(|point| {
+                let histogram = Arc::clone(&point.histogram);
+                (point.timestamp, SampleValue::Histogram(histogram))
+            });
+            for (timestamp, value) in floats.chain(histograms) {
+                let step = (timestamp + self.group.query_offset - times.start) / times.step;
+                let labels = labels.clone();
+                steps[step as usize].push(Sample { labels, value });
+            }
+        }
+        steps
+    }
+
+    fn evaluate_step(&mut self, eval_time: i64) -> Result<(), String> {
+        let timing = EvaluationTime {
+            eval_time,
+            resend_delay: self.group.interval,
+            coverage: None,
+        };
+        let Step::Done(outcome) = evaluate_rule(
+            &self.group,
+            &self.rule,
+            &self.state,
+            timing,
+            &self.last_result,
+            &self.environment.templates,
+            &TemplateQueryResults::new(),
+        ) else {
+            return Err("a query in the template of a label cannot be previewed".to_owned());
+        };
+        if let Some(error) = outcome.error {
+            return Err(error);
+        }
+
+        for (labels, alert) in &outcome.state.alerts {
+            if alert.state != AlertState::Firing {
+                if let Some(index) = self.firing.remove(labels) {
+                    self.alerts[index].resolved_at = Some(eval_time);
+                }
+            } else if !self.firing.contains_key(labels) {
+                self.firing.insert(labels.clone(), self.alerts.len());
+                self.alerts.push(PreviewedAlert {
+                    labels: self.labels_for_sending(labels.clone()),
+                    active_at: alert.active_at,
+                    fired_at: eval_time,
+                    resolved_at: None,
+                    value: alert.value,
+                });
+            }
+        }
+        self.state = outcome.state;
+        Ok(())
+    }
+
+    fn constant_labels(&self) -> Result<Labels, Failure> {
+        let mut builder = LabelsBuilder::from_labels(&self.series_labels);
+        for (name, text) in self.rule.configured_labels() {
+            if !text.contains("{{") {
+                builder.set(&name, &text);
+            }
+        }
+        builder.set("alertname", &self.rule.name);
+        let labels = builder
+            .build()
+            .map_err(|error| Failure::invalid(error.to_string()))?;
+        Ok(self.labels_for_sending(labels))
+    }
+
+    fn labels_for_sending(&self, labels: Labels) -> Labels {
+        let PreviewEnvironment {
+            templates,
+            has_tenancy,
+        } = &self.environment;
+        self.group
+            .alert_labels_for_sending(labels, *has_tenancy, templates)
+    }
+}
