@@ -24,6 +24,8 @@ pub(crate) mod remote_read;
 pub(crate) mod remote_write;
 pub(crate) mod rule_files;
 pub(crate) mod rules;
+pub(crate) mod rules_preview;
+pub(crate) mod saved_dashboards;
 pub(crate) mod search;
 mod source_tenants;
 pub(crate) mod status;

@@ -69,7 +69,7 @@ pub use router::forwarded::ForwardedRequestHandler;
 pub use router::{all_http_endpoints, build_router};
 pub use state::{
     AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource,
-    DashboardFile, DashboardSummary, ImportSpaceCheck, Namespaces, NotReadyReasonFn, PoolConfigFn,
-    Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo,
-    Settings, TenancyConflict, UiSource, WritePermits,
+    DashboardFile, DashboardStore, DashboardSummary, ImportSpaceCheck, Namespaces,
+    NotReadyReasonFn, PoolConfigFn, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn,
+    RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, UiSource, WritePermits,
 };

@@ -105,12 +105,10 @@ type Routes = Router<Arc<ApiState>>;
 /// Nests the `served` routes under the route prefix, and redirects the root path to that prefix.
 fn nest_routes_under_prefix(prefix: &str, served: Routes) -> Routes {
     let target = format!("{prefix}/");
-    let home =
-        async move |State(state): State<Arc<ApiState>>| ui::redirect_to_page(&state, "graph", None);
     let redirect = async move || Redirect::to(&target);
     Router::new()
         .nest(prefix, served)
-        .route(&format!("{prefix}/"), get(home))
+        .route(&format!("{prefix}/"), get(ui::redirect_to_home))
         .route("/", get(redirect))
 }
 
@@ -836,7 +834,7 @@ fn routes_served_before_ready() -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Html,
             "Redirects to the web UI",
-            get(ui::redirect_to_home),
+            get(ui::redirect_to_query_page),
         );
     ui::PAGES.iter().fold(table, |table, (path, summary)| {
         table.add_route(

@@ -2,6 +2,7 @@
 //! The `server` crate assembles it.
 
 mod cardinality;
+mod dashboards;
 mod rules;
 mod ui;
 mod writes;
@@ -27,6 +28,7 @@ use crate::recent_queries::RecentQueries;
 use crate::rejections::Rejections;
 
 pub use cardinality::CardinalitySource;
+pub use dashboards::DashboardStore;
 pub use rules::{AlertingLeaseHolder, AlertmanagerConfigStore, Namespaces, RuleStore, Rules};
 pub use ui::{DashboardFile, DashboardSummary, UiSource};
 pub(crate) use writes::MemoryReservation;
@@ -132,6 +134,8 @@ pub struct ApiState {
     pub usage: Option<Arc<dyn PeerLists>>,
     /// The files, dashboards and settings of the web UI; `None` serves no web UI.
     pub ui: Option<Arc<dyn UiSource>>,
+    /// The dashboards that users have saved; `None` in a process that belongs to no cluster.
+    pub saved_dashboards: Option<Arc<dyn DashboardStore>>,
     /// The HA pairs of the cluster; `None` in a process that belongs to none.
     pub ha: Option<Arc<dyn HaPeers>>,
     /// Returns the current settings for translating OTLP metrics.

@@ -27,7 +27,7 @@ const CLIENT_AUTH_TYPES: [&str; 6] = [
     "RequireAndVerifyClientCert",
 ];
 
-const ROLE_NAMES: &str = "read, write, silence, rules and admin";
+const ROLE_NAMES: &str = "read, write, silence, rules, dashboards and admin";
 
 const TLS_VERSIONS: [&str; 4] = ["TLS10", "TLS11", "TLS12", "TLS13"];
 

@@ -7,7 +7,7 @@ export const DENSITIES = { low: 100, medium: 250, high: 750 };
 export const MODES = ["lines", "stacked", "heatmap"];
 
 /** What a new panel is like. Times are ms; `end` null is now; `step` null is chosen by `density`; `live` is not in the address. */
-export const newPanel = () => ({ expr: "", tab: "table", end: null, range: 36e5, density: "medium", step: null, mode: "lines", yMin: null, exemplars: false, instant: false, tree: false, live: false });
+export const newPanel = () => ({ expr: "", title: "", tab: "table", end: null, range: 36e5, density: "medium", step: null, mode: "lines", yMin: null, exemplars: false, instant: false, tree: false, live: false });
 
 /** The address of an expression, as a table unless `more` says otherwise. */
 export const pageOf = (expr, more = {}) => `graph${toLink([{ ...newPanel(), expr, ...more }])}`;
@@ -23,7 +23,7 @@ export function fromLink(search) {
   for (let at = 0; params.has(`g${at}.expr`); at++) {
     const get = (name) => params.get(`g${at}.${name}`);
     const wrong = (name, what) => problems.push(`The URL has g${at}.${name}=${get(name)}, which is not ${what}; it is ignored.`);
-    const panel = { ...newPanel(), expr: get("expr") };
+    const panel = { ...newPanel(), expr: get("expr"), title: get("title") ?? "" };
     if (get("tab") === "0" || get("tab") === "graph") panel.tab = "graph";
     else if (get("tab") === "explain") panel.tab = "explain";
     else if (get("tab") && !["1", "table"].includes(get("tab"))) wrong("tab", "a tab of this page");
@@ -67,6 +67,7 @@ export function toLink(panels) {
   panels.forEach((panel, at) => {
     const add = (name, value) => params.append(`g${at}.${name}`, value);
     add("expr", panel.expr);
+    if (panel.title) add("title", panel.title);
     if (panel.tab === "explain" && panel.instant) add("instant", 1);
     if (panel.tree) add("show_tree", 1);
     // Prometheus 2 knows only the numbers, 3 knows both.

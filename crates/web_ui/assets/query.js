@@ -1,9 +1,9 @@
 // The page at `graph`: one or more panels, as the address has them.
 
 import { api, clock, el, note } from "./base.js";
-import { exported } from "./dashboard/build.js";
 import { fromLink, newPanel, toLink } from "./link.js";
 import { panel } from "./panel.js";
+import { saveQueriesControl } from "./saved_dashboards.js";
 import { formatDuration } from "./time.js";
 
 const AWAY_MS = 30e3;
@@ -47,13 +47,8 @@ export async function graphPage(main) {
     one.run();
     one.focus();
   } }, "Add query");
-  const save = el("button", { type: "button", onclick: () => {
-    const queries = panels.map(({ options }) => options).filter(({ expr }) => expr);
-    if (!queries.length) return notes.replaceChildren(note("info", "Run a query first."));
-    const href = URL.createObjectURL(new Blob([JSON.stringify(exported(queries, "Exported queries"), null, 2)], { type: "application/json" }));
-    el("a", { href, download: "dashboard.json" }).click();
-  } }, "Export as dashboard");
-  main.replaceChildren(notes, box, more, " ", save, below);
+  const save = saveQueriesControl(() => panels.map(({ options }) => options).filter(({ expr }) => expr));
+  main.replaceChildren(notes, box, el("div", { class: "controls" }, more, save.controls), save.status, below);
   for (const options of wanted.length ? wanted : [newPanel()]) add(options);
   addEventListener("popstate", () => graphPage(main), { once: true });
   panels[0].focus();

@@ -10,6 +10,7 @@ mod ha_pair;
 pub(super) mod history;
 mod prometheus;
 mod samples;
+mod saved_dashboards;
 mod scrapes;
 mod silences;
 mod slo;
@@ -74,6 +75,7 @@ pub(super) fn create_production_test_workloads(
         Box::new(aggregation::Aggregation::default()),
         Box::new(slo::Slo::default()),
         Box::new(alerting::Alerting::new()?),
+        Box::new(saved_dashboards::SavedDashboards::default()),
         Box::new(silences::Silences::default()),
     ];
     if let Some(binary) = &plan.prometheus {

@@ -8,6 +8,7 @@ use axum::response::Response;
 use model::Failure;
 use serde_json::json;
 
+use super::saved_dashboards::{decode_summary, decode_text};
 use crate::error::ApiError;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::params::Params;
@@ -24,7 +25,9 @@ type Catalog = BTreeMap<String, (DashboardSummary, Arc<str>)>;
 
 /// Returns the dashboards by UID, and a warning for each skipped file. A file replaces the built-in
 /// dashboard with the same UID.
-async fn load_dashboard_catalog(state: &ApiState) -> Result<(Catalog, Vec<String>), Failure> {
+pub(super) async fn load_dashboard_catalog(
+    state: &ApiState,
+) -> Result<(Catalog, Vec<String>), Failure> {
     let mut files = match &state.ui {
         Some(ui) => ui.load_dashboards().await?,
         None => Vec::new(),
@@ -59,18 +62,35 @@ async fn load_dashboard_catalog(state: &ApiState) -> Result<(Catalog, Vec<String
         .map_err(|error| Failure::internal(error.to_string()))
 }
 
-/// Returns the list of dashboards, or the one selected by `uid`.
+/// Returns the list of dashboards, or the one selected by `uid`. A dashboard that the tenant has
+/// saved hides a file with the same UID.
 pub(crate) async fn list_dashboards_or_get_by_uid(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (catalog, warnings) = load_dashboard_catalog(&state).await?;
-    let uid = params.get("uid");
+    let (tenant, uid) = (params.tenant(), params.get("uid"));
+    let store = state.saved_dashboards.as_ref();
+    let (catalog, mut warnings) = load_dashboard_catalog(&state).await?;
     if uid.is_empty() {
-        let list: Vec<_> = catalog.values().map(|(summary, _)| summary).collect();
+        let files = catalog.into_iter();
+        let mut list: BTreeMap<_, _> = files
+            .map(|(uid, (summary, _))| (uid, json!(summary)))
+            .collect();
+        for (uid, record) in store.map_or(Ok(Vec::new()), |store| store.list_records(&tenant))? {
+            match decode_summary(&record) {
+                Ok(summary) => drop(list.insert(uid, summary)),
+                Err(error) => warnings.push(format!("the saved dashboard {uid}: {error}")),
+            }
+        }
         return Ok(success_with_warnings(&warnings, |out| {
-            out.push_str(&json!(list).to_string())
+            out.push_str(&json!(Vec::from_iter(list.values())).to_string())
         }));
+    }
+
+    if let Some(record) = store.map_or(Ok(None), |store| store.get_record(&tenant, uid))? {
+        let text = decode_text(&record)
+            .map_err(|error| Failure::internal(format!("the saved dashboard {uid}: {error}")))?;
+        return Ok(success_response(|out| out.push_str(&text)));
     }
     let (_, text) = catalog.get(uid).ok_or_else(|| {
         ApiError::invalid_parameter(

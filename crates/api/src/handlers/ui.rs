@@ -7,18 +7,22 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{RawQuery, State};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use http::{HeaderMap, StatusCode, header};
 
-use super::{dashboards, status, top_queries, user};
-use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, optional_query_param};
+use super::{dashboards, rules_preview, saved_dashboards, status, top_queries, user};
+use crate::endpoints::{
+    GET, POST, Parameter, ResponseMedia, RouteTable, optional_query_param, required_query_param,
+};
 use crate::http::access::AccessScope;
 use crate::params::Params;
 use crate::state::ApiState;
 
 /// The path and description of each page of the web UI. `app.js` maps the same paths to their
 /// views.
-pub(crate) const PAGES: [(&str, &str); 23] = [
+pub(crate) const PAGES: [(&str, &str); 25] = [
+    ("/home", "Web UI: overall state"),
+    ("/new-alert", "Web UI: alert editor with a preview"),
     ("/dashboards", "Web UI: dashboards"),
     ("/services", "Web UI: golden signals"),
     ("/slos", "Web UI: SLOs"),
@@ -51,19 +55,41 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// Adds the endpoints that exist only for the web UI.
 pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
-    const UID: &[Parameter] = &[optional_query_param("uid", "isobar-overview")];
+    const DASHBOARD: &[Parameter] = &[
+        optional_query_param("uid", "isobar-overview"),
+        optional_query_param("name", "shop.json"),
+        optional_query_param("overwrite", "false"),
+    ];
     const MANUAL: &[Parameter] = &[optional_query_param("page", "README.md")];
     const TENANTS: &[Parameter] = &[optional_query_param("all_tenants", "true")];
+    const PREVIEW: &[Parameter] = &[
+        optional_query_param("group", "{name: g, rules: []}"),
+        optional_query_param("namespace", "team"),
+        optional_query_param("slo", ""),
+        required_query_param("start", "1700000000"),
+        required_query_param("end", "1700000060"),
+    ];
     let json = ResponseMedia::Json;
     table
-        .with_access_scope(AccessScope::TenantRead)
+        .with_access_scope(AccessScope::Dashboards)
         .add_route(
             "/api/v1/dashboards",
-            GET,
-            UID,
+            &["GET", "POST", "DELETE"],
+            DASHBOARD,
             json,
-            "The list of dashboards, or one of them",
-            get(dashboards::list_dashboards_or_get_by_uid),
+            "The list of dashboards, or one of them; POST saves one, DELETE removes a saved one",
+            get(dashboards::list_dashboards_or_get_by_uid)
+                .post(saved_dashboards::save_dashboard)
+                .delete(saved_dashboards::delete_dashboard),
+        )
+        .with_access_scope(AccessScope::TenantRead)
+        .add_route(
+            "/api/v1/rules_preview",
+            POST,
+            PREVIEW,
+            json,
+            "The alerts that a rule group or an SLO would have produced in a time range",
+            post(rules_preview::preview_rules),
         )
         .add_route(
             "/api/v1/manual",
@@ -150,7 +176,7 @@ pub(crate) fn asset_router(state: &ApiState) -> Router<Arc<ApiState>> {
 }
 
 /// Redirects to the page `name` of the web UI, keeping the query string.
-pub(crate) fn redirect_to_page(state: &ApiState, name: &str, query: Option<&str>) -> Redirect {
+fn redirect_to_page(state: &ApiState, name: &str, query: Option<&str>) -> Redirect {
     let path = format!("{}/{name}", state.settings.external_path);
     match query {
         Some(query) => Redirect::to(&format!("{path}?{query}")),
@@ -158,7 +184,16 @@ pub(crate) fn redirect_to_page(state: &ApiState, name: &str, query: Option<&str>
     }
 }
 
+/// Redirects to the home page. A query string belongs to a link to the query page.
 pub(crate) async fn redirect_to_home(
+    State(state): State<Arc<ApiState>>,
+    RawQuery(query): RawQuery,
+) -> Redirect {
+    let page = if query.is_some() { "graph" } else { "home" };
+    redirect_to_page(&state, page, query.as_deref())
+}
+
+pub(crate) async fn redirect_to_query_page(
     State(state): State<Arc<ApiState>>,
     RawQuery(query): RawQuery,
 ) -> Redirect {

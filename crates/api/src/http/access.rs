@@ -38,6 +38,8 @@ pub(crate) enum AccessScope {
     Silences,
     /// The endpoint shows or changes the rule groups of one tenant.
     Rules,
+    /// The endpoint shows or changes the dashboards of one tenant.
+    Dashboards,
     /// The endpoint changes the state of one tenant, except that GET requests only read it.
     TenantAdmin,
     /// The endpoint shows or changes the state of the whole node, across tenants.
@@ -238,10 +240,12 @@ fn accepted_roles(scope: AccessScope, request: &Parts) -> Option<&'static [Role]
         // Tools read what they are about to change.
         (AccessScope::Silences, true) => &[Role::Read, Role::Silence],
         (AccessScope::Rules, true) => &[Role::Read, Role::Rules],
+        (AccessScope::Dashboards, true) => &[Role::Read, Role::Dashboards],
         (_, true) | (AccessScope::TenantRead, _) => &[Role::Read],
         (AccessScope::TenantWrite, false) => &[Role::Write],
         (AccessScope::Silences, false) => &[Role::Silence],
         (AccessScope::Rules, false) => &[Role::Rules],
+        (AccessScope::Dashboards, false) => &[Role::Dashboards],
         (AccessScope::TenantAdmin | AccessScope::Node, false) => &[Role::Admin],
     })
 }
@@ -274,9 +278,9 @@ fn require_one_of_roles(request: &mut Parts, roles: &[Role]) -> Result<(), ApiEr
     let names_tenant = TENANT_HEADERS
         .iter()
         .any(|header| request.headers.contains_key(*header));
-    // The web UI cannot name a tenant, so a silence goes to the tenant that the user sees.
+    // The web UI cannot name a tenant, so a silence or dashboard goes to the tenant that the user sees.
     if !names_tenant
-        && roles == [Role::Silence]
+        && matches!(roles, [Role::Silence | Role::Dashboards])
         && let Some(viewed) = caller.tenant_viewed_without_header(request)
     {
         restricted

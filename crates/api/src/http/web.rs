@@ -89,23 +89,26 @@ pub enum Role {
     Silence,
     /// The user may view, store and delete rule groups through the rule group API.
     Rules,
+    /// The user may view, save and delete dashboards.
+    Dashboards,
     /// The user may use every endpoint, including those that change state.
     Admin,
 }
 
 impl Role {
     /// Every role that a user can be given in the web configuration.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Read,
         Self::Write,
         Self::Silence,
         Self::Rules,
+        Self::Dashboards,
         Self::Admin,
     ];
 
     /// Returns the name of the role in the web configuration file.
     pub fn as_str(self) -> &'static str {
-        ["read", "write", "silence", "rules", "admin"][self as usize]
+        ["read", "write", "silence", "rules", "dashboards", "admin"][self as usize]
     }
 }
 

@@ -101,6 +101,8 @@ async fn every_endpoint_responds_as_declared() {
                 ResponseMedia::Html => &[200, 303],
                 // The example ID matches no active query, so cancelling it returns 404.
                 _ if endpoint.path.contains("active_queries/") => &[404],
+                // This test server evaluates no rules.
+                _ if endpoint.path.ends_with("rules_preview") => &[501],
                 // An endpoint's HTTP methods other than the first may be mutating ones that this
                 // test server does not implement (501).
                 _ if index > 0 && endpoint.code == 200 => &[200, 501],

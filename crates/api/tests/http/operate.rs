@@ -316,7 +316,8 @@ async fn targets_api_filters_by_state_and_scrape_pool() {
 #[tokio::test]
 async fn web_ui_is_served_with_assets_and_a_strict_security_policy() {
     let server = build_test_server_with_defaults();
-    for path in ["/", "/query?g0.expr=up"] {
+    assert_eq!(server.get("/").await.header("location"), "/home");
+    for path in ["/?g0.expr=up", "/query", "/query?g0.expr=up"] {
         let home = server.get(path).await;
         assert!(home.status.is_redirection());
         assert!(
@@ -389,7 +390,7 @@ async fn routes_are_served_under_the_route_prefix() {
     for path in ["/mon", "/mon/"] {
         assert_eq!(
             server.get(path).await.header("location"),
-            "/out/mon/graph",
+            "/out/mon/home",
             "{path}"
         );
     }

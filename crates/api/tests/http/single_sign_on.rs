@@ -357,6 +357,10 @@ async fn each_role_allows_only_its_own_endpoints() {
         ("GET /config/v1/rules", "read rules"),
         ("POST /prometheus/config/v1/rules/team", "rules"),
         ("DELETE /mimir/prometheus/config/v1/rules/team", "rules"),
+        ("POST /api/v1/rules_preview", "read"),
+        ("GET /api/v1/dashboards", "read dashboards"),
+        ("POST /api/v1/dashboards", "dashboards"),
+        ("DELETE /api/v1/dashboards?uid=a", "dashboards"),
         ("GET /mimir/api/v1/alerts", ""),
         ("POST /mimir/api/v1/alerts", ""),
         ("POST /api/v1/rules_backfill", ""),
@@ -396,8 +400,9 @@ async fn a_role_applies_only_to_the_tenants_of_its_mapping() {
         assert_eq!(send(line, tenant).await.status, status, "{line} {tenant:?}");
     }
     let user = send("GET /api/v1/status/user", None).await.body_json();
-    let roles =
-        json!({"read": null, "write": ["a"], "silence": ["a"], "rules": ["a"], "admin": ["a"]});
+    let roles = json!({
+        "read": null, "write": ["a"], "silence": ["a"], "rules": ["a"], "dashboards": ["a"], "admin": ["a"],
+    });
     assert_eq!(user["data"], json!({"name": "alice", "roles": roles}));
 }
 

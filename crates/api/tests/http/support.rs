@@ -639,6 +639,7 @@ pub(crate) fn build_test_server_with_settings(settings: Settings, config: query:
         })),
         usage: None,
         ui: Some(Arc::new(Ui)),
+        saved_dashboards: None,
         otlp_settings: Arc::new(Arc::default),
         runtime_info: Arc::new(|| RuntimeInfo {
             start_ms: NOW,

@@ -16,6 +16,7 @@ mod remote_write;
 mod restore_guard;
 mod roles;
 mod rules;
+mod saved_dashboards;
 mod scraping;
 mod standalone;
 mod start;

@@ -3,11 +3,12 @@
 //! paging alerts.
 
 use anyhow::{Result, ensure};
+use benches::http::percent_encode;
 use serde_json::{Value, json};
 
 use super::Workload;
 use crate::cluster::Cluster;
-use crate::production::client::{Api, Request};
+use crate::production::client::{Api, Request, json_array_items};
 use crate::production::config::Config;
 use crate::production::sender::Sender;
 use crate::production::wait::{now_ms, retry_until_ok};
@@ -23,6 +24,39 @@ const REQUESTS_PER_ROUND: [(&str, usize); 2] = [("200", 9), ("500", 1)];
 #[derive(Default)]
 pub(super) struct Slo {
     sender: Sender,
+}
+
+fn failing_service_slo_file() -> Value {
+    let slo = json!({
+        "name": "availability",
+        "objective": 99.9,
+        "sli": {"events": {
+            "error_query": "sum(rate(requests_total{code='500'}[{{.window}}]))",
+            "total_query": "sum(rate(requests_total[{{.window}}]))",
+        }},
+        "alerting": {"name": ALERT, "ticket_alert": {"disable": true}},
+    });
+    json!({"version": "prometheus/v1", "service": "api", "slos": [slo]})
+}
+
+/// Checks that the preview of the SLO has the one page that the running SLO has sent.
+fn check_preview(api: &Api) -> Result<()> {
+    let slo = percent_encode(&failing_service_slo_file().to_string());
+    let end = now_ms() / 1000;
+    let path = format!(
+        "/api/v1/rules_preview?start={}&end={end}&slo={slo}",
+        end - 600
+    );
+    let preview = api.post_without_body(&path)?;
+    let pages: Vec<&Value> = json_array_items(&preview["alerts"])
+        .iter()
+        .filter(|alert| alert["labels"]["alertname"] == ALERT)
+        .collect();
+    ensure!(
+        pages.len() == 1 && pages[0]["resolvedAt"].is_null(),
+        "I27 SLO: the preview is {preview}"
+    );
+    Ok(())
 }
 
 fn absent_service_slo_file() -> Value {
@@ -46,19 +80,7 @@ fn absent_service_slo_file() -> Value {
 
 impl Workload for Slo {
     fn add_workload_config(&self, config: &mut Config) -> Result<()> {
-        let slo = json!({
-            "name": "availability",
-            "objective": 99.9,
-            "sli": {"events": {
-                "error_query": "sum(rate(requests_total{code='500'}[{{.window}}]))",
-                "total_query": "sum(rate(requests_total[{{.window}}]))",
-            }},
-            "alerting": {"name": ALERT, "ticket_alert": {"disable": true}},
-        });
-        let file = config.write_file(
-            "slo.yml",
-            &json!({"version": "prometheus/v1", "service": "api", "slos": [slo]}),
-        )?;
+        let file = config.write_file("slo.yml", &failing_service_slo_file())?;
         let absent_file = config.write_file("absent-slo.yml", &absent_service_slo_file())?;
         config.merge_config_fragment(json!({"isobar": {"slo_files": [file, absent_file]}}));
         Ok(())
@@ -119,6 +141,7 @@ impl Workload for Slo {
             );
             Ok(())
         })?;
+        check_preview(api)?;
         Ok(format!(
             "SLO: {} error ratios recorded",
             api.query_samples(&format!("{RATIO}[1d]"), now_ms())?.len()

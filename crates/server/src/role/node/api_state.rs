@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{RunningNode, collect_process_runtime_info, external_labels, flag_values};
 use crate::role::build_info;
 use crate::role::process::{AlertmanagerReloadMetrics, ProcessMetrics};
+use crate::role::saved_dashboards::SavedDashboards;
 
 /// The components that the HTTP API needs in addition to those in [`RunningNode`].
 pub(super) struct ApiComponents {
@@ -161,6 +162,7 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
             &replication,
             usage,
         )),
+        saved_dashboards: Some(Arc::new(SavedDashboards(node.replication.coordinator()))),
         ui: Some(crate::role::ui::new_web_ui_content_provider(
             build_active_config_getter(node, |loaded| loaded.isobar.ui.clone()),
         )),

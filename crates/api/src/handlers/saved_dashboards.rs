@@ -1,0 +1,141 @@
+//! Saves and deletes a tenant's dashboards, and encodes their records.
+
+use std::io::{self, Read as _, Write as _};
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use model::Failure;
+use serde_json::{Value, json};
+
+use super::dashboards::load_dashboard_catalog;
+use crate::error::{ApiError, ErrorKind};
+use crate::http::audit::AuditedParams;
+use crate::http::body::{read_body_limited, success_response};
+use crate::params::{Params, resolve_request_tenant};
+use crate::state::{ApiState, DashboardFile, DashboardStore, SharedState};
+
+/// The `source` of a saved dashboard in the list.
+const SAVED_SOURCE: &str = "saved";
+const MAX_UID_BYTES: usize = 200;
+/// A record is one entry of the meta group's log. Large public dashboards take a tenth of this.
+const MAX_RECORD_KIB: usize = 512;
+
+/// Returns the UID and the record of a dashboard. Without a UID or a title, it has its file's `name`.
+fn encode_record(name: String, body: &[u8]) -> Result<(String, Vec<u8>), String> {
+    let text = str::from_utf8(body).map_err(|error| error.to_string())?;
+    let text = text.trim_start_matches('\u{feff}');
+    let file = DashboardFile {
+        source: name,
+        text: Ok(text.into()),
+    };
+    let mut summary = file.parse_dashboard_summary()?;
+    summary.source = SAVED_SOURCE.to_owned();
+    let uid = summary.uid.clone().unwrap_or_default();
+    if !(1..=MAX_UID_BYTES).contains(&uid.len()) {
+        return Err(format!(
+            "its uid, or else the parameter name, must have 1 to {MAX_UID_BYTES} bytes"
+        ));
+    }
+
+    let header = format!("{}\n", json!(summary)).into_bytes();
+    let mut encoder = GzEncoder::new(header, Compression::default());
+    let compressed = encoder
+        .write_all(text.as_bytes())
+        .and_then(|()| encoder.finish());
+    let record = compressed.map_err(|error| error.to_string())?;
+    if record.len() > MAX_RECORD_KIB << 10 {
+        return Err(format!(
+            "it has {} KiB after compression, and the limit is {MAX_RECORD_KIB} KiB",
+            record.len().div_ceil(1024)
+        ));
+    }
+    Ok((uid, record))
+}
+
+fn split_record(record: &[u8]) -> (&[u8], &[u8]) {
+    let newline = record.iter().position(|byte| *byte == b'\n');
+    record.split_at(newline.map_or(0, |at| at + 1))
+}
+
+/// Returns the list entry of a saved dashboard.
+pub(super) fn decode_summary(record: &[u8]) -> serde_json::Result<Value> {
+    serde_json::from_slice(split_record(record).0)
+}
+
+/// Returns the text of a saved dashboard.
+pub(super) fn decode_text(record: &[u8]) -> io::Result<String> {
+    let mut text = String::new();
+    GzDecoder::new(split_record(record).1).read_to_string(&mut text)?;
+    Ok(text)
+}
+
+fn dashboard_store(state: &ApiState) -> Result<&dyn DashboardStore, ApiError> {
+    let store = state.saved_dashboards.as_deref();
+    store.ok_or_else(|| ApiError::not_implemented("saving dashboards outside a cluster"))
+}
+
+fn concurrent_change_error() -> ApiError {
+    let message = "the dashboard was changed concurrently; try again";
+    ApiError::unavailable(message, Duration::from_secs(1))
+}
+
+/// Saves the dashboard in the body. One with the same UID is replaced only with `overwrite=true`.
+pub(crate) async fn save_dashboard(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let store = dashboard_store(&state)?;
+    let (parts, body) = request.into_parts();
+    let tenant = resolve_request_tenant(&parts, &state)?;
+    let params = Params::from_url(&parts.uri)?;
+    let may_overwrite = params.parse_bool_flag("overwrite")?;
+
+    let settings = &state.settings;
+    let body = read_body_limited(body, settings.max_form_bytes, settings.body_timeout).await?;
+    let name = params.get("name").to_owned();
+    let (uid, record) = tokio::task::spawn_blocking(move || encode_record(name, &body))
+        .await
+        .map_err(|error| Failure::internal(error.to_string()))?
+        .map_err(|error| ApiError::bad_data(format!("invalid dashboard: {error}")))?;
+    AuditedParams::of_request(&parts.extensions).record("uid", format_args!("{uid:?}"));
+
+    let current = store.get_record(&tenant, &uid)?;
+    // A repeated request is no conflict.
+    if !may_overwrite && current.as_ref() != Some(&record) {
+        let (files, _) = load_dashboard_catalog(&state).await?;
+        if current.is_some() || files.contains_key(&uid) {
+            return Err(ApiError::bad_data(format!(
+                "a dashboard with the uid {uid:?} exists already; set overwrite=true to replace it"
+            )));
+        }
+    }
+    let change = store.compare_and_set_record(&tenant, &uid, current, Some(record));
+    if !change.await? {
+        return Err(concurrent_change_error());
+    }
+    Ok(success_response(|out| {
+        out.push_str(&json!({"uid": uid}).to_string())
+    }))
+}
+
+/// Deletes the saved dashboard `uid`.
+pub(crate) async fn delete_dashboard(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let store = dashboard_store(&state)?;
+    let (tenant, uid) = (params.tenant(), params.get("uid"));
+    let Some(current) = store.get_record(&tenant, uid)? else {
+        let message = format!("there is no saved dashboard with the uid {uid:?}");
+        return Err(ApiError::new(ErrorKind::NotFound, message));
+    };
+    let change = store.compare_and_set_record(&tenant, uid, Some(current), None);
+    if !change.await? {
+        return Err(concurrent_change_error());
+    }
+    Ok(success_response(|out| out.push_str("null")))
+}

@@ -1,0 +1,110 @@
+//! The dashboards that users have saved. They are in the coordination store, so they are on all
+//! nodes and in backups.
+//!
+//! | key | value |
+//! |---|---|
+//! | `dashboards/saved/TENANT/UID` | the dashboard's list entry as JSON, a newline, and its text in gzip |
+//! | `dashboards/version/TENANT` | a random value that is replaced on every change, which serializes the changes |
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
+
+use api::DashboardStore;
+use model::seam::BoxFuture;
+use model::{Failure, TenantId};
+use replication::coordination::Coordinator;
+
+/// The limits of a tenant. Every node keeps all records, and listing reads those of a tenant.
+const MAX_DASHBOARDS: usize = 500;
+const MAX_TOTAL_MIB: usize = 16;
+const CHANGE_TRIES: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+pub(super) struct SavedDashboards(pub(super) Coordinator);
+
+fn dashboard_key(tenant: &TenantId, uid: &str) -> Vec<u8> {
+    format!("dashboards/saved/{tenant}/{}", golang::query_escape(uid)).into_bytes()
+}
+
+impl SavedDashboards {
+    fn check_limits(&self, tenant: &TenantId, uid: &str, record: &[u8]) -> Result<(), Failure> {
+        let mut others = self.list_records(tenant)?;
+        others.retain(|(other, _)| other != uid);
+        let bytes: usize = others.iter().map(|(_, record)| record.len()).sum();
+        if others.len() >= MAX_DASHBOARDS || bytes + record.len() > MAX_TOTAL_MIB << 20 {
+            return Err(Failure::invalid(format!(
+                "tenant {tenant} can save at most {MAX_DASHBOARDS} dashboards, of {MAX_TOTAL_MIB} MiB in total after compression; delete some first"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Waits until this node's replica has applied a change, so that its next read sees it.
+    async fn wait_for_change(&self, key: &[u8], before: &Option<Vec<u8>>) -> Result<(), Failure> {
+        for _ in 0..CHANGE_TRIES {
+            if self.0.get(key)? != *before {
+                break;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Ok(())
+    }
+}
+
+impl DashboardStore for SavedDashboards {
+    fn list_records(&self, tenant: &TenantId) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+        let prefix = dashboard_key(tenant, "");
+        let entries = self.0.list_entries_with_key_prefix(&prefix)?.into_iter();
+        Ok(entries
+            .map(|(key, record)| {
+                let escaped = String::from_utf8_lossy(&key[prefix.len()..]);
+                let uid = golang::query_unescape(&escaped).unwrap_or_else(|_| escaped.to_string());
+                (uid, record)
+            })
+            .collect())
+    }
+
+    fn get_record(&self, tenant: &TenantId, uid: &str) -> Result<Option<Vec<u8>>, Failure> {
+        self.0.get(&dashboard_key(tenant, uid))
+    }
+
+    fn compare_and_set_record<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        uid: &'a str,
+        expected: Option<Vec<u8>>,
+        record: Option<Vec<u8>>,
+    ) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(async move {
+            let key = dashboard_key(tenant, uid);
+            let version_key = format!("dashboards/version/{tenant}").into_bytes();
+            for _ in 0..CHANGE_TRIES {
+                let version = self.0.get(&version_key)?;
+                let current = self.0.get(&key)?;
+                // An earlier attempt may have been committed although its response was lost.
+                if current != expected && current != record {
+                    return Ok(false);
+                }
+                if let Some(record) = &record {
+                    self.check_limits(tenant, uid, record)?;
+                }
+
+                let next_version = RandomState::new().hash_one(0).to_string().into_bytes();
+                let writes = vec![
+                    (key.clone(), record.clone()),
+                    (version_key.clone(), Some(next_version)),
+                ];
+                let conditions = vec![(version_key.clone(), version.clone())];
+                let is_committed = self.0.compare_and_set(conditions, writes).await?;
+                self.wait_for_change(&version_key, &version).await?;
+                if is_committed {
+                    return Ok(true);
+                }
+            }
+            Err(Failure::unavailable(
+                "dashboards are being changed concurrently; try again",
+                Duration::from_secs(1),
+            ))
+        })
+    }
+}

@@ -1,0 +1,128 @@
+// @ts-check
+// The controls that save and delete a tenant's dashboards: from a file, or from the panels of the query page.
+
+import { api, el, errorNote, note } from "./base.js";
+import { exported } from "./dashboard/build.js";
+import { disabledWithout, loadUser } from "./user.js";
+
+const ROLE = "dashboards";
+
+/**
+ * Saves a dashboard and opens it. If its UID is taken, `status` offers to replace that dashboard.
+ * @param {string} name The UID and title of a dashboard that has none.
+ * @param {BodyInit} body
+ * @param {HTMLElement} status
+ */
+async function saveAndOpen(name, body, status, overwrite = false) {
+  try {
+    const response = await fetch(`api/v1/dashboards?${new URLSearchParams({ name, overwrite: String(overwrite) })}`, {
+      method: "POST",
+      body,
+    });
+    const text = await response.text();
+    const { data, error = `${response.status}: ${text}` } = text.startsWith("{") ? JSON.parse(text) : { data: null };
+    if (response.ok) return location.assign(`dashboards?${new URLSearchParams({ uid: data.uid })}`);
+    if (!error.includes("overwrite=true")) throw new Error(`${name}: ${error}`);
+    const replace = el(
+      "button",
+      { type: "button", class: "small", onclick: () => saveAndOpen(name, body, status, true) },
+      "Replace",
+    );
+    status.replaceChildren(note("warn", `The dashboard in “${name}” exists already. `, replace));
+  } catch (error) {
+    status.replaceChildren(errorNote(error));
+  }
+}
+
+/**
+ * A button that is disabled once the user turns out to lack the role.
+ * @param {string} text
+ * @param {() => unknown} onclick
+ */
+function changeButton(text, onclick, style = "") {
+  const button = el("button", { type: "button", class: style, onclick }, text);
+  loadUser(api).then(() => Object.assign(button, disabledWithout(ROLE)));
+  return button;
+}
+
+export function uploadControl() {
+  const status = el("div", { role: "status" });
+  async function upload() {
+    const [file] = input.files;
+    await saveAndOpen(file.name, file, status);
+    // Choosing the same file again, after correcting it, must count as a change.
+    input.value = "";
+  }
+  const input = el("input", { type: "file", accept: ".json,application/json", hidden: true, onchange: upload });
+  return {
+    controls: el(
+      "span",
+      {},
+      input,
+      changeButton("Upload a dashboard", () => input.click()),
+    ),
+    status,
+  };
+}
+
+/**
+ * The buttons of a saved dashboard in the list. Deleting takes a second click.
+ * @param {string} uid
+ * @param {HTMLElement} status
+ */
+export function savedDashboardButtons(uid, status) {
+  const showError = (/** @type {Error} */ error) => status.replaceChildren(errorNote(error));
+  const remove = changeButton(
+    "Delete",
+    () => {
+      if (remove.textContent === "Delete") return (remove.textContent = "Really delete");
+      return api("dashboards", { uid }, { method: "DELETE" }).then(() => location.reload(), showError);
+    },
+    "small",
+  );
+  const onclick = () =>
+    api("dashboards", { uid }).then(({ data }) => download(`${uid.replace(/\.json$/, "")}.json`, data), showError);
+  return [el("button", { type: "button", class: "small", onclick }, "Download"), remove];
+}
+
+/**
+ * @param {string} fileName
+ * @param {unknown} dashboard
+ */
+function download(fileName, dashboard) {
+  const href = URL.createObjectURL(new Blob([JSON.stringify(dashboard, null, 2)], { type: "application/json" }));
+  el("a", { href, download: fileName }).click();
+}
+
+/**
+ * Saves or downloads the panels of the query page as a dashboard.
+ * @param {() => {expr: string, title: string}[]} currentQueries
+ */
+export function saveQueriesControl(currentQueries) {
+  const status = el("div", { role: "status" });
+  const title = el("input", { placeholder: "Title of the dashboard", "aria-label": "Title of the dashboard" });
+
+  /** @param {string} name */
+  function dashboardOf(name) {
+    const queries = currentQueries();
+    status.replaceChildren(queries.length ? "" : note("info", "Run a query first."));
+    if (!queries.length) return null;
+    const dashboard = exported(queries, name);
+    queries.forEach((query, at) => (dashboard.panels[at].title = query.title || query.expr));
+    return dashboard;
+  }
+  function save() {
+    const name = title.value.trim();
+    if (!name) return status.replaceChildren(note("info", "Enter a title for the dashboard."));
+    const dashboard = dashboardOf(name);
+    // Grafana accepts few characters in a UID, and assigns one to a file that has none.
+    if (dashboard) saveAndOpen(name.replaceAll("/", " "), JSON.stringify(dashboard), status);
+  }
+  function exportFile() {
+    const dashboard = dashboardOf(title.value.trim() || "Exported queries");
+    if (dashboard) download("dashboard.json", dashboard);
+  }
+
+  const exportButton = el("button", { type: "button", onclick: exportFile }, "Export as dashboard");
+  return { controls: [title, changeButton("Save as dashboard", save), exportButton], status };
+}
