@@ -8,8 +8,10 @@ import { cardinalityPage } from "./cardinality.js";
 import { clusterPage } from "./cluster.js";
 import { dashboardsPage } from "./dashboards.js";
 import { haPage } from "./ha.js";
+import { homePage } from "./home.js";
 import { manualPage } from "./manual.js";
 import { metricsPage } from "./metrics_browser.js";
+import { newAlertPage } from "./new_alert.js";
 import { notificationsPage } from "./notifications.js";
 import { configPage, flagsPage, statusPage, storagePage } from "./pages.js";
 import { loading, menu } from "./parts.js";
@@ -29,6 +31,7 @@ import { topQueriesPage } from "./top_queries.js";
 /** The pages by task: path, title, what draws it, and its documentation. The server has the same paths (ui.rs). */
 const PAGES = {
   Monitor: [
+    ["home", "Home", homePage, "operate/web-ui.md#home-page"],
     ["dashboards", "Dashboards", dashboardsPage, "operate/dashboards.md"],
     ["services", "Services", servicesPage, "operate/services.md"],
     ["slos", "SLOs", slosPage, "operate/slos.md"],
@@ -44,6 +47,7 @@ const PAGES = {
     ["silences", "Silences", overRegions(silencesPage), "operate/web-ui.md#silence-an-alert"],
     ["notifications", "Notifications", overRegions(notificationsPage), "reference/alerting.md"],
     ["rules", "Rules", overRegions(rulesPage), "reference/rules.md"],
+    ["new-alert", "New alert", newAlertPage, "operate/new-alert.md"],
     ["routing", "Routing", routingPage, "reference/alerting.md"],
   ],
   Ingestion: [

@@ -70,11 +70,16 @@ export function panel(options, page) {
     tabs[other].focus();
   } }, text);
   const tabs = { table: tab("table", "Table"), graph: tab("graph", "Graph"), explain: tab("explain", "Explain") };
+  const title = el("input", { class: "panel-title", value: options.title, placeholder: "Title", "aria-label": "Title", onchange: () => {
+    options.title = title.value.trim();
+    page.changed(true);
+  } });
   const above = el("div", {});
   const output = el("div", { class: "output" });
   const node = el("section", { class: "card panel", "aria-label": "Query" },
     el("div", { class: "query" }, field.node, history, format, execute), field.signature,
-    el("div", { class: "tabs" }, el("span", { role: "tablist" }, Object.values(tabs)), figures,
+    el("div", { class: "tabs" }, el("span", { role: "tablist" }, Object.values(tabs)), title, figures,
+      el("button", { type: "button", class: "small", title: "Choose a threshold, and see when it would have fired", onclick: () => location.assign(`new-alert?${new URLSearchParams({ expr: field.text })}`) }, "Create alert"),
       el("button", { type: "button", class: "small", title: "Duplicate this query below", onclick: () => page.copy(self, field.text) }, "Duplicate"),
       el("button", { type: "button", class: "small", title: "Remove this query from the page", onclick: () => page.remove(self) }, "Remove")),
     above, output);

@@ -66,7 +66,7 @@ const matchedReceivers = (route) => [...(route.matched ? [route.receiver] : []),
  * The receivers that the routes of this cluster select for an alert.
  * @param {Labels} labels
  */
-function routeAlert(labels) {
+export function routeAlert(labels) {
   const pairs = Object.entries(labels).map(([name, value]) => `${name}=${value}`);
   const cached = routeCache.get(pairs.join());
   if (cached && Date.now() - cached.time < ROUTES_CACHED_MS) return cached.receivers;

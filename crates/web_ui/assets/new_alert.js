@@ -1,0 +1,161 @@
+// @ts-check
+// The page at `new-alert`: builds an alert or an SLO from a template, and previews it on stored samples. Its state is in the URL.
+
+import { api, el, errorNote, note, when } from "./base.js";
+import { draftAlert, draftSlo, Form } from "./new_alert/form.js";
+import { historyChart, loadHistory, suggestThreshold } from "./new_alert/history_chart.js";
+import { alertList, loadPreview, verdictOf } from "./new_alert/preview.js";
+import { TEMPLATES } from "./new_alert/templates.js";
+import { quoted } from "./series.js";
+import { findServices } from "./signals.js";
+import { parseDuration } from "./time.js";
+import { loadUser } from "./user.js";
+
+/** @typedef {import("./new_alert/form.js").Choices} Choices */
+
+const HOUR = 36e5;
+const SLO = "slo";
+const PERIODS = new Map([
+  ["7d", "the last week"],
+  ["1h", "the last hour"],
+  ["1d", "the last day"],
+  ["30d", "the last 30 days"],
+]);
+/** The fields whose options and defaults depend on the job. */
+const JOB_FIELDS = ["counter", "metric", "le", "name"];
+
+/** @returns {Promise<Choices>} */
+async function loadChoices() {
+  const end = Date.now();
+  const recent = { start: (end - HOUR) / 1000, end: end / 1000 };
+  const [jobs, settings] = await Promise.all([api("label/job/values", recent), api("status/ui"), loadUser(api)]);
+  /** @param {string} job */
+  async function metricsOf(job) {
+    const { data } = await api("label/__name__/values", { ...recent, "match[]": job && `{job=${quoted(job)}}` });
+    return data;
+  }
+  return { jobs: jobs.data, services: await findServices({ range: { end }, services: settings.data.services }), metricsOf };
+}
+
+/**
+ * @param {string} current
+ * @param {URLSearchParams} params
+ */
+function templateTabs(current, params) {
+  const all = [...Object.entries(TEMPLATES).map(([id, { title }]) => [id, title]), [SLO, "SLO"]];
+  const kept = [...params].filter(([name, value]) => value && ["job", "expr", "history"].includes(name));
+  return all.map(([id, title]) =>
+    el(
+      "a",
+      { href: `new-alert?${new URLSearchParams([["template", id], ...kept])}`, "aria-current": id === current && "page" },
+      title,
+    ),
+  );
+}
+
+/**
+ * Loads the history and the preview of a draft, and returns a function that draws them.
+ * @param {import("./new_alert/form.js").Draft} draft
+ * @param {import("./new_alert/history_chart.js").Range} range
+ * @param {string} period
+ * @param {AbortSignal} signal
+ */
+async function loadResult(draft, range, period, signal) {
+  const load = (/** @type {typeof range} */ within) => loadHistory(draft.signal, draft.condition.comparison, within, signal);
+  const [whole, preview] = await Promise.all([load(range), loadPreview(draft.rules, range, signal)]);
+  // A new installation has too few points at the step of the whole range.
+  const first = Math.min(...whole.lines.map(({ points }) => points[0][0]), range.end) - whole.step;
+  const past = range.end - first < (range.end - range.start) / 4 ? await load({ start: first, end: range.end }) : whole;
+  const hasSamples = past.lines.length > 0;
+  const warnings = new Set([...draft.warnings, ...preview.warnings, ...past.warnings]);
+  return () =>
+    el(
+      "section",
+      { class: "card" },
+      verdictOf(preview, period, hasSamples),
+      [...warnings].map((text) => note("warn", text)),
+      hasSamples && historyChart(past, draft.condition, preview.alerts),
+      alertList(preview, range),
+    );
+}
+
+/** @param {HTMLElement} main */
+export async function newAlertPage(main) {
+  const choices = await loadChoices();
+  const tabs = el("div", { class: "templates" });
+  const fields = el("div", { class: "card alert-form", onchange: changeField });
+  const result = el("div", { class: "alert-preview" });
+  const save = el("div");
+  let running = new AbortController();
+
+  /** @param {{target: HTMLInputElement}} event */
+  function changeField({ target }) {
+    const params = new URLSearchParams(location.search);
+    if (target.name === "job") JOB_FIELDS.forEach((name) => params.delete(name));
+    params.set(target.name, target.value);
+    history.replaceState(null, "", `?${params}`);
+    update();
+  }
+
+  /** @param {Form} form */
+  function showFields(form) {
+    // A field that has the focus stays, so that typing in it is not interrupted.
+    const focused = document.activeElement?.closest(".alert-form label");
+    const at = form.fields.findIndex((field) => field.className === focused?.className);
+    if (!focused || at < 0) return fields.replaceChildren(...form.fields);
+    [...fields.children].forEach((field) => field !== focused && field.remove());
+    focused.before(...form.fields.slice(0, at));
+    focused.after(...form.fields.slice(at + 1));
+  }
+
+  /** @param {AbortSignal} signal */
+  async function load(signal) {
+    const params = new URLSearchParams(location.search);
+    const template = params.get("template") ?? (params.has("expr") ? "custom" : "target-down");
+    tabs.replaceChildren(...templateTabs(template, params));
+    if (template !== SLO && !Object.hasOwn(TEMPLATES, template)) throw new Error(`There is no template “${template}”.`);
+
+    const form = new Form(params);
+    const drafting = (async () => (template === SLO ? draftSlo(form, choices) : draftAlert(form, template, choices)))();
+    const draft = await drafting.catch((/** @type {Error} */ error) => error);
+    const period = form.select("history", "Test on", [...PERIODS]);
+    if (signal.aborted) return;
+    showFields(form);
+    if (draft instanceof Error) {
+      return result.replaceChildren("type" in draft ? errorNote(draft) : note("warn", draft.message));
+    }
+
+    const end = Math.floor(Date.now() / 1000) * 1000;
+    const range = { start: end - (parseDuration(period) || HOUR), end };
+    if ("needsThreshold" in draft && draft.needsThreshold) {
+      const { comparison } = draft.condition;
+      params.set(
+        "threshold",
+        String(suggestThreshold(await loadHistory(draft.signal, comparison, range, signal), comparison)),
+      );
+      history.replaceState(null, "", `?${params}`);
+      return update();
+    }
+    // It can be saved while its preview loads, or if that exceeds a limit.
+    save.replaceChildren(draft.saveCard());
+    const draw = await loadResult(draft, range, PERIODS.get(period) ?? `the last ${period}`, signal);
+    if (signal.aborted) return;
+    result.replaceChildren(draw());
+    when("zone", result, () => result.replaceChildren(draw()));
+  }
+
+  /** @returns {Promise<void>} */
+  async function update() {
+    running.abort();
+    running = new AbortController();
+    const { signal } = running;
+    result.ariaBusy = "true";
+    save.replaceChildren();
+    when("zone", result, () => {});
+    await load(signal).catch((error) => signal.aborted || result.replaceChildren(errorNote(error)));
+    if (!signal.aborted) result.ariaBusy = null;
+  }
+
+  main.replaceChildren(tabs, fields, result, save);
+  await update();
+}
