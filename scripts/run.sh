@@ -13,7 +13,7 @@ for _ in $(seq 1 300); do
     if curl -fsS "http://127.0.0.1:$port/-/ready" >/dev/null 2>&1; then
         cat <<EOF
 
-Isobar is ready:   http://127.0.0.1:$port/graph
+Isobar is ready:   http://127.0.0.1:$port/
 first query:       $bin query instant http://127.0.0.1:$port up
 stop with Ctrl-C; the data stays in ${ISOBAR_DATA:-data}
 

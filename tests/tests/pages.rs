@@ -10,10 +10,20 @@ mod browser;
 mod dashboards;
 #[path = "pages/diagnosis.rs"]
 mod diagnosis;
+#[path = "pages/home.rs"]
+mod home;
+#[path = "pages/new_alert.rs"]
+mod new_alert;
 #[path = "pages/regions.rs"]
 mod regions;
+#[path = "pages/saved_dashboards.rs"]
+mod saved_dashboards;
+#[path = "pages/services.rs"]
+mod services;
 #[path = "pages/transformations.rs"]
 mod transformations;
+#[path = "pages/tutorial.rs"]
+mod tutorial;
 
 use std::path::Path;
 use std::time::Duration;

@@ -185,6 +185,13 @@ impl Browser {
         .map(drop)
     }
 
+    /// Saves downloads in `directory`.
+    pub(crate) fn allow_downloads(&mut self, directory: &std::path::Path) -> Result<()> {
+        let params = json!({"behavior": "allow", "downloadPath": directory});
+        self.call_devtools_method("Page.setDownloadBehavior", params)
+            .map(drop)
+    }
+
     /// Opens a URL and waits for the page's load event.
     pub(crate) fn open_url(&mut self, url: &str) -> Result<()> {
         self.call_devtools_method("Page.navigate", json!({"url": url}))?;
