@@ -13,6 +13,7 @@ const browser = [
 ];
 
 export default [
+  { ignores: ["**/vendor/"] },
   configs.recommended,
   {
     files: ["**/*.js"],
