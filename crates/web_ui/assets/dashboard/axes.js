@@ -1,7 +1,7 @@
 // The geometry of a time series panel: stacks, and one scale for each unit and side.
 
 import { niceStep } from "../frame.js";
-import { reduce, Unsupported } from "./reduce.js";
+import { reduce } from "./reduce.js";
 import { unitOf } from "./units.js";
 
 const isPercent = ({ custom }) => custom.stacking?.mode === "percent";
@@ -48,14 +48,14 @@ function linear(values, { min, max }, unit, wanted) {
 }
 
 /** The lines that share a scale, by the side of its axis. Scales without an axis have other keys. */
-export function axesOf(lines) {
+export function axesOf(lines, ignore) {
   const placement = ({ custom }) => (["right", "hidden"].includes(custom.axisPlacement) ? custom.axisPlacement : "left");
   const axes = new Map();
   for (const [key, members] of Map.groupBy(lines, (line) => `${placement(line)} ${isPercent(line) ? "percentunit" : line.field.config.unit}`)) {
     const side = placement(members[0]) === "hidden" ? key : [placement(members[0]), "right", "left"].find((one) => !axes.has(one));
-    if (!side) throw new Unsupported("more than two y axes");
+    if (!side) ignore(`a third y axis (for “${members[0].field.name}”)`);
     stack(members);
-    axes.set(side, members);
+    axes.set(side ?? key, members);
   }
   return axes;
 }

@@ -25,13 +25,25 @@ export function scaleColor(mode, share) {
 
 const assigned = new Map();
 
-/** A colour for each name of a panel. A name keeps its colour in all panels and refreshes, unless two in one panel would be equal. */
+/** Thin lines whose hues are closer than this many degrees look alike, such as blue and cyan. */
+const MIN_HUE_DISTANCE = 50;
+
+function hueOf(color) {
+  const [red, green, blue] = [1, 3, 5].map((at) => parseInt(color.slice(at, at + 2), 16));
+  return (Math.atan2(Math.sqrt(3) * (green - blue), 2 * red - green - blue) * 180) / Math.PI;
+}
+
+const looksLike = (a, b) => 180 - Math.abs(Math.abs(hueOf(a) - hueOf(b)) - 180) < MIN_HUE_DISTANCE;
+
+/** A colour for each name of a panel. A name keeps its colour in all panels and refreshes, unless two in one panel would look alike. */
 export function seriesColors(names) {
   const [colors, used] = [new Map(), new Set()];
   for (const name of [...new Set(names)].sort().sort((a, b) => assigned.has(b) - assigned.has(a))) {
     const hash = [...name].reduce((sum, letter) => (sum * 31 + letter.codePointAt(0)) % 1000003, 0);
     const choices = [assigned.get(name), ...DISTINCT.slice(hash % DISTINCT.length), ...PALETTE];
-    const color = choices.find((one) => one && !used.has(one)) ?? assigned.get(name) ?? PALETTE[hash % PALETTE.length];
+    // With many series, similar colours cannot be avoided, and stable ones matter more.
+    const unlike = names.length <= 4 ? choices.find((one) => one && ![...used].some((other) => looksLike(one, other))) : undefined;
+    const color = unlike ?? choices.find((one) => one && !used.has(one)) ?? assigned.get(name) ?? PALETTE[hash % PALETTE.length];
     if (!assigned.has(name)) assigned.set(name, color);
     used.add(color);
     colors.set(name, color);

@@ -3,7 +3,8 @@
 // A frame is a list of fields of equal length. A field is {name, type: time | number | string, values, labels, refId}.
 
 import { cssColor, scaleColor, seriesColors } from "./colors.js";
-import { isPresent, reduce, supported, Unsupported } from "./reduce.js";
+import { isCosmeticProperty } from "./options.js";
+import { compare, isPresent, optional, reduce, supported } from "./reduce.js";
 import { formatValue, unitOf } from "./units.js";
 
 /** `/pattern/flags`, or else a pattern for the whole text. */
@@ -12,12 +13,53 @@ export function regexOf(text, { keepGlobal = false } = {}) {
   return pattern === undefined ? new RegExp(`^${text}$`) : new RegExp(pattern, flags.replace(keepGlobal ? /y/g : /[gy]/g, ""));
 }
 
+/** The editor stores numbers as text, and labels may be numbers. */
+const isEqual = (a, b) => isPresent(a) && (String(a) === String(b) || ([a, b].some((side) => typeof side === "number") && parseFloat(a) === parseFloat(b)));
+const comparison = (holds) => (a, { value }) => isPresent(a) && holds(parseFloat(a), parseFloat(value));
+const contains = (a, { value = "" }) => typeof a === "string" && a.toLowerCase().includes(value.toLowerCase());
+
+/** Grafana's conditions on a value, by name. Each takes the value and the options of the condition. */
+export const VALUE_MATCHERS = {
+  equal: (a, { value }) => isEqual(a, value),
+  notEqual: (a, { value }) => !isEqual(a, value),
+  greater: comparison((a, b) => a > b),
+  greaterOrEqual: comparison((a, b) => a >= b),
+  lower: comparison((a, b) => a < b),
+  lowerOrEqual: comparison((a, b) => a <= b),
+  between: (a, { from, to }) => parseFloat(a) > parseFloat(from) && parseFloat(a) < parseFloat(to),
+  isNull: (a) => a === null,
+  isNotNull: (a) => a !== null,
+  regex: (a, { value }) => a !== null && new RegExp(value).test(a),
+  substring: contains,
+  notSubstring: (a, options) => Boolean(a) && !contains(a, options),
+};
+const COMPARISONS = { eq: "equal", neq: "notEqual", gt: "greater", gte: "greaterOrEqual", lt: "lower", lte: "lowerOrEqual" };
+
+function hasValue(field, { reducer, op = "eq", value }) {
+  if (!reducer) return false;
+  const reduced = reduce(field.values, reducer);
+  return reducer.startsWith("allIs") ? reduced === "true" : VALUE_MATCHERS[supported(COMPARISONS, op, "comparison")](reduced, { value });
+}
+
+/** Like Grafana, skips an override whose pattern is invalid. */
+function matchesPattern({ name }, pattern) {
+  try {
+    return Boolean(pattern) && regexOf(pattern).test(name);
+  } catch {
+    return false;
+  }
+}
+
+const hasName = (field, name) => name !== undefined && [field.name, field.originalName, field.labels?.__name__].includes(name);
+
 const MATCHERS = {
-  byName: (field, name) => [field.name, field.originalName].includes(name),
-  byNames: (field, { names = [], mode }) => names.includes(field.name) !== (mode === "exclude"),
-  byRegexp: (field, pattern) => regexOf(pattern).test(field.name),
+  byName: hasName,
+  byNames: (field, { names = [], mode }) => names.some((name) => hasName(field, name)) !== (mode === "exclude"),
+  byRegexp: matchesPattern,
+  byRegexpOrNames: (field, { names = [], pattern }) => names.some((name) => hasName(field, name)) || matchesPattern(field, pattern),
   byFrameRefID: (field, refId) => field.refId === refId,
   byType: (field, type) => field.type === type,
+  byValue: hasValue,
 };
 
 const SPECIAL = { null: (value) => value === null, nan: Number.isNaN, "null+nan": (value) => !isPresent(value), empty: (value) => value === "", true: (value) => value === "true", false: (value) => value === "false" };
@@ -31,34 +73,48 @@ const MAPPINGS = {
 
 const DEFAULT_THRESHOLDS = { steps: [{ color: "green" }, { color: "red", value: 80 }] };
 
-function configOf(field, { defaults = {}, overrides = [] }, interpolate) {
+function configOf(field, { type, fieldConfig: { defaults = {}, overrides } = {} }, { interpolate, ignore }) {
   const config = { ...defaults, custom: { ...defaults.custom } };
-  // A label such as a version is no amount.
-  if (field.type !== "number") config.unit = field.type === "time" ? "dateTimeAsIso" : undefined;
-  for (const { matcher: { id, options }, properties = [] } of overrides) {
+  // A label such as a version is no amount, unless a panel shows that label alone and gives it a unit.
+  if (field.type === "time") config.unit = undefined;
+  else if (field.type !== "number" && (type === "table" || ["none", "short"].includes(config.unit))) config.unit = undefined;
+  for (const { matcher: { id, options, scope = "series" } = {}, properties = [] } of overrides ?? []) {
     const matches = (name) => supported(MATCHERS, id, "override matcher")({ ...field, name }, typeof options === "string" ? interpolate(options) : options);
-    if (!matches(field.name) && !(config.displayName && id !== "byNames" && matches(config.displayName))) continue;
+    const report = (what) => properties.every((property) => isCosmeticProperty(property.id)) || ignore(what);
+    if (scope !== "series" || !optional(() => matches(field.name) || (config.displayName && id !== "byNames" && matches(config.displayName)), report)) continue;
     for (const { id: property, value } of properties) {
       const [outer, key, inner] = property.split(".");
       if (outer === "custom") config.custom = { ...config.custom, [key]: inner ? { ...config.custom[key], [inner]: value } : value };
       else config[outer] = value;
     }
   }
+  if (field.type === "time" && !/^(dateTime|time:)/.test(config.unit)) config.unit = "dateTimeAsIso";
   return config;
 }
 
 /** The variables that describe a field, for display names and links. */
-export const fieldVariables = ({ name, labels = {} }) =>
-  ({ "__field.name": name, "__field.displayName": name, "__series.name": name, ...Object.fromEntries(Object.entries(labels).map(([label, value]) => [`__field.labels.${label}`, value])) });
+export const fieldVariables = ({ name, labels = {} }) => ({
+  "__field.name": name, "__field.displayName": name, "__series.name": name,
+  "__field.labels": Object.entries(labels).map(([label, value]) => `${label}="${value}"`).join(", "),
+  ...Object.fromEntries(Object.entries(labels).map(([label, value]) => [`__field.labels.${label}`, value])),
+});
+
+/** The variables that describe a row of a frame. */
+export const rowVariables = (frame, row) => Object.fromEntries(frame.flatMap(({ name, originalName, values }, at) =>
+  [`__cell_${at}`, ...[at, name, originalName ?? name].map((key) => `__data.fields.${key}`)].map((key) => [key, values[row] ?? ""])));
 
 /**
- * Adds to each field `config`, `min`, `max`, `thresholds`, `share(value)` and `display(value)`, which gives {text, color}.
+ * Adds to each field `config`, `nameAt(row)`, `min`, `max`, `thresholds`, `share(value)` and `display(value)`, which gives {text, color}.
  * `context.ignore` gets the options that have no effect.
  */
-export function configured(frames, panel, { interpolate, ignore }) {
+export function configured(frames, panel, context) {
+  const { interpolate, ignore } = context;
   const all = frames.map((frame) => frame.map((field) => {
-    const config = configOf(field, panel.fieldConfig ?? {}, interpolate);
-    return { ...field, config, name: interpolate(config.displayName ?? "", fieldVariables(field)) || field.name };
+    const config = configOf(field, panel, context);
+    const nameAt = (row, more) => config.displayName && interpolate(config.displayName, { ...fieldVariables(field), ...rowVariables(frame, row), ...more });
+    const name = nameAt(0, { __calc: panel.options?.reduceOptions?.calcs?.[0] ?? "" }) || field.name;
+    if (config.displayName && /\$\{?__/.test(name)) ignore(`the display name “${config.displayName}”`);
+    return { ...field, config, name, nameAt, originalName: field.originalName ?? field.name };
   }));
   const numbers = all.flat().filter(({ type }) => type === "number");
   const colors = seriesColors(numbers.map(({ name }) => name));
@@ -73,26 +129,33 @@ export function configured(frames, panel, { interpolate, ignore }) {
     field.max = config.max ?? ({ percent: 100, percentunit: 1 }[config.unit] ?? most);
     field.share = (value) => Math.max(0, Math.min(1, (value - field.min) / (field.max - field.min) || 0));
     const { mode, steps = [] } = config.thresholds ?? DEFAULT_THRESHOLDS;
+    const limitOf = ({ value, valueExpr }) => [valueExpr && parseFloat(interpolate(valueExpr)), parseFloat(value)].find(Number.isFinite) ?? -Infinity;
     const absolute = (value) => (mode === "percentage" ? field.min + (value / 100) * (field.max - field.min) : value);
-    field.thresholds = steps.map(({ value, color }, at) => ({ value: at ? absolute(value) : -Infinity, color: cssColor(color) }));
-    const colorMode = config.color?.mode ?? (panel.type === "timeseries" ? "palette-classic" : "thresholds");
-    field.display = (value) => display(field, value, colorOf(field, value, colorMode, colors));
+    field.thresholds = steps.map((step, at) => ({ value: at ? absolute(limitOf(step)) : -Infinity, color: cssColor(step.color) })).sort((a, b) => compare(a.value, b.value));
+    const colorMode = config.color?.mode ?? (["timeseries", "piechart"].includes(panel.type) ? "palette-classic" : "thresholds");
+    field.display = (value) => display(field, value, colorOf(field, value, colorMode, colors), ignore);
   }
   return all;
 }
 
+/** The display of a calculation on a field. A count or a relative change does not have the unit of the field. */
+export function displayReduced(field, value, calculation) {
+  const unit = /count/i.test(calculation) ? "none" : calculation === "diffperc" ? "percent" : null;
+  return unit && isPresent(value) ? { text: formatValue(value, unit) } : field.display(value);
+}
+
 function colorOf(field, value, mode, colors) {
-  if (mode.startsWith("palette")) return colors.get(field.name);
   if (mode === "fixed" || mode === "shades") return cssColor(field.config.color.fixedColor);
   if (mode.startsWith("continuous-")) return scaleColor(mode, field.share(value));
-  if (mode !== "thresholds") throw new Unsupported(`the colour scheme “${mode}”`);
+  if (mode !== "thresholds") return colors.get(field.name);
   // No value must not look like a good one.
   return isPresent(value) ? field.thresholds.findLast((step) => value >= step.value)?.color : undefined;
 }
 
-function display({ config }, value, color) {
-  const mapped = (config.mappings ?? []).map(({ type, options }) => supported(MAPPINGS, type, "value mapping")(value, options)).find(Boolean);
+function display({ config }, value, color, ignore) {
+  const mapped = (config.mappings ?? []).map(({ type, options }) => optional(() => supported(MAPPINGS, type, "value mapping")(value, options), ignore)).find(Boolean);
   const isText = typeof value === "string" && (!config.unit || config.unit === "string" || value.trim() === "" || Number.isNaN(Number(value)));
-  const text = value === null ? config.noValue ?? "" : isText ? value : formatValue(Number(value), config.unit, config.decimals);
+  // A series without a label has an empty text in its column.
+  const text = value === null || value === "" ? config.noValue ?? "" : isText ? value : formatValue(Number(value), config.unit, config.decimals);
   return { text: mapped?.text || text, color: mapped?.color ? cssColor(mapped.color) : color };
 }

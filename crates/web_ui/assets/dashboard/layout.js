@@ -10,10 +10,16 @@ const inOrder = (panels) => panels.map((panel) => ({ ...panel, gridPos: { x: 0, 
 
 /** For each repetition, the variables that it fixes: a list of [name, variable]. */
 function repetitions({ repeat }, scope, warn) {
+  // The row of a V2 dashboard repeats by the variables of all rows and tabs around it.
+  if (Array.isArray(repeat)) {
+    const all = repeat.reduce((outer, name) => outer.flatMap((fixed) => repetitions({ repeat: name }, scope, warn).map((own) => [...fixed, ...own])).slice(0, MAX_REPEATS + 1), [[]]);
+    if (all.length > MAX_REPEATS) warn(`Only the first ${MAX_REPEATS} combinations of ${repeat.join(" and ")} are shown.`);
+    return all.slice(0, MAX_REPEATS);
+  }
   const variable = scope.get(repeat);
   if (!variable?.texts?.length) return [[]];
   if (variable.values.length > MAX_REPEATS) warn(`Only the first ${MAX_REPEATS} of ${variable.values.length} values of ${repeat} are shown.`);
-  return variable.values.slice(0, MAX_REPEATS).map((value, at) => [[repeat, { values: [value], texts: [variable.texts[at]], isMulti: variable.isMulti }]]);
+  return variable.values.slice(0, MAX_REPEATS).map((value, at) => [[repeat, { values: [value], texts: [variable.texts[at]], isMulti: variable.isMulti, variable: variable.variable }]]);
 }
 
 /** As in Grafana, each panel moves up as far as it can. */

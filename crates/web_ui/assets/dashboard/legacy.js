@@ -1,5 +1,7 @@
-// Converts older dashboards: `rows`, and the panels graph, singlestat and the table with `styles`.
+// Converts older dashboards: `rows`, and the panels graph, singlestat, the pie chart plugin and the table with `styles`.
 // A converted panel may have `unsupported`, which keeps it from being drawn, and `ignored`.
+
+import { titleOf } from "./reduce.js";
 
 const numberOf = (text) => (Number.isNaN(parseFloat(text)) ? undefined : parseFloat(text));
 const CALCULATIONS = { min: "min", max: "max", avg: "mean", current: "lastNotNull", total: "sum" };
@@ -16,10 +18,15 @@ function mappingOf({ value, from, to, text }, isRange) {
   if ((isRange ? from : value) === "null") return { type: "special", options: { match: "null", result: { text } } };
   return isRange ? { type: "range", options: { from: numberOf(from), to: numberOf(to), result: { text } } } : { type: "value", options: { [value]: { text } } };
 }
-const mappingsOf = ({ mappingType, valueMaps, rangeMaps }) => ((mappingType === 2 ? rangeMaps : valueMaps) ?? []).map((one) => mappingOf(one, mappingType === 2));
+function mappingsOf({ mappingType, valueMaps, rangeMaps }) {
+  const isRange = mappingType ? mappingType === 2 : !valueMaps?.length;
+  return ((isRange ? rangeMaps : valueMaps) ?? []).map((one) => mappingOf(one, isRange));
+}
+const currentMappings = (mappings) => mappings?.map((one) => (one.options ? one : mappingOf(one, one.type === 2)));
 
 function graph(panel) {
-  const { legend = {}, yaxes = [], thresholds = [] } = panel;
+  const { legend = {}, yaxes = panel.y_formats?.map((format) => ({ format })) ?? [] } = panel;
+  const thresholds = Array.isArray(panel.thresholds) ? panel.thresholds : [];
   const axis = ({ format, min, max, logBase, label } = {}) =>
     ({ unit: format, min: numberOf(min), max: numberOf(max), "custom.axisLabel": label, "custom.scaleDistribution": { type: logBase > 1 ? "log" : "linear" } });
   const styles = new Map(Object.entries({
@@ -36,6 +43,7 @@ function graph(panel) {
     transform: (name) => ({ "custom.transform": name }),
     nullPointMode: (mode) => ({ nullValueMode: mode, "custom.spanNulls": mode === "connected" }),
     legend: (shown) => ({ "custom.hideFrom.legend": !shown }),
+    hiddenSeries: (hidden) => ({ "custom.hideFrom.viz": hidden }),
     fillBelowTo: (name) => ({ "custom.fillBelowTo": name }),
   }));
   const styled = (source) => Object.assign({}, ...[...styles].map(([key, convert]) => key in source && convert(source[key])));
@@ -47,11 +55,12 @@ function graph(panel) {
     options: { legend: {
       showLegend: legend.show, displayMode: legend.alignAsTable ? "table" : "list", placement: legend.rightSide ? "right" : "bottom",
       calcs: Object.keys(CALCULATIONS).filter((key) => legend.values && legend[key]).map((key) => CALCULATIONS[key]),
+      sortBy: CALCULATIONS[legend.sort] && titleOf(CALCULATIONS[legend.sort]), sortDesc: legend.sortDesc,
     } },
     fieldConfig: {
       defaults: { decimals: panel.decimals, thresholds: { steps: [{}, ...limits] }, custom: { thresholdsStyle: { mode: "line" } } },
       overrides: [
-        override("/^/", styled({ ...panel, yaxis: 1 })),
+        override("/^/", styled({ ...panel, yaxis: 1, hiddenSeries: false, transform: undefined })),
         ...Object.entries(panel.aliasColors ?? {}).map(([name, color]) => override(name, fixedColor(color))),
         ...(panel.seriesOverrides ?? []).filter(({ alias }) => alias).map((one) => override(one.alias, styled(one))),
       ],
@@ -75,7 +84,27 @@ function singlestat(panel) {
   };
 }
 
+function pie({ valueName = "current", pieType, format, decimals, aliasColors }) {
+  return {
+    type: "piechart",
+    options: { pieType, reduceOptions: { calcs: [CALCULATIONS[valueName] ?? valueName] } },
+    fieldConfig: { defaults: { unit: format, decimals }, overrides: Object.entries(aliasColors ?? {}).map(([name, color]) => override(name, fixedColor(color))) },
+  };
+}
+
+/** The transformations that make the old table's rows from time series. */
+function seriesTransformations({ transform, columns = [] }) {
+  const reducers = columns.map(({ value }) => CALCULATIONS[value] ?? value);
+  const renameByName = { Field: "Metric", Mean: "Avg", "Last *": "Current" };
+  return {
+    timeseries_to_rows: [{ id: "seriesToRows" }],
+    timeseries_to_columns: [{ id: "joinByField" }],
+    timeseries_aggregations: [{ id: "reduce", options: { reducers } }, { id: "organize", options: { renameByName } }],
+  }[transform];
+}
+
 function table(panel) {
+  const hasSeries = panel.targets?.some(({ format, hide }) => !hide && format !== "table");
   const styled = (style) => override(style.pattern, {
     displayName: style.alias, "custom.hidden": style.type === "hidden", unit: { number: style.unit, date: "dateTimeAsIso" }[style.type], decimals: style.decimals,
     mappings: mappingsOf(style), thresholds: stepsOf(style.thresholds ?? [], style.colors),
@@ -84,22 +113,41 @@ function table(panel) {
   });
   return {
     type: "table",
-    unsupported: panel.targets?.some(({ format }) => format !== "table") && "time series in the old table",
-    transformations: [{ id: "merge" }],
+    unsupported: hasSeries && !seriesTransformations(panel) && "time series in the old table",
+    options: { sortBy: Number.isInteger(panel.sort?.col) ? [{ column: panel.sort.col, desc: panel.sort.desc }] : [] },
+    transformations: [...(panel.transformations ?? []), ...((hasSeries && seriesTransformations(panel)) || [{ id: "merge" }])],
     // The first style that matches applies, whereas the last override does.
-    fieldConfig: { overrides: panel.styles.filter(({ pattern }) => pattern).map(styled).reverse() },
+    fieldConfig: { overrides: (panel.styles ?? []).filter(({ pattern }) => pattern).map(styled).reverse() },
+  };
+}
+
+/** Grafana 6 kept the field configuration of stat, gauge and bar gauge in their options. */
+function withFieldOptions({ options: { fieldOptions, ...options } }) {
+  const { calcs, values, limit, defaults = {}, overrides } = fieldOptions;
+  const { title, thresholds = fieldOptions.thresholds, mappings = fieldOptions.mappings, ...rest } = defaults;
+  return {
+    options: { ...options, reduceOptions: { calcs, values, limit } },
+    fieldConfig: { overrides, defaults: { ...rest, displayName: title, mappings: currentMappings(mappings), thresholds: Array.isArray(thresholds) ? { steps: thresholds } : thresholds } },
   };
 }
 
 /** A panel in the current model. */
 export function currentPanel(panel) {
-  const convert = { graph, singlestat, "grafana-singlestat-panel": singlestat, "table-old": table, table: panel.styles && !panel.options && table }[panel.type];
-  if (convert) return { ...panel, ...convert(panel) };
-  if (panel.libraryPanel && !panel.type) return { ...panel, unsupported: "library panels" };
-  if (panel.options?.fieldOptions && !panel.options.reduceOptions) return { ...panel, unsupported: "field options from before Grafana 7" };
-  const defaults = panel.fieldConfig?.defaults;
-  const mappings = defaults?.mappings?.map((one) => (one.options ? one : mappingOf(one, one.type === 2)));
-  return { ...panel, fieldConfig: { ...panel.fieldConfig, defaults: { ...defaults, mappings } } };
+  const convert = {
+    graph, singlestat, "grafana-singlestat-panel": singlestat, "grafana-piechart-panel": pie, "table-old": table, table: panel.styles && !panel.fieldConfig?.defaults?.custom && table,
+  }[panel.type] || (panel.options?.fieldOptions && !panel.options.reduceOptions && withFieldOptions);
+  if (convert) {
+    const converted = convert(panel);
+    return { ...panel, ...converted, unsupported: panel.unsupported || converted.unsupported, ignored: [...(panel.ignored ?? []), ...(converted.ignored ?? [])] };
+  }
+  if (panel.libraryPanel && !panel.targets && !panel.options) return { ...panel, unsupported: "library panels that the file does not include" };
+  const { defaults, overrides } = panel.fieldConfig ?? {};
+  const current = ({ id, value }) => ({ id, value: id === "mappings" ? currentMappings(value) : value });
+  return { ...panel, options: panel.options ?? {}, fieldConfig: {
+    ...panel.fieldConfig,
+    defaults: { ...defaults, mappings: currentMappings(defaults?.mappings) },
+    overrides: overrides?.map((one) => ({ ...one, properties: one.properties?.map(current) })),
+  } };
 }
 
 /** The panels of a dashboard from before Grafana 5. */

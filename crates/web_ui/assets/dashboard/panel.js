@@ -2,11 +2,15 @@
 
 import { el, errorNote } from "../base.js";
 import { newPanel, toLink } from "../link.js";
-import { markdown, safeUrl } from "../markdown.js";
+import { loadMarkdown, safeUrl } from "../markdown.js";
+import { eventsOfPanel } from "./annotations.js";
 import { configured } from "./fields.js";
 import { heatMap } from "./heatmap.js";
-import { extended, inText, inUrl } from "./interpolate.js";
+import { extended, inOptions, inText, inUrl, REFERENCE } from "./interpolate.js";
 import { currentPanel } from "./legacy.js";
+import { notice } from "./notice.js";
+import { unknownOptions } from "./options.js";
+import { pieChart } from "./pie.js";
 import { framesOf, requestsOf, run } from "./queries.js";
 import { rangeOf, timeOf } from "./range.js";
 import { supported, Unsupported } from "./reduce.js";
@@ -20,20 +24,18 @@ const ofFrames = (draw, mapsNoData) => (panel, context) => {
   const frames = context.transform(framesOf(context.results, context.interpolate, panel.type === "timeseries"));
   if (!frames.length && mapsNoData) frames.push([{ name: "", type: "number", values: [null] }]);
   const fields = configured(frames, panel, context);
-  if (draw !== table && fields.flat().some(({ config }) => config.links?.length)) context.ignore("data links");
   const isEmpty = fields.flat().every((field) => field.values.every((value) => value === null) && !field.display(null).text);
   return isEmpty ? null : draw(fields, panel, context);
 };
 
-function text(panel, { interpolate, ignore }) {
+function text(panel, { interpolate, ignore, markdown, resolve }) {
   const { content = "", mode } = { ...panel, ...panel.options };
   if (mode === "code") return el("pre", { class: "prose text" }, interpolate(content));
-  const plain = content.replace(/<\/?(a|b|br|center|div|em|font|h\d|i|iframe|img|li|p|span|strong|table|td|tr|ul)\b[^<>]*>/gi, " ");
-  if (plain !== content) ignore("HTML");
-  return el("div", { class: "prose" }, markdown(plain, { interpolate }));
+  if (/<script/i.test(content)) ignore("scripts");
+  return el("div", { class: "prose" }, markdown(content, { isHtml: mode === "html", variables: { pattern: REFERENCE, valueOf: interpolate }, resolve, omitted: ignore }));
 }
 
-const TYPES = { timeseries: ofFrames(timeSeries), stat: ofFrames(stat, true), gauge: ofFrames(gauge, true), bargauge: ofFrames(barGauge), table: ofFrames(table), heatmap: heatMap, text };
+const TYPES = { timeseries: ofFrames(timeSeries), stat: ofFrames(stat, true), gauge: ofFrames(gauge, true), bargauge: ofFrames(barGauge), piechart: ofFrames(pieChart), table: ofFrames(table), heatmap: heatMap, text };
 
 /** The range of a panel with its own relative time or time shift, and the words for that. */
 function ownRange({ timeFrom, timeShift }, { range, isRelative }, interpolate) {
@@ -44,8 +46,9 @@ function ownRange({ timeFrom, timeShift }, { range, isRelative }, interpolate) {
 }
 
 /** The address of a link of a dashboard; null if it is unsafe. */
-export function linkOf(url, scope) {
-  const target = inUrl(url ?? "", scope);
+export const linkOf = (url, scope) => resolved(inUrl(url ?? "", scope), scope);
+
+function resolved(target, scope) {
   const [, uid, query] = /^\.?\/?d\/([^/?]+)[^?]*\??(.*)/.exec(target) ?? [];
   if (!uid) return safeUrl(target);
   return `dashboards?uid=${uid}&${query}${/\bfrom=/.test(query) ? "" : "&" + scope.get("__url_time_range").values}`;
@@ -72,14 +75,14 @@ export function panelView(source, fixed, firstScope) {
     const { scrollLeft = 0, scrollTop = 0 } = scrolled() ?? {};
     node.dataset.state = outcome;
     body.replaceChildren(...[content].flat().filter(Boolean));
-    remarks.replaceChildren(...notes.map((one) => el("div", { title: one }, one)));
+    remarks.replaceChildren(...notice(notes));
     if (scrollLeft || scrollTop) scrolled()?.scrollTo(scrollLeft, scrollTop);
   }
 
-  const fail = (error) => (error instanceof Unsupported ? fill("unsupported", el("div", { class: "blank" }, `Not supported: ${error.message}.`)) : fill("error", errorNote(error)));
+  const fail = (error) => (error instanceof Unsupported ? fill("unsupported", notice([`Not supported: ${error.message}.`])) : fill("error", notice([errorNote(error).textContent])));
 
   function draw(panel, context) {
-    const [ignored, warnings] = [new Set(panel.ignored), new Set(context.results.flatMap((result) => result.warnings))];
+    const [ignored, warnings] = [new Set([...(panel.ignored ?? []), ...unknownOptions(panel)]), new Set(context.results.flatMap((result) => result.warnings))];
     try {
       const content = TYPES[panel.type](panel, { ...context, state, redraw: () => draw(panel, context), ignore: (what) => ignored.add(what), warn: (what) => warnings.add(what) });
       if (ignored.size) warnings.add(`Not supported: ${[...ignored].join(", ")}.`);
@@ -102,9 +105,11 @@ export function panelView(source, fixed, firstScope) {
       requests.length ? el("a", { href: queryLink(requests, range, view.isNow && !panel.timeShift), title: "Open in the query page" }, "Query") : "");
     if (panel.unsupported) throw new Unsupported(panel.unsupported);
     supported(TYPES, panel.type, "panel type");
-    const transform = transformer(panel.transformations);
+    const transform = transformer(inOptions(panel.transformations?.filter(({ disabled }) => !disabled), scope));
     const results = await Promise.all(requests.map((request) => run(request, { signal, post: true, headers: view.headers }, panel.type === "timeseries")));
-    if (!signal.aborted) draw(panel, { ...view, range, results, transform, interpolate, link });
+    const markdown = panel.type === "text" && (await loadMarkdown());
+    const events = panel.type === "timeseries" && view.annotations ? eventsOfPanel((await view.annotations).events, panel.id) : [];
+    if (!signal.aborted) draw(panel, { ...view, range, results, events, transform, interpolate, link, markdown, resolve: (url) => resolved(url, scope) });
   }
 
   async function show(view) {

@@ -1,36 +1,10 @@
 // Time ranges in Grafana's notation, and the step of queries over them.
 
-import { isUtc, parseDuration, parseTime } from "../time.js";
-
-const PARTS = { y: "FullYear", M: "Month", w: "Date", d: "Date", h: "Hours", m: "Minutes", s: "Seconds" };
-const ORDER = ["FullYear", "Month", "Date", "Hours", "Minutes", "Seconds", "Milliseconds"];
+import { parseDuration, parseTime } from "../time.js";
+import { relativeTime } from "./dates.js";
 
 /** The time that `now-1d/d`, a timestamp or a date names, ms, or NaN. The end of a range is rounded up. */
-export function timeOf(text, now, isEnd) {
-  if (!/^now([+-]\d+[yMwdhms]|\/[yMwdhms])*$/.test(text)) return parseTime(String(text)) ?? now;
-  const [time, zone] = [new Date(now), isUtc() ? "UTC" : ""];
-  const get = (part) => time[`get${zone}${part}`]();
-  const set = (part, value) => time[`set${zone}${part}`](value);
-  const add = (unit, amount) => {
-    // Elapsed time, because the local clock skips or repeats an hour when daylight saving time changes.
-    if ("hms".includes(unit)) return time.setTime(time.getTime() + amount * parseDuration(`1${unit}`));
-    const day = get("Date");
-    set(PARTS[unit], get(PARTS[unit]) + amount * (unit === "w" ? 7 : 1));
-    // Date overflows into the next month if the target month lacks this day; day 0 returns to its last day.
-    if ("yM".includes(unit) && get("Date") !== day) set("Date", 0);
-    return time.getTime();
-  };
-  for (const [, amount, unit] of text.matchAll(/([+-]\d+|\/)(.)/g)) {
-    if (amount !== "/") {
-      add(unit, Number(amount));
-      continue;
-    }
-    if (unit === "w") add("d", -((get("Day") + 6) % 7));
-    for (const part of ORDER.slice(ORDER.indexOf(PARTS[unit]) + 1)) set(part, part === "Date" ? 1 : 0);
-    if (isEnd) time.setTime(add(unit, 1) - 1);
-  }
-  return time.getTime();
-}
+export const timeOf = (text, now, isEnd) => relativeTime(String(text), now, isEnd) ?? parseTime(String(text)) ?? now;
 
 /** {start, end} in ms. */
 export function rangeOf(from, to, now = Date.now()) {

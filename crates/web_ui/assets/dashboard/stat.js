@@ -2,11 +2,11 @@
 
 import { el } from "../base.js";
 import { regexOf } from "./fields.js";
-import { reduce } from "./reduce.js";
+import { reduce, titleOf } from "./reduce.js";
 
 const MAX_VALUES = 200;
 
-function svg(tag, attributes, ...children) {
+export function svg(tag, attributes, ...children) {
   const node = document.createElementNS("http://www.w3.org/2000/svg", tag);
   Object.entries(attributes).forEach((pair) => node.setAttribute(...pair));
   node.append(...children);
@@ -14,18 +14,26 @@ function svg(tag, attributes, ...children) {
 }
 
 /** [{field, name, value, text, color}]. The single value of a single query has no name unless the dashboard gives it one. */
-function valuesOf(frames, { reduceOptions = {}, prefix = "", postfix = "", showPercentChange }, { results, warn, ignore }) {
-  const { calcs: [calculation = "lastNotNull"] = [], fields, values: eachRow, limit = 25 } = reduceOptions;
-  const isChosen = (field) => (fields ? [field.name, field.originalName ?? ""].some((name) => name === fields || regexOf(fields).test(name)) : field.type === "number");
+export function valuesOf(frames, { reduceOptions = {}, prefix = "", postfix = "", showPercentChange = false }, { results, warn, ignore }) {
+  const { calcs, fields, values: eachRow, limit } = reduceOptions;
+  const calculations = calcs?.length ? calcs : ["lastNotNull"];
+  const hasName = (name = "") => name === fields || regexOf(fields).test(name);
+  const isDisplayName = fields && frames.flat().some(({ name }) => hasName(name));
+  const isChosen = (field) => (fields ? hasName(isDisplayName ? field.name : field.originalName) : field.type === "number");
   const all = frames.flatMap((frame) => frame.filter(isChosen).flatMap((field) => {
-    const rowName = (row) => frame.filter(({ type }) => type === "string").map(({ values }) => values[row]).join(" ") || field.name;
-    return eachRow ? field.values.map((value, row) => ({ field, name: rowName(row), value })) : { field, name: field.name, value: reduce(field.values, calculation) };
+    const others = (type) => frame.filter((other) => other !== field && other.type === type);
+    const rowName = (row) => field.nameAt(row) || [...others("string").map((other) => other.display(other.values[row]).text), others("number").length && field.name].filter(Boolean).join(" ") || field.name;
+    if (eachRow) return field.values.map((value, row) => ({ field, name: rowName(row), value }));
+    return calculations.map((calculation) => ({ field, name: calculations.length > 1 ? `${field.name} (${titleOf(calculation)})` : field.name, value: reduce(field.values, calculation) }));
   }));
-  const most = eachRow ? limit : MAX_VALUES;
+  const most = eachRow ? limit || 25 : MAX_VALUES;
   if (all.length > most) warn(`Only ${most} of ${all.length.toLocaleString()} values are shown.`);
   if (showPercentChange) ignore("the percent change");
+  if (!all.length) return [{ field: frames[0][0], name: "", value: null, text: "No data" }];
   return all.slice(0, most).map((one) => {
-    const { text, color } = one.field.display(one.value);
+    // A calculation skips NaN, so the text for no value applies. Without one, NaN says more than "No data".
+    const isAbsent = Number.isNaN(one.value) && one.field.display(NaN).text === "NaN" && one.field.display(null).text;
+    const { text, color } = one.field.display(isAbsent ? null : one.value);
     return { ...one, isNamed: all.length > 1 || results.length > 1 || Boolean(one.field.config.displayName), text: text ? prefix + text + postfix : "No data", color };
   });
 }
@@ -40,14 +48,14 @@ function sparkline(values, color = "var(--accent)") {
 
 const nameNode = (name) => el("bdi", { class: "name", title: name }, name);
 
-export function stat(frames, { options = {} }, context) {
+export function stat(frames, { title, options = {} }, context) {
   const { colorMode = "value", graphMode = "area", textMode = "auto" } = options;
   return el("div", { class: "tiles" }, valuesOf(frames, options, context).map(({ field, name, isNamed, text, color }) => {
     const shown = { name: name || text, none: "" }[textMode] ?? text;
     const isFilled = colorMode.startsWith("background") && color && color !== "transparent";
     return el("div", { class: isFilled ? "tile filled" : "tile", style: { "--color": colorMode === "none" ? null : color, "--letters": Math.max(5, shown.length) } },
       graphMode !== "none" && field.labels && sparkline(field.values, isFilled ? "white" : colorMode === "none" ? undefined : color),
-      (textMode === "value_and_name" || (textMode === "auto" && isNamed)) && nameNode(name), el("b", { class: "value" }, shown));
+      (textMode === "value_and_name" || (textMode === "auto" && (isNamed || !title))) && name !== "" && nameNode(name), el("b", { class: "value" }, shown));
   }));
 }
 

@@ -1,8 +1,8 @@
 // The table panel.
 
 import { el } from "../base.js";
-import { fieldVariables } from "./fields.js";
-import { reduce, titleOf } from "./reduce.js";
+import { displayReduced, fieldVariables, rowVariables } from "./fields.js";
+import { optional, reduce, titleOf } from "./reduce.js";
 import { bar } from "./stat.js";
 import { rowsOf, sortedBy } from "./transform.js";
 
@@ -14,9 +14,7 @@ function cellOf(frame, field, row, { link, ignore }) {
   const { custom, links } = field.config;
   const value = field.values[row];
   const { text, color } = field.display(value);
-  const variables = () => Object.fromEntries(frame.flatMap(({ name, originalName, values }, at) =>
-    [`__cell_${at}`, `__data.fields[${at}]`, ...[name, originalName].flatMap((one) => [`__data.fields.${one}`, `__data.fields["${one}"]`])].map((key) => [key, values[row] ?? ""])));
-  const href = links?.[0] && link(links[0].url, { ...fieldVariables(field), ...variables(), __cell: value, "__value.raw": value, "__value.text": text });
+  const href = links?.[0] && link(links[0].url, { ...fieldVariables(field), ...rowVariables(frame, row), __cell: value, "__value.raw": value, "__value.text": text });
   const content = href ? el("a", { href, rel: "noreferrer" }, text) : text;
   const mode = custom.cellOptions?.type ?? custom.displayMode ?? "auto";
   if (/gauge|basic/.test(mode)) return el("td", { class: "num" }, el("div", { class: "metered" }, bar(field.share(value), color), content));
@@ -24,10 +22,11 @@ function cellOf(frame, field, row, { link, ignore }) {
   return el("td", { class: `${classOf(field)} ${mode.startsWith("color-background") ? "tinted" : ""}`, style: { "--color": color, color: mode === "color-text" ? color : null } }, content);
 }
 
-export function table(frames, { options: { sortBy, showHeader, footer } = {} }, context) {
-  const { state, redraw, warn } = context;
-  const order = state.order ?? sortBy?.[0];
-  const chosen = frames[state.frame] ?? frames[0];
+export function table(frames, { options: { sortBy, showHeader, footer, frameIndex } = {} }, context) {
+  const { state, redraw, warn, ignore } = context;
+  const chosen = frames[state.frame ?? frameIndex] ?? frames[0];
+  // The old table names a column by its position.
+  const order = state.order ?? (sortBy?.[0] && { displayName: chosen[sortBy[0].column]?.name ?? "", ...sortBy[0] });
   const frame = order ? sortedBy(chosen, order.displayName, order.desc) : chosen;
   const fields = frame.filter(({ config: { custom } }) => !custom.hidden && !custom.hideFrom?.viz);
   const rows = rowsOf(frame);
@@ -38,15 +37,19 @@ export function table(frames, { options: { sortBy, showHeader, footer } = {} }, 
     return el("th", { class: classOf(field), "aria-sort": isSorted && (order.desc ? "descending" : "ascending") },
       el("button", { type: "button", class: "sort", onclick: () => change({ order: { displayName: field.name, desc: !(isSorted && order.desc) } }) }, field.name));
   };
-  const total = (field, at) => {
-    const calculation = footer.reducer?.[0] ?? "sum";
+  // Grafana 12 moved the footer from the options of the panel to those of each field.
+  const footerCalculations = (field, at) => {
+    if (field.config.custom.footer?.reducers?.length || !footer?.show) return field.config.custom.footer?.reducers ?? [];
+    if (footer.countRows && footer.reducer?.[0] === "count") return at ? [] : ["countAll"];
     const isReduced = field.type === "number" && (!footer.fields?.length || [field.name, field.originalName].some((name) => footer.fields.includes(name)));
-    return el("th", { class: classOf(field) }, isReduced ? field.display(reduce(field.values, calculation)).text : at ? "" : titleOf(calculation));
+    return isReduced ? [footer.reducer?.[0] ?? "sum"] : [];
   };
+  const total = (field, at) => el("th", { class: classOf(field) }, footerCalculations(field, at).filter((calculation) => field.type === "number" || /count|first|last/i.test(calculation)).map((calculation) =>
+    optional(() => el("div", {}, el("span", { class: "soft" }, `${titleOf(calculation)} `), displayReduced(field, reduce(field.values, calculation), calculation).text), ignore)));
   return [
     el("div", { class: "rows", tabindex: 0 }, el("table", {}, showHeader !== false && el("thead", {}, el("tr", {}, fields.map(head))),
       el("tbody", {}, rows.slice(0, MAX_ROWS).map((row) => el("tr", {}, fields.map((field) => cellOf(frame, field, row, context))))),
-      footer?.show && el("tfoot", {}, el("tr", {}, fields.map(total))))),
+      fields.some((field, at) => footerCalculations(field, at).length) && el("tfoot", {}, el("tr", {}, fields.map(total))))),
     frames.length > 1 && el("select", { "aria-label": "Result", onchange: (event) => change({ frame: event.target.selectedIndex }) },
       frames.map((one, at) => el("option", { selected: one === chosen }, `${at + 1} of ${frames.length}: ${one.at(-1).name}`))),
   ];

@@ -2,8 +2,10 @@
 
 import { el } from "../base.js";
 import { frame } from "../frame.js";
+import { annotationMarks, annotationRows } from "./annotations.js";
 import { axesOf, scaleOf } from "./axes.js";
-import { compare, reduce, titleOf, Unsupported } from "./reduce.js";
+import { displayReduced } from "./fields.js";
+import { compare, optional, reduce, titleOf, Unsupported } from "./reduce.js";
 
 const MAX_LINES = 500;
 const MAX_TIP_ROWS = 12;
@@ -88,7 +90,7 @@ function exemplarNodes(exemplars, area, line, traceUrl) {
   });
 }
 
-function hover(lines, c, area, pointer) {
+function hover(lines, events, c, area, pointer) {
   if (!pointer) return null;
   const distance = (time) => Math.abs(time - area.time(pointer.x));
   const found = lines.flatMap((line) => {
@@ -101,11 +103,13 @@ function hover(lines, c, area, pointer) {
     return el("div", { class: line === found[0].line ? "row" : "row soft" }, swatch(line), el("span", { class: "clip grow" }, line.field.name), el("b", {}, line.field.display(value).text));
   });
   if (found.length > rows.length) rows.push(el("div", { class: "soft" }, `and ${found.length - rows.length} more`));
-  return found.length ? { time: found[0].time, rows } : null;
+  rows.push(...annotationRows(events, area, pointer.x));
+  return rows.length ? { time: found[0]?.time ?? Math.round(area.time(pointer.x)), rows } : null;
 }
 
 /** A click shows one series alone, or with Ctrl toggles it. */
-function legendOf(lines, { displayMode, calcs = [], sortBy, sortDesc }, state, redraw) {
+function legendOf(lines, { displayMode, calcs: wanted, sortBy, sortDesc }, { state, redraw, ignore }) {
+  const calcs = (wanted ?? []).filter((calculation) => optional(() => titleOf(calculation), ignore));
   const toggle = (name, event) => {
     const shown = new Set(state.only ?? lines.map(({ field }) => field.name));
     if (event.ctrlKey || event.metaKey) state.only = shown.delete(name) ? shown : shown.add(name);
@@ -116,7 +120,7 @@ function legendOf(lines, { displayMode, calcs = [], sortBy, sortDesc }, state, r
   const items = lines.filter(({ custom }) => !custom.hideFrom?.legend).map((line) => ({ line, values: calcs.map((calculation) => reduce(line.field.values, calculation)) }));
   if (by >= 0) items.sort((a, b) => compare(a.values[by], b.values[by]) * (sortDesc ? -1 : 1));
   const button = (line) => el("button", { type: "button", title: line.field.name, "aria-pressed": String(line.isShown), onclick: (event) => toggle(line.field.name, event) }, swatch(line), el("bdi", {}, line.field.name));
-  const texts = ({ line, values }) => values.map((value) => line.field.display(value).text);
+  const texts = ({ line, values }) => values.map((value, at) => displayReduced(line.field, value, calcs[at]).text);
   if (displayMode !== "table") return items.map((item) => el("span", {}, button(item.line), texts(item).map((text, at) => el("span", { class: "soft" }, `${titleOf(calcs[at])}: ${text}`))));
   return el("table", {}, calcs.length > 0 && el("thead", {}, el("tr", {}, el("td"), calcs.map((calculation) => el("th", { class: "num" }, titleOf(calculation))))),
     el("tbody", {}, items.map((item) => el("tr", {}, el("td", {}, button(item.line)), texts(item).map((text) => el("td", { class: "num" }, text))))));
@@ -132,8 +136,6 @@ function linesOf(frames, { state, ignore, warn }) {
   if (!lines.some(({ field }) => state.only?.has(field.name))) state.only = null;
   for (const line of lines) {
     line.isShown = state.only?.has(line.field.name) ?? !line.custom.hideFrom?.viz;
-    if (line.custom.fillBelowTo) ignore("filling between series");
-    if (line.custom.gradientMode === "scheme") ignore("colouring a line by value");
     if (line.custom.scaleDistribution?.type === "symlog") ignore("the symlog scale");
   }
   return lines.slice(0, MAX_LINES);
@@ -142,8 +144,9 @@ function linesOf(frames, { state, ignore, warn }) {
 export function timeSeries(frames, { title, options: { legend = {} } = {} }, context) {
   const lines = linesOf(frames, context);
   const shown = lines.filter(({ isShown }) => isShown);
-  const axes = axesOf(shown);
+  const axes = axesOf(shown, context.ignore);
   const [exemplars, links] = [context.results.flatMap((result) => result.exemplars), el("div")];
+  const { events = [] } = context;
   let scales = new Map();
   const inside = {
     marks(height) {
@@ -155,14 +158,14 @@ export function timeSeries(frames, { title, options: { legend = {} } = {} }, con
     paint(c, area) {
       axes.forEach(([line]) => paintThresholds(c, area, line));
       shown.forEach((line) => paintLine(c, area, line));
-      if (shown.length) links.replaceChildren(...exemplarNodes(exemplars, area, shown[0], context.traceUrl));
+      links.replaceChildren(...annotationMarks(events, area), ...(shown.length ? exemplarNodes(exemplars, area, shown[0], context.traceUrl) : []));
     },
-    hover: (c, area, pointer) => hover(shown, c, area, pointer),
+    hover: (c, area, pointer) => hover(shown, events, c, area, pointer),
   };
   const { node } = frame({ label: title ?? "Time series", ...context.range, zoom: context.zoom, inside });
   node.append(links);
   const axisLabel = (side) => axes.get(side)?.[0].custom.axisLabel || null;
   const [left, right] = ["left", "right"].map((side) => axisLabel(side) && el("span", { class: "axis-label" }, axisLabel(side)));
   return el("div", { class: legend.placement === "right" ? "series beside" : "series" }, el("div", { class: "plot" }, left, node, right),
-    legend.showLegend !== false && legend.displayMode !== "hidden" && el("div", { class: "keys" }, legendOf(lines, legend, context.state, context.redraw)));
+    legend.showLegend !== false && legend.displayMode !== "hidden" && el("div", { class: "keys" }, legendOf(lines, legend, context)));
 }

@@ -3,6 +3,8 @@
 import { roughly } from "../alert.js";
 import { formatNumber } from "../series.js";
 import { formatTime } from "../time.js";
+import { formatDate } from "./dates.js";
+import { optional } from "./reduce.js";
 
 /** Without `decimals`, three significant digits. */
 function fixed(value, decimals) {
@@ -23,7 +25,8 @@ const powers = (base, suffixes, own) => stepped(suffixes.map((suffix, at) => [ba
 const LARGE = ["", "k", "M", "G", "T", "P", "E"];
 const decimal = (unit, own) => powers(1000, LARGE.map((prefix) => ` ${prefix}${unit}`), own);
 const binary = (unit, own) => powers(1024, LARGE.map((prefix) => ` ${prefix && prefix.toUpperCase() + "i"}${unit}`), own);
-const physical = (unit) => powers(1000, ["n", "µ", "m", ...LARGE].map((prefix) => ` ${prefix}${unit}`), 3);
+const METRIC = ["n", "µ", "m", ...LARGE];
+const physical = (unit, own = "") => powers(1000, METRIC.map((prefix) => ` ${prefix}${unit}`), METRIC.indexOf(own));
 const count = (unit) => powers(1000, ["", "K", "M", "B", "T"].map((prefix) => `${prefix} ${unit}`.trimEnd()));
 const suffixed = (suffix, factor = 1) => ({ scale: () => 1 / factor, format: (value, decimals) => fixed(value * factor, decimals) + suffix });
 const prefixed = (prefix, unit) => ({ ...unit, format: (value, decimals) => prefix + unit.format(value, decimals) });
@@ -45,21 +48,30 @@ const UNITS = new Map([
   ...family("bps Kbits Mbits Gbits Tbits", (own) => decimal("b/s", own)),
   ...family("binBps KiBs MiBs GiBs TiBs", (own) => binary("B/s", own)),
   ...family("binbps Kibits Mibits Gibits Tibits", (own) => binary("b/s", own)),
-  ...family("dateTimeAsIso dateTimeAsUS dateTimeAsLocal dateTimeAsSystem dateTimeAsIsoNoDateIfToday", () => date),
+  ...family("dateTimeAsIso dateTimeAsUS dateTimeAsLocal dateTimeAsSystem dateTimeAsIsoNoDateIfToday dateTimeAsUSNoDateIfToday dateTimeAsLocalNoDateIfToday", () => date),
   ...family("dtdurations dthms dtdhms clocks", () => duration(1000)),
-  ...table(count, { short: "", ops: "ops/s", reqps: "req/s", rps: "rd/s", wps: "wr/s", iops: "io/s", cps: "c/s", eps: "evt/s", mps: "msg/s", recps: "rec/s", rowsps: "rows/s", opm: "ops/min", reqpm: "req/min", cpm: "c/min" }),
-  ...table(physical, { hertz: "Hz", watt: "W", watth: "Wh", volt: "V", amp: "A", joule: "J", sishort: "" }),
-  ...table(suffixed, { none: "", string: "", percent: "%", celsius: "°C", fahrenheit: "°F", kelvin: " K", rotrpm: " rpm", dB: " dB", dBm: " dBm", humidity: "%H" }),
+  ...table(count, { short: "", ops: "ops/s", reqps: "req/s", rps: "rd/s", wps: "wr/s", iops: "io/s", cps: "c/s", eps: "evt/s", mps: "msg/s", recps: "rec/s", rowsps: "rows/s", opm: "ops/min", reqpm: "req/min", cpm: "c/min", rpm: "rd/min", wpm: "wr/min", epm: "evt/min", mpm: "msg/min", recpm: "rec/min", rowspm: "rows/min" }),
+  ...table(physical, { hertz: "Hz", watt: "W", watth: "Wh", volt: "V", amp: "A", joule: "J", voltamp: "VA", ohm: "Ω", rothz: "Hz", flops: "FLOPS", Hs: "H/s", lengthm: "m", sishort: "" }),
+  ...table((scaled) => physical(...scaled), { mwatt: ["W", "m"], kwatt: ["W", "k"], megwatt: ["W", "M"], kwatth: ["Wh", "k"], mvolt: ["V", "m"], mamp: ["A", "m"], rotmhz: ["Hz", "M"], rotghz: ["Hz", "G"] }),
+  ...table(suffixed, { none: "", percent: "%", celsius: "°C", fahrenheit: "°F", kelvin: " K", rotrpm: " rpm", dB: " dB", dBm: " dBm", humidity: "%H", ppm: " ppm", pressurehpa: " hPa", degree: "°" }),
   ...table((symbol) => prefixed(symbol, count("")), { currencyUSD: "$", currencyEUR: "€", currencyGBP: "£" }),
   ...Object.entries({
-    percentunit: suffixed("%", 100), bits: binary("b"), decbits: decimal("b"), pps: decimal("p/s"), dtdurationms: duration(1),
+    percentunit: suffixed("%", 100), bits: binary("b"), decbits: decimal("b"), pps: decimal("p/s"), dtdurationms: duration(1), clockms: duration(1), timeticks: duration(10),
+    string: worded(String), sci: worded((value, decimals) => value.toExponential(decimals >= 0 ? Math.min(decimals ?? 2, 20) : undefined)),
     bool: switched("True", "False"), bool_yes_no: switched("Yes", "No"), bool_on_off: switched("On", "Off"),
     locale: worded((value) => value.toLocaleString()),
     dateTimeFromNow: worded((ms) => (ms > Date.now() ? `in ${roughly(ms - Date.now())}` : `${roughly(Date.now() - ms)} ago`)),
   }),
 ]);
 
-const CUSTOM = new Map(Object.entries({ suffix: (text) => suffixed(` ${text}`), prefix: (text) => prefixed(text, suffixed("")), count, time: () => date }));
+/** A pattern with an unknown token falls back to the full date. */
+const patterned = (pattern) => worded((ms) => optional(() => formatDate(ms, pattern), () => {}) ?? date.format(ms));
+
+const CUSTOM = new Map(Object.entries({
+  suffix: (text) => suffixed(` ${text}`), prefix: (text) => prefixed(text, suffixed("")), count, time: patterned,
+  currency: (text) => (text.includes(":") ? undefined : prefixed(text, count(""))),
+  si: (text) => (text.length > 1 && METRIC.includes(text[0]) ? physical(text.slice(1), text[0]) : /^[fp]./.test(text) ? undefined : physical(text)),
+}));
 
 /** {format, scale, isUnknown}; `scale(value)` is the size of the unit in which that value is shown. An unknown unit is a suffix, as in Grafana. */
 export function unitOf(name) {

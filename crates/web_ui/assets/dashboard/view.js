@@ -1,7 +1,8 @@
 // Shows a dashboard. Its state is in the address, under Grafana's parameters: `from`, `to`, `refresh` and `var-NAME`.
 
 import { api, el, errorNote, note, when } from "../base.js";
-import { parseDuration, parseTime } from "../time.js";
+import { isUtc, parseDuration, parseTime, zoneName } from "../time.js";
+import { annotationsOf, loadAnnotations } from "./annotations.js";
 import { extended, inText } from "./interpolate.js";
 import { layOut } from "./layout.js";
 import { linkOf, panelView } from "./panel.js";
@@ -58,14 +59,40 @@ function dashboardLinks({ links }, scope) {
   });
 }
 
+/** The time settings of a dashboard that the viewer does not apply, where they would change what is queried. */
+function ignoredTimeSettings({ timezone, weekStart, timepicker, panels, rows }, { from, to }) {
+  const text = JSON.stringify([from, to, panels, rows]);
+  const usesCalendar = /"(now|\d+[yQMwd])[-+\w]*\/[yQMwd]["+-]|:date:(?!iso|seconds)/.test(text);
+  const isShownZone = !timezone || timezone === "browser" || (timezone.toLowerCase() === "utc" ? isUtc() : !isUtc() && timezone === Intl.DateTimeFormat().resolvedOptions().timeZone);
+  return [
+    usesCalendar && !isShownZone && `the time zone ${timezone}; days start in ${zoneName()}`,
+    weekStart && weekStart !== "monday" && /\/w["+-]/.test(text) && `weeks that start on ${weekStart}; they start on Monday`,
+    parseDuration(timepicker?.nowDelay ?? "") && `the delay of now by ${timepicker.nowDelay}`,
+  ].filter(Boolean);
+}
+
 /** `generate(view)` gives the panels of a page that builds its own; `view.warn` shows a warning. */
 export async function showDashboard(main, dashboard, generate) {
   const settings = { scrapeInterval: 6e4, ...(await api("status/ui")).data };
   const [times, variables, notes, grid] = [el("div", { class: "controls times" }), el("div", { class: "controls" }), el("div"), panelGrid()];
+  // Below the panels, because they arrive later and would move them.
+  const footnotes = el("div");
   const list = dashboard.templating?.list ?? [];
   const inputs = Object.fromEntries((dashboard.__inputs ?? []).filter(({ type }) => type === "constant").map(({ name, value }) => [name, value]));
   for (const variable of list.filter(({ type }) => type === "constant")) variable.query = inText(variable.query, extended([], inputs));
+  const dataSources = (dashboard.__inputs ?? []).filter(({ type }) => type === "datasource")
+    .map(({ name, pluginId }) => [name, { values: [name], variable: { type: "datasource", query: pluginId } }]);
+  const annotations = annotationsOf(dashboard);
+  const enabled = new Set(annotations.filter(({ enable }) => enable));
   let [updates, timer] = [0, null];
+
+  function annotationControl(annotation) {
+    const toggle = () => {
+      if (!enabled.delete(annotation)) enabled.add(annotation);
+      update();
+    };
+    return el("label", {}, el("input", { type: "checkbox", checked: enabled.has(annotation), onchange: toggle }), annotation.name);
+  }
 
   function change(some, variable) {
     const params = new URLSearchParams(location.search);
@@ -81,7 +108,9 @@ export async function showDashboard(main, dashboard, generate) {
   async function load(params, { from, to }, changed, warn) {
     const range = rangeOf(from, to);
     const builtIn = { ...macros(range, Math.max(stepFor(range, 1000), settings.scrapeInterval), settings.scrapeInterval), __url_time_range: new URLSearchParams({ from, to }) };
-    const scope = await loadVariables(list, extended([], { ...inputs, ...builtIn }), { range, params, changed });
+    const about = { __dashboard: dashboard.title, "__dashboard.uid": dashboard.uid ?? "", __timezone: isUtc() ? "utc" : Intl.DateTimeFormat().resolvedOptions().timeZone };
+    for (const setting of ignoredTimeSettings(dashboard, { from, to })) warn(`Not supported: ${setting}.`);
+    const scope = await loadVariables(list, extended(dataSources, { ...inputs, ...builtIn, ...about }), { range, params, changed });
     for (const { name, type } of list) {
       const { error, selected } = scope.get(name);
       if (error) warn(`Variable ${name}: ${error instanceof Unsupported ? "not supported: " : ""}${error.message}`);
@@ -95,11 +124,12 @@ export async function showDashboard(main, dashboard, generate) {
       headers: { "X-Dashboard-Uid": encodeURIComponent(dashboard.uid ?? dashboard.title) },
       zoom: (start, end) => change({ from: Math.floor(start), to: Math.ceil(end) }),
     };
+    view.annotations = loadAnnotations([...enabled], view);
     return [layOut(generate ? { panels: await generate(view) } : dashboard, view.scope, warn), view];
   }
 
   function refreshLater(interval) {
-    const isBusy = () => document.hidden || main.querySelector(".menu[open], .controls :is(input, select):focus-visible, [aria-busy]") || !window.getSelection().isCollapsed;
+    const isBusy = () => document.hidden || main.querySelector(".menu[open], :popover-open, .controls :is(input, select):focus-visible, [aria-busy]") || !window.getSelection().isCollapsed;
     if (interval) timer = setTimeout(() => (isBusy() ? refreshLater(MIN_REFRESH_MS) : update()), Math.max(MIN_REFRESH_MS, interval));
   }
 
@@ -113,9 +143,11 @@ export async function showDashboard(main, dashboard, generate) {
       const [rows, view] = await load(params, time, changed, (text) => warnings.add(text));
       if (own !== updates) return;
       history.replaceState(null, "", `?${params}`);
-      variables.replaceChildren(...list.flatMap(({ name }) => variableControl(view.scope.get(name), change)), ...dashboardLinks(dashboard, view.scope));
+      variables.replaceChildren(...list.flatMap(({ name }) => variableControl(view.scope.get(name), change)),
+        ...annotations.filter(({ hide }) => !hide).map(annotationControl), ...dashboardLinks(dashboard, view.scope));
       notes.replaceChildren(...[...warnings].map((text) => note("warn", text)));
       grid.show(rows, view);
+      view.annotations.then((loaded) => own === updates && footnotes.replaceChildren(...loaded.warnings.map((text) => note("warn", text))));
     } catch (error) {
       if (own !== updates) return;
       notes.replaceChildren(errorNote(error));
@@ -123,10 +155,8 @@ export async function showDashboard(main, dashboard, generate) {
     refreshLater(parseDuration(time.refresh));
   }
 
-  const hasAnnotations = dashboard.annotations?.list?.some(({ builtIn, enable }) => enable && !builtIn);
   main.classList.add("full");
-  main.replaceChildren(el("div", { class: "toolbar" }, el("h2", {}, dashboard.title), variables, times), notes, grid.node,
-    hasAnnotations ? el("p", { class: "hint" }, "Not supported: the annotations of this dashboard.") : "");
+  main.replaceChildren(el("div", { class: "toolbar" }, el("h2", {}, dashboard.title), variables, times), notes, grid.node, footnotes);
   document.title = `${dashboard.title} – Isobar`;
   addEventListener("popstate", () => update());
   when("zone", main, () => update());

@@ -40,6 +40,7 @@ test("the start of a range is rounded down and its end is rounded up", () => {
   assertPeriod("now/h", WEDNESDAY, "2026-05-13T10:00Z", "2026-05-13T11:00Z");
   assertPeriod("now-1d/d", WEDNESDAY, "2026-05-12", "2026-05-13");
   assertPeriod("now/M", WEDNESDAY, "2026-05-01", "2026-06-01");
+  assertPeriod("now-Q/Q", WEDNESDAY, "2026-01-01", "2026-04-01");
   assertPeriod("now-1y/y", WEDNESDAY, "2025-01-01", "2026-01-01");
 });
 
@@ -59,6 +60,7 @@ test("month and year offsets stop at the last day of a shorter month", () => {
   assertTime("now+1M", "2026-01-30T12:00Z", "2026-02-28T12:00Z");
   assertTime("now-1y", "2028-02-29T12:00Z", "2027-02-28T12:00Z");
   assertPeriod("now-1M/M", "2026-05-31T12:00Z", "2026-04-01", "2026-05-01");
+  assertPeriod("now-1M/M", "2026-10-31T12:00Z", "2026-09-01", "2026-10-01");
 });
 
 test("local days follow the calendar across a daylight saving change", () => {

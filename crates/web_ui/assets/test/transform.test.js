@@ -123,13 +123,13 @@ test("labelsToFields adds a field for each kept label", () => {
   assertFrames(apply("labelsToFields", {}, TOTAL), { Time: [2, 3], Value: [60, 80], pod: ["b", "b"] });
   assertFrames(apply("labelsToFields", { keepLabels: ["zone"] }, USED), {
     Time: [1, 2],
-    Value: [10, 30],
+    memory: [10, 30],
     zone: ["east", "east"],
   });
 });
 
 test("labelsToFields names the value field after a label", () => {
-  assertFrames(apply("labelsToFields", { valueLabel: "pod" }, USED), { Time: [1, 2], a: [10, 30], zone: ["east", "east"] });
+  assert.deepEqual(fieldNames(apply("labelsToFields", { valueLabel: "pod" }, USED)), ["Time", "a", "__name__", "zone"]);
 });
 
 test("filterFieldsByName includes and excludes by name or pattern", () => {
@@ -164,7 +164,7 @@ test("reduce returns a row for each series and a field for each calculation", ()
   assertFrames(apply("reduce", {}, USED), { Field: ["used"], Max: [30] });
 });
 
-test("calculations skip gaps, except first, last and count", () => {
+test("calculations skip gaps, except first, last and countAll", () => {
   const values = [null, 4, 10, 1, 5, null];
   const results = {
     first: null,
@@ -176,7 +176,15 @@ test("calculations skip gaps, except first, last and count", () => {
     sum: 20,
     mean: 5,
     median: 4.5,
-    count: 6,
+    count: 4,
+    countAll: 6,
+    changeCount: 3,
+    diffperc: 25,
+    step: -9,
+    logmin: 1,
+    variance: 10.5,
+    p95: 10,
+    avg: 5,
     range: 9,
     diff: 1,
   };
@@ -184,6 +192,7 @@ test("calculations skip gaps, except first, last and count", () => {
     assert.equal(reduce(values, calculation), expected, calculation);
   }
   assert.equal(reduce([null, null], "mean"), null);
+  assert.equal(reduce([null, null], "count"), 0);
 });
 
 test("the delta calculation accounts for counter resets", () => {
@@ -211,10 +220,71 @@ test("transformations run in order, skip disabled steps and leave their input un
 
 test("unsupported transformations and modes fail instead of returning wrong data", () => {
   assert.throws(() => transformer([{ id: "histogram" }]), Unsupported);
-  assert.throws(() => transformer([{ id: "limit", filter: { id: "byRefId", options: "A" } }]), Unsupported);
-  assert.throws(() => apply("reduce", { mode: "reduceFields" }, USED), Unsupported);
-  assert.throws(() => apply("reduce", { reducers: ["variance"] }, USED), Unsupported);
+  assert.throws(() => transformer([{ id: "limit", filter: { id: "byIndex", options: "1" } }]), Unsupported);
+  assert.throws(() => transformer([{ id: "limit", topic: "annotations" }]), Unsupported);
+  assert.throws(() => apply("reduce", { reducers: ["geometricMean"] }, USED), Unsupported);
   assert.throws(() => apply("labelsToFields", { mode: "rows" }, USED), Unsupported);
   assert.throws(() => apply("calculateField", { mode: "index" }, USED), Unsupported);
-  assert.throws(() => apply("joinByField", { byField: "zone", mode: "inner" }, PODS, PODS), Unsupported);
+  assert.throws(() => apply("joinByField", { mode: "left" }, USED, TOTAL), Unsupported);
+  assert.throws(() => apply("limit", { limitField: "$missing" }, PODS), Unsupported);
+});
+
+test("seriesToRows lists the samples of all series, the newest first", () => {
+  assertFrames(apply("seriesToRows", {}, USED, [], TOTAL), {
+    Time: [3, 2, 2, 1],
+    Metric: ["total", "used", "total", "used"],
+    Value: [80, 30, 60, 10],
+  });
+  assert.deepEqual(apply("seriesToRows", {}, PODS), [PODS]);
+});
+
+test("table joins combine all rows of a key", () => {
+  const zones = table({ zone: ["east", "north"], cost: [3, 4] });
+  const join = (mode) => apply("joinByField", { byField: "zone", mode }, PODS, zones);
+  assertFrames(join("inner"), { zone: ["east", "east"], pod: ["a", "c"], cpu: [2, 4], cost: [3, 3] });
+  assertFrames(join("outerTabular"), {
+    zone: ["east", "east", "north", "west"],
+    pod: ["a", "c", null, "b"],
+    cpu: [2, 4, null, 10],
+    cost: [3, 3, 4, null],
+  });
+});
+
+test("a query without results empties an inner join but not an outer one", () => {
+  assert.deepEqual(apply("joinByField", { byField: "pod", mode: "inner" }, PODS, []), []);
+  assert.deepEqual(fieldNames(apply("joinByField", { byField: "pod" }, PODS, [])), ["pod", "zone", "cpu"]);
+});
+
+test("filterByValue keeps or drops the rows that meet any or all conditions", () => {
+  const filters = [
+    { fieldName: "cpu", config: { id: "greater", options: { value: "3" } } },
+    { fieldName: "zone", config: { id: "equal", options: { value: "east" } } },
+  ];
+  const pods = (options) => apply("filterByValue", { filters, ...options }, PODS)[0]?.[0].values;
+  assert.deepEqual(pods({}), ["a", "b", "c"]);
+  assert.deepEqual(pods({ match: "all" }), ["c"]);
+  assert.deepEqual(pods({ match: "all", type: "exclude" }), ["a", "b"]);
+});
+
+test("reduce can keep the fields, or add a column for each label", () => {
+  assertFrames(apply("reduce", { mode: "reduceFields", reducers: ["sum"] }, USED), { used: [40] });
+  assertFrames(apply("reduce", { labelsToFields: true }, TOTAL), { Field: ["Value"], pod: ["b"], Max: [80] });
+});
+
+test("convertFieldType turns labels into numbers", () => {
+  const conversions = [{ targetField: "size", destinationType: "number" }];
+  const [[size]] = apply("convertFieldType", { conversions }, table({ size: ["1,024", "", "large"] }));
+  assert.deepEqual([size.type, size.values], ["number", [1024, null, null]]);
+});
+
+test("transformations and results can be limited to some queries", () => {
+  const [a, b] = ["A", "B"].map((refId) => [{ name: refId, type: "number", refId, values: [1, 2] }]);
+  const firstRowOfA = { id: "limit", options: { limitField: 1 }, filter: { id: "byRefId", options: "A" } };
+  assertFrames(transformer([firstRowOfA])([a, b]), { A: [1] }, { B: [1, 2] });
+  assertFrames(apply("filterByRefId", { include: "B|C" }, a, b), { B: [1, 2] });
+});
+
+test("calculateField adds no field if an operand is missing", () => {
+  const binary = { left: "cpu", operator: "/", right: "Value #B" };
+  assert.deepEqual(fieldNames(apply("calculateField", { mode: "binary", binary }, PODS)), ["pod", "zone", "cpu"]);
 });

@@ -23,6 +23,10 @@ test("numbers have three significant digits unless decimals are set", () => {
   ]);
 });
 
+test("the unit string does not round", () => {
+  assertFormats([["string", 16.04, "16.04"]]);
+});
+
 test("IEC units scale by 1024 and SI units by 1000", () => {
   assertFormats([
     ["bytes", 1023, "1023 B"],
@@ -129,6 +133,9 @@ test("custom units add a prefix, a suffix or a count", () => {
     ["suffix:pods", 1500, "1500 pods"],
     ["prefix:#", 7, "#7"],
     ["count:jobs", 1500, "1.5K jobs"],
+    ["si:mF", 1500, "1.5 F"],
+    ["currency:CHF", 12, "CHF12"],
+    ["time:YYYY/MM", Date.parse("2026-03-04"), "2026/03"],
   ]);
   assert.ok(!unitOf("suffix:pods").isUnknown);
 });

@@ -3,7 +3,7 @@ import "./browser.js";
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { extended, inQuery, inText, inUrl } from "../dashboard/interpolate.js";
+import { extended, inOptions, inQuery, inText, inUrl } from "../dashboard/interpolate.js";
 import { Unsupported } from "../dashboard/reduce.js";
 import { loadVariables } from "../dashboard/variables.js";
 
@@ -73,6 +73,32 @@ test("All expands to every option unless it has a custom value", async () => {
   assert.equal(inText("$host", scope), "All");
 });
 
+test("a custom All value may name other variables, but does not expand itself", async () => {
+  const pods = { name: "pod", type: "custom", query: "x", includeAll: true, allValue: "$job-[0-9]+|$host|$pod" };
+  const scope = await load([pods, JOBS, HOSTS], "var-host=a.1");
+  assert.equal(inQuery('up{pod=~"$pod"}', scope), String.raw`up{pod=~"api-[0-9]+|a\\.1|$pod"}`);
+});
+
+test("custom options and constants may name other variables", async () => {
+  const scope = await load([
+    { name: "queue", type: "custom", query: "$job-in,$job-out" },
+    { name: "prefix", type: "constant", query: "${job}_" },
+    JOBS,
+  ]);
+  assert.equal(inText("$queue $prefix", scope), "api-in api_");
+});
+
+test("options get the values of variables, not their texts", async () => {
+  const scope = await load([{ name: "rows", type: "custom", query: "few : 5" }]);
+  assert.deepEqual(inOptions([{ limitField: "$rows", keep: true }], scope), [{ limitField: "5", keep: true }]);
+});
+
+test("labels of a field have several spellings, and a missing one is empty", () => {
+  const scope = extended(new Map(), { "__field.name": "up", "__field.labels.pod": "a" });
+  const text = `\${__field.labels.pod} \${__field.labels["pod"]} \${__field.labels['pod']} \${__field.labels.zone}.`;
+  assert.equal(inText(text, scope), "a a a .");
+});
+
 test("quotes and backslashes in a value are escaped inside a string", () => {
   const scope = extended(new Map(), { path: 'C:\\"x"' });
   assert.equal(inQuery('up{path="$path"}', scope), String.raw`up{path="C:\\\"x\""}`);
@@ -88,7 +114,8 @@ test("times in queries can be formatted as dates", () => {
   assert.equal(inQuery("${__to:date}", scope), "2026-03-04T05:06:07.000Z");
   assert.equal(inQuery("${__to:date:seconds}", scope), "1772600767");
   assert.equal(inQuery("${__to:date:YYYY-MM}", scope), "2026-03");
-  assert.throws(() => inQuery("${__to:date:MMMM}", scope), Unsupported);
+  assert.equal(inText("${__to:date:ddd D MMMM [at] h:mm a}", scope), "Wed 4 March at 5:06 am");
+  assert.throws(() => inQuery("${__to:date:Do}", scope), Unsupported);
 });
 
 test("an unsupported format fails the query", async () => {
@@ -167,6 +194,26 @@ test("a regular expression filters options, extracts values and removes duplicat
   assert.deepEqual(await queryOptions({ query, regex: "/(?<text>b):(?<value>.*)/" }), [["b", "80"]]);
 });
 
+test("a global regular expression finds text and value in different matches", async (context) => {
+  mockApi(context, () => ['m{chip="c1",name="Core"}']);
+  const query = "label_values(x)";
+  assert.deepEqual(await queryOptions({ query, regex: '/name="(?<text>[^"]+)|chip="(?<value>[^"]+)/g' }), [["Core", "c1"]]);
+  assert.deepEqual(await queryOptions({ query, regex: '/"(\\w+)"/g' }), [
+    ["c1", "c1"],
+    ["Core", "Core"],
+  ]);
+});
+
+test("the sort order and static options decide the first option", async (context) => {
+  mockApi(context, () => ["n9", "n10", "O1"]);
+  const variable = { name: "node", type: "query", query: "label_values(node)" };
+  const [alphabetical, caseInsensitive, natural] = [1, 5, 7];
+  assert.deepEqual(await selectedValues({ ...variable, sort: alphabetical }), ["O1"]);
+  assert.deepEqual(await selectedValues({ ...variable, sort: caseInsensitive }), ["n10"]);
+  assert.deepEqual(await selectedValues({ ...variable, sort: natural }), ["n9"]);
+  assert.deepEqual(await selectedValues({ ...variable, staticOptions: [{ text: "Any", value: ".*" }] }), [".*"]);
+});
+
 test("options are sorted only on request", async (context) => {
   mockApi(context, () => ["n9", "n10", "n1"]);
   const variable = { name: "node", type: "query", query: "label_values(node)", includeAll: true };
@@ -194,9 +241,11 @@ test("a variable that fails to load keeps its error and does not affect the othe
     { name: "pod", type: "query", query: "label_values(pod)" },
     { name: "filters", type: "adhoc" },
     { name: "logs", type: "query", datasource: { type: "loki" } },
+    { name: "container", type: "query", query: 'label_values(up{pod="$pod"}, container)' },
     JOBS,
   ]);
   assert.equal(scope.get("pod").error.message, "timed out");
+  assert.equal(scope.get("container").error.message, "the variable pod failed to load");
   assert.ok(scope.get("filters").error instanceof Unsupported);
   assert.ok(scope.get("logs").error instanceof Unsupported);
   assert.deepEqual(scope.get("job").values, ["api"]);
