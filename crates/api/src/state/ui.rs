@@ -45,23 +45,54 @@ pub struct DashboardSummary {
     panels: Option<IgnoredAny>,
     #[serde(skip_serializing)]
     rows: Option<IgnoredAny>,
+    /// The panels of a dashboard in Grafana's V2 schema.
+    #[serde(skip_serializing)]
+    elements: Option<IgnoredAny>,
+    /// The actual dashboard, if the file is a V1 or V2 resource.
+    #[serde(skip_serializing)]
+    spec: Option<Box<Self>>,
+    /// The metadata of a resource, whose `name` is the UID.
+    #[serde(default, skip_serializing)]
+    metadata: Value,
     /// The actual dashboard, if the file comes from Grafana's HTTP API, which wraps it in this
     /// field.
     #[serde(skip_serializing)]
     dashboard: Option<Box<Self>>,
 }
 
+impl DashboardSummary {
+    fn has_panels(&self) -> bool {
+        self.panels.is_some() || self.rows.is_some() || self.elements.is_some()
+    }
+
+    /// Returns the dashboard without the API response or resource around it. The web UI does the
+    /// same in `dashboard/exports.js`.
+    fn into_innermost(mut self) -> Self {
+        let mut outer = self.dashboard.take().map_or(self, |inner| *inner);
+        match outer.spec.take() {
+            Some(spec) if !outer.has_panels() => {
+                let name = outer.metadata["name"].as_str();
+                Self {
+                    uid: name
+                        .filter(|name| !name.is_empty())
+                        .map(str::to_owned)
+                        .or(spec.uid),
+                    ..*spec
+                }
+            }
+            _ => outer,
+        }
+    }
+}
+
 impl DashboardFile {
     /// Parses the file and returns its list entry. Fails if it is not a dashboard.
     pub fn parse_dashboard_summary(&self) -> Result<DashboardSummary, String> {
-        let mut outer: DashboardSummary =
-            serde_json::from_str(self.text.as_ref()?).map_err(|error| error.to_string())?;
-        let summary = outer.dashboard.take().map_or(outer, |inner| *inner);
-        if summary.panels.is_none() && summary.rows.is_none() {
-            return Err(
-                "no panels or rows found; export the dashboard in Grafana's classic JSON model"
-                    .into(),
-            );
+        let summary = serde_json::from_str::<DashboardSummary>(self.text.as_ref()?)
+            .map_err(|error| error.to_string())?
+            .into_innermost();
+        if !summary.has_panels() {
+            return Err("not a Grafana dashboard: no panels, rows or elements found".into());
         }
 
         let or_file_name = |text: Option<String>| {
@@ -74,5 +105,52 @@ impl DashboardFile {
             source: self.source.clone(),
             ..summary
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn list_entry(dashboard: &Value) -> Result<Value, String> {
+        let file = DashboardFile {
+            source: "dashboards/a.json".into(),
+            text: Ok(dashboard.to_string().into()),
+        };
+        file.parse_dashboard_summary().map(|summary| json!(summary))
+    }
+
+    #[test]
+    fn every_export_format_gives_the_same_list_entry() {
+        let classic = json!({"uid": "u", "title": "T", "tags": ["x"], "panels": []});
+        let v1 = json!({"title": "T", "tags": ["x"], "panels": []});
+        let v2 = json!({"title": "T", "tags": ["x"], "elements": {}, "layout": {}});
+        let expected =
+            json!({"uid": "u", "title": "T", "tags": ["x"], "source": "dashboards/a.json"});
+        for file in [
+            json!({"dashboard": classic, "meta": {}}),
+            json!({"metadata": {}, "spec": classic}),
+            json!({"metadata": {"name": "u"}, "spec": v1}),
+            json!({"metadata": {"name": "u"}, "spec": v2}),
+            classic,
+        ] {
+            assert_eq!(list_entry(&file).as_ref(), Ok(&expected), "{file}");
+        }
+    }
+
+    #[test]
+    fn a_resource_without_a_name_is_named_after_its_file() {
+        let entry =
+            list_entry(&json!({"metadata": {"name": ""}, "spec": {"elements": {}}})).unwrap();
+        assert_eq!(entry["uid"], "a.json");
+        assert_eq!(entry["title"], "a.json");
+    }
+
+    #[test]
+    fn a_resource_of_another_kind_is_rejected() {
+        let error = list_entry(&json!({"kind": "Folder", "spec": {"title": "T"}})).unwrap_err();
+        assert!(error.starts_with("not a Grafana dashboard"), "{error}");
     }
 }
