@@ -3,8 +3,8 @@
 //! This crate has no dependencies, and only the `isobar` package depends on it and passes the files
 //! to `api`. A change to JavaScript or to the documentation therefore rebuilds no other crate.
 //!
-//! `assets/` is plain JavaScript without a build step. A new module must be added to [`FILES`].
-//! `build.rs` lists the pages of `docs/`, which [`find_documentation_page_markdown`] returns.
+//! `assets/` is plain JavaScript without a build step. `build.rs` lists it in [`FILES`], and lists
+//! the pages of `docs/`, which [`find_documentation_page_markdown`] returns.
 //!
 //! The server only lists dashboard files, and `assets/dashboard/` interprets them: `view` →
 //! `variables` → `layout` → `panel` → `queries` → `transform` → `fields` → one renderer per panel
@@ -16,116 +16,25 @@ use std::sync::LazyLock;
 const MANUAL: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/manual.rs"));
 
 const PAGE: &str = include_str!("../assets/index.html");
-const ICON: &str = include_str!("../assets/favicon.svg");
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const IMAGE: &str = "image/svg+xml";
-
-/// Expands to the URL path, media type and text of a JavaScript file of the web UI.
-macro_rules! script {
-    ($name:literal) => {
-        (
-            concat!("/ui/", $name),
-            SCRIPT,
-            include_str!(concat!("../assets/", $name)),
-        )
-    };
-}
 
 /// The static files of the web UI, each as URL path, media type and text.
-pub const FILES: &[(&str, &str, &str)] = &[
-    (
-        "/ui/app.css",
-        "text/css; charset=utf-8",
-        include_str!("../assets/app.css"),
-    ),
-    ("/favicon.svg", IMAGE, ICON),
-    ("/favicon.ico", IMAGE, ICON),
-    (
-        "/ui/dashboard.css",
-        "text/css; charset=utf-8",
-        include_str!("../assets/dashboard.css"),
-    ),
-    script!("alert.js"),
-    script!("alerts.js"),
-    script!("app.js"),
-    script!("banner.js"),
-    script!("base.js"),
-    script!("cardinality.js"),
-    script!("chart.js"),
-    script!("cluster.js"),
-    script!("complete.js"),
-    script!("controls.js"),
-    script!("dashboard/axes.js"),
-    script!("dashboard/build.js"),
-    script!("dashboard/colors.js"),
-    script!("dashboard/fields.js"),
-    script!("dashboard/heatmap.js"),
-    script!("dashboard/interpolate.js"),
-    script!("dashboard/layout.js"),
-    script!("dashboard/legacy.js"),
-    script!("dashboard/panel.js"),
-    script!("dashboard/queries.js"),
-    script!("dashboard/range.js"),
-    script!("dashboard/reduce.js"),
-    script!("dashboard/stat.js"),
-    script!("dashboard/table.js"),
-    script!("dashboard/timeseries.js"),
-    script!("dashboard/toolbar.js"),
-    script!("dashboard/transform.js"),
-    script!("dashboard/units.js"),
-    script!("dashboard/variables.js"),
-    script!("dashboard/view.js"),
-    script!("dashboards.js"),
-    script!("drop.js"),
-    script!("editor.js"),
-    script!("explain.js"),
-    script!("external.js"),
-    script!("frame.js"),
-    script!("functions.js"),
-    script!("ha.js"),
-    script!("heat.js"),
-    script!("link.js"),
-    script!("live.js"),
-    script!("load.js"),
-    script!("manual.js"),
-    script!("markdown.js"),
-    script!("matchers.js"),
-    script!("metrics_browser.js"),
-    script!("notifications.js"),
-    script!("pages.js"),
-    script!("panel.js"),
-    script!("parts.js"),
-    script!("promql.js"),
-    script!("query.js"),
-    script!("region_filter.js"),
-    script!("regions.js"),
-    script!("rejections.js"),
-    script!("relabel.js"),
-    script!("routing.js"),
-    script!("rules.js"),
-    script!("series.js"),
-    script!("services.js"),
-    script!("signals.js"),
-    script!("silence.js"),
-    script!("silences.js"),
-    script!("slo_state.js"),
-    script!("slo_view.js"),
-    script!("slos.js"),
-    script!("targets.js"),
-    script!("time.js"),
-    script!("top_queries.js"),
-    script!("usage.js"),
-    script!("user.js"),
-    script!("values.js"),
-    script!("why.js"),
+pub const FILES: &[(&str, &str, &str)] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
+
+/// The scripts that are not preloaded: the one that is no module, and the libraries that
+/// `markdown.js` imports on demand.
+const NOT_PRELOADED: [&str; 3] = [
+    "/ui/load.js",
+    "/ui/vendor/dompurify/",
+    "/ui/vendor/markdown-it/",
 ];
 
-/// The HTML document. It preloads all scripts, so that the browser fetches them in parallel instead
+/// The HTML document. It preloads the scripts, so that the browser fetches them in parallel instead
 /// of following their imports.
 pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
-    let scripts = FILES
-        .iter()
-        .filter(|(path, media, _)| *media == SCRIPT && *path != "/ui/load.js");
+    let scripts = FILES.iter().filter(|(path, media, _)| {
+        *media == SCRIPT && !NOT_PRELOADED.iter().any(|prefix| path.starts_with(prefix))
+    });
     let links: String = scripts
         .map(|(path, ..)| format!("<link rel=\"modulepreload\" href=\"{}\">\n", &path[1..]))
         .collect();
@@ -148,6 +57,15 @@ mod tests {
     fn the_document_has_no_inline_scripts_or_styles() {
         assert!(!DOCUMENT.contains("<script>"));
         assert!(!DOCUMENT.contains("style="));
+    }
+
+    #[test]
+    fn libraries_for_markdown_are_served_but_not_preloaded() {
+        for library in ["vendor/dompurify/", "vendor/markdown-it/"] {
+            assert!(FILES.iter().any(|(path, ..)| path.contains(library)));
+            assert!(!DOCUMENT.contains(library));
+        }
+        assert!(DOCUMENT.contains("vendor/luxon/"));
     }
 
     #[test]
