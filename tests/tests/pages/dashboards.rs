@@ -1,12 +1,11 @@
-//! Tests dashboards, and the web UI pages that are generated as dashboards: services, metrics and
-//! SLOs.
+//! Tests dashboards, and the web UI pages that are generated as dashboards: metrics and SLOs.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use serde_json::json;
+use serde_json::{Value, json};
 use tests::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
@@ -20,8 +19,7 @@ const CONFIG: &str = "global: {scrape_interval: 15s, evaluation_interval: 2s}
 isobar:
   dashboards: ['*.json']
   slo_files: ['slo*.yml']
-  trace_url: https://traces.example/{trace_id}
-  services: [{requests: jobs_done_total, errors: '{result=\"failed\"}'}]";
+  trace_url: https://traces.example/{trace_id}";
 const SLO: &str = "{version: prometheus/v1, service: api, slos: [{name: errors, objective: 80, description: Requests succeed., alerting: {name: Burn}, sli: {events: {
   error_query: 'sum(rate(http_requests_total{code=\"500\"}[{{.window}}]))', total_query: 'sum(rate(http_requests_total[{{.window}}]))'}}},
   {name: gone, objective: 99, period: 7d, alerting: {name: Burn, no_data_alert: {for: 0s}}, sli: {events: {
@@ -32,17 +30,12 @@ fn build_dashboard_test_series(end: i64) -> Vec<Series> {
     let series = |name, job, label, start: f64, per_second: f64| {
         let mut labels = [("__name__", name), ("job", job), label];
         labels.sort_unstable();
-        // The job `otel` gets only every fourth sample, because OpenTelemetry exports less often
-        // than the scrape interval.
-        (0..=120).step_by(if job == "otel" { 4 } else { 1 }).fold(
-            Series::from_labels(&labels),
-            |series, step| {
-                series.with_float(
-                    end - (120 - step) * 15_000,
-                    start + per_second * 15.0 * step as f64,
-                )
-            },
-        )
+        (0..=120).fold(Series::from_labels(&labels), |series, step| {
+            series.with_float(
+                end - (120 - step) * 15_000,
+                start + per_second * 15.0 * step as f64,
+            )
+        })
     };
     let bucket = |le, rate| {
         series(
@@ -54,7 +47,7 @@ fn build_dashboard_test_series(end: i64) -> Vec<Series> {
         )
     };
 
-    let mut all_series = vec![
+    vec![
         series("demo_disk_bytes", "api", ("instance", "a.1"), 1_024.0, 0.0),
         series("demo_disk_bytes", "api", ("instance", "b(2)"), 2_048.0, 0.0),
         series("demo_hostile", "other", ("le", HOSTILE), 4.5, 0.0),
@@ -72,63 +65,12 @@ fn build_dashboard_test_series(end: i64) -> Vec<Series> {
             0.0,
             1.0,
         ),
-        series(
-            "http_server_requests_seconds_sum",
-            "micrometer",
-            ("status", "200"),
-            0.0,
-            2.5,
-        ),
-        series(
-            "process_cpu_seconds_total",
-            "api",
-            ("instance", "a.1"),
-            0.0,
-            0.25,
-        ),
+        series("http_requests_total", "api", ("code", "200"), 0.0, 9.0),
+        series("http_requests_total", "api", ("code", "500"), 0.0, 1.0),
         bucket("0.1", 8.0),
         bucket("0.5", 10.0).with_exemplar(end - 60_000, 0.3, &[("trace_id", "a/b")]),
         bucket("+Inf", 10.0),
-    ];
-
-    for (job, name, label, good, bad) in [
-        ("api", "http_requests_total", "code", "200", "500"),
-        (
-            "otel",
-            "http.server.request.duration_count",
-            "http.response.status_code",
-            "404",
-            "503",
-        ),
-        (
-            "rpc",
-            "rpc_server_duration_milliseconds_count",
-            "rpc_grpc_status_code",
-            "0",
-            "14",
-        ),
-        (
-            "micrometer",
-            "http_server_requests_seconds_count",
-            "status",
-            "200",
-            "500",
-        ),
-        ("mapped", "jobs_done_total", "result", "ok", "failed"),
-        (
-            "words",
-            "words_http_requests_total",
-            "status",
-            "ok",
-            "failed",
-        ),
-    ] {
-        all_series.extend(
-            [(good, 9.0), (bad, 1.0)]
-                .map(|(value, rate)| series(name, job, (label, value), 0.0, rate)),
-        );
-    }
-    all_series
+    ]
 }
 
 fn panel_element(title: &str) -> String {
@@ -177,14 +119,14 @@ fn check_dashboard_panels(browser: &mut Browser, node: &Node, range: &str) -> Re
         ("Old stat", "1.5 min!"),
         ("Absent", "N/A"),
         ("Gauge", "92.5%"),
-        ("Buckets", r#"{le="0.1"} 8 {le="0.5"} 2 {le="+Inf"} 0"#),
+        ("Buckets", "0.1 8 0.5 2 +Inf 0"),
         (
             "Table",
             "instance Used Share b(2) 2 KiB 25% a.1 1 KiB 12.5%",
         ),
         ("Text <img src=x>", HOSTILE_ESCAPED),
         ("Quoted", "9"),
-        ("Pie", "Not supported: the panel type “piechart”"),
+        ("Pie", "b(2) 2048 66.7% a.1 1024 33.3%"),
         ("Pivot", "Not supported: the transformation “transpose”"),
         ("Logs", "Not supported: the data source “loki”"),
         ("Broken", "parse error"),
@@ -277,37 +219,129 @@ fn check_queries_export_as_dashboard(
     expect_tooltip_text(browser, "sum(demo", "3072")
 }
 
-fn check_service_and_metric_dashboards(
-    browser: &mut Browser,
-    node: &Node,
-    range: &str,
-) -> Result<()> {
-    for job in ["otel", "rpc", "mapped", "micrometer", "api"] {
-        open_and_check_page(
-            browser,
-            node,
-            &format!("services?var-job={job}&refresh=off&{range}"),
-            &[&format!("{job} · ")],
-        )?;
-        expect_tooltip_text(browser, "Rate", "10 req/s")?;
-        expect_tooltip_text(browser, "Errors", "10%")?;
-        if job == "micrometer" {
-            expect_tooltip_text(browser, "Latency", "mean 250 ms")?;
-        }
-    }
+/// Returns a V2 resource with one panel for each feature that needs a real page.
+fn build_v2_dashboard(end: i64) -> Value {
+    let query = |spec: Value| json!({"kind": "DataQuery", "group": "prometheus", "spec": spec});
+    let runbook = "> _Quoted_ &amp; $hostile\n\n- outer\n  - inner\n\n\
+        https://example.org/a_(b) <a href=\"https://example.org/$job\" class=\"notice\">runbook</a>\n\n\
+        <img src=\"https://example.org/logo.png\" alt=\"logo\">\n\n| n |\n|--:|\n| 1 |";
+    let legend =
+        json!({"displayMode": "table", "placement": "right", "calcs": ["min", "max", "mean"]});
+    let latency = "histogram_quantile(0.95, rate(http_request_duration_seconds_bucket[5m]))";
+    let panels = [
+        (
+            "Latency",
+            "timeseries",
+            12,
+            8,
+            json!({"legend": legend}),
+            json!({"expr": latency, "legendFormat": "slow requests", "exemplar": true}),
+        ),
+        (
+            "Runbook",
+            "text",
+            12,
+            8,
+            json!({"content": runbook}),
+            json!({}),
+        ),
+        (
+            "",
+            "stat",
+            6,
+            4,
+            json!({}),
+            json!({"expr": "count(demo_disk_bytes)", "legendFormat": "Disks"}),
+        ),
+        (
+            "Tiny",
+            "stat",
+            1,
+            2,
+            json!({"multiplier": 8}),
+            json!({"expr": "vector(5)"}),
+        ),
+    ];
 
-    expect_tooltip_text(browser, "Latency", "p95 400 ms")?;
-    expect_tooltip_text(browser, "Saturation: CPU cores", "0.25")?;
-    browser.wait_for_js(&js_for_first_matching_element(
-        ".exemplar[href='https://traces.example/a%2Fb']",
-    ))?;
+    let mut elements = json!({});
+    let mut items = Vec::new();
+    for (id, (title, plugin, width, height, options, target)) in panels.into_iter().enumerate() {
+        let name = format!("panel-{id}");
+        items.push(json!({"kind": "GridLayoutItem", "spec": {
+            "x": id % 2 * 12, "y": id / 2 * 8, "width": width, "height": height, "element": {"name": name},
+        }}));
+        elements[name] = json!({"kind": "Panel", "spec": {
+            "id": id,
+            "title": title,
+            "vizConfig": {"kind": "VizConfig", "group": plugin, "spec": {"options": options}},
+            "data": {"spec": {"queries": [{"spec": {"refId": "A", "query": query(target)}}]}},
+        }});
+    }
+    json!({"apiVersion": "dashboard.grafana.app/v2", "metadata": {"name": "v2"}, "spec": {
+        "title": "Second schema",
+        "elements": elements,
+        "layout": {"kind": "GridLayout", "spec": {"items": items}},
+        "variables": [
+            {"kind": "ConstantVariable", "spec": {"name": "job", "query": "api"}},
+            {"kind": "QueryVariable", "spec": {"name": "hostile", "query": query(json!({"query": "label_values(demo_hostile, le)"}))}},
+        ],
+        "annotations": [{"kind": "AnnotationQuery", "spec": {
+            "name": "Deployments",
+            "enable": true,
+            "query": query(json!({"expr": format!("vector({})", end - 300_000)})),
+            "legacyOptions": {"useValueForTime": true, "titleFormat": "Deployed $job"},
+        }}],
+    }})
+}
+
+fn check_v2_dashboard(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
     open_and_check_page(
         browser,
         node,
-        "services?var-job=words",
-        &["No known status label"],
+        &format!("dashboards?uid=v2&{range}"),
+        &[
+            "Second schema",
+            "Disks",
+            "slow requests",
+            "Quoted & <img src=x",
+            "logo",
+            "Not supported: images.",
+        ],
     )?;
+    for selector in [
+        ".prose blockquote em",
+        ".prose li li",
+        ".prose td[align=right]",
+        ".prose a[href='https://example.org/a_(b)']",
+        ".prose a[href='https://example.org/api']:not([class])",
+        ".exemplar[href='https://traces.example/a%2Fb']",
+        ".annotation [title^='Deployed api']",
+    ] {
+        browser.wait_for_js(&js_for_first_matching_element(selector))?;
+    }
+    ensure!(
+        browser
+            .eval_js("document.querySelector('main img')")?
+            .is_null()
+    );
+    browser.wait_for_js("document.querySelector('.keys bdi').offsetWidth > 60")?;
 
+    // The panel has no room for the text of its notice.
+    browser.click_element(
+        &format!("{}.querySelector('.notice')", panel_element("Tiny")),
+        0,
+    )?;
+    browser.wait_for_js("document.querySelector(':popover-open')?.innerText.includes('the panel option “multiplier”')")?;
+    browser.eval_js("document.querySelector(':popover-open').hidePopover()")?;
+
+    browser.click_element(&js_for_element_with_text("label", "Deployments"), 0)?;
+    browser.wait_for_js(
+        "!document.querySelector('.annotation') && document.querySelector('.exemplar')",
+    )?;
+    browser.ensure_no_errors()
+}
+
+fn check_metrics_browser(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
     open_and_check_page(
         browser,
         node,
@@ -319,7 +353,7 @@ fn check_service_and_metric_dashboards(
 }
 
 #[test]
-fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
+fn dashboards_and_slos_show_the_stored_values() -> Result<()> {
     if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
@@ -349,7 +383,12 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
     check_dashboard_panels(&mut browser, &node, &range)?;
     check_dashboard_state_in_url(&mut browser, &range)?;
     check_queries_export_as_dashboard(&mut browser, &node, dir.path(), &range)?;
-    check_service_and_metric_dashboards(&mut browser, &node, &range)?;
+    std::fs::write(
+        dir.path().join("v2.json"),
+        build_v2_dashboard(end).to_string(),
+    )?;
+    check_v2_dashboard(&mut browser, &node, &range)?;
+    check_metrics_browser(&mut browser, &node, &range)?;
 
     browser.set_viewport(1280, 3000)?;
     for uid in ["isobar-overview", "isobar-queries", "isobar-writes"] {
@@ -359,7 +398,7 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
             &format!("dashboards?uid={uid}"),
             &["Refresh"],
         )?;
-        browser.wait_for_js("document.querySelector('[data-state]') && !document.querySelector('.dashboard-panel:not([data-state=drawn], [data-state=empty]), .remarks div')")?;
+        browser.wait_for_js("document.querySelector('[data-state]') && !document.querySelector('.dashboard-panel:not([data-state=drawn], [data-state=empty]), .remarks .notice')")?;
     }
 
     std::fs::write(dir.path().join("slo.yml"), SLO)?;

@@ -90,9 +90,19 @@ fn dashboard_transformation_test_cases() -> Vec<(Value, &'static str, Value, Val
             "reduce",
             json!({"reducers": ["min", "lastNotNull"]}),
             json!([
-                ["Field", "disk", "eu-web-1"],
-                ["Min", 20, 7],
-                ["Last *", 40, 7]
+                ["Field", "host", "disk", "eu-web-1"],
+                ["Min", null, 20, 7],
+                ["Last *", "d", 40, 7]
+            ]),
+        ),
+        (
+            json!([series]),
+            "seriesToRows",
+            json!({}),
+            json!([
+                ["Time", 2, 1],
+                ["Metric", "eu-web-1", "eu-web-1"],
+                ["Value", null, 7]
             ]),
         ),
         (
