@@ -2,6 +2,7 @@
 
 use api::DashboardFile;
 use discovery::kubernetes::Access;
+use model::{MatchOp, Matcher};
 use promql::ParseOptions;
 use serde::Serialize;
 
@@ -68,7 +69,8 @@ struct ServiceMetrics {
     requests: Option<String>,
     duration: Option<String>,
     saturation: Option<String>,
-    /// A PromQL label selector, in braces, that matches the service's failed requests.
+    /// A PromQL label selector, in braces, that matches the service's failed requests. With
+    /// `__name__`, it selects a separate counter.
     errors: Option<String>,
     unit: Option<String>,
 }
@@ -131,22 +133,9 @@ fn read_ui_service_metrics_config(entry: &mut Section<'_>) -> ServiceMetrics {
     }
 
     let errors = entry.read_text("errors").and_then(|text| {
-        let parsed = promql::parse_selector(&text, &ParseOptions::default());
-        let matchers = parsed.map_err(|error| {
-            entry.report_validation_error(
-                "errors",
-                format!("errors must be a selector such as {{result=\"failed\"}}: {error}"),
-            )
-        });
-        Some(format!(
-            "{{{}}}",
-            matchers
-                .ok()?
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(", ")
-        ))
+        normalize_error_selector(&text)
+            .map_err(|problem| entry.report_validation_error("errors", problem))
+            .ok()
     });
 
     ServiceMetrics {
@@ -156,6 +145,42 @@ fn read_ui_service_metrics_config(entry: &mut Section<'_>) -> ServiceMetrics {
         errors,
         unit: entry.read_enum_string("unit", &["s", "ms"]),
     }
+}
+
+/// Rewrites a selector as matchers in braces with JSON strings, which the web UI takes apart
+/// without a PromQL parser.
+fn normalize_error_selector(text: &str) -> Result<String, String> {
+    let matchers = promql::parse_selector(text, &ParseOptions::default()).map_err(|error| {
+        format!("errors must be a counter or a selector such as {{result=\"failed\"}}: {error}")
+    })?;
+    if matchers.is_empty() {
+        return Err("errors must name a counter or have a matcher".into());
+    }
+    let is_name = |matcher: &&Matcher| matcher.name() == "__name__";
+    let names: Vec<&Matcher> = matchers.iter().filter(is_name).collect();
+    if names.len() > 1 || names.iter().any(|name| name.match_op() != MatchOp::Equal) {
+        return Err("errors must name at most one counter, by its exact name".into());
+    }
+
+    let is_plain = |name: &str| {
+        !name.starts_with(|c: char| c.is_ascii_digit())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    };
+    let quote = |text: &str| serde_json::Value::from(text).to_string();
+    let texts: Vec<String> = matchers
+        .iter()
+        .map(|matcher| {
+            let name = matcher.name();
+            let name = if is_plain(name) {
+                name.to_owned()
+            } else {
+                quote(name)
+            };
+            let op = matcher.match_op().as_str();
+            format!("{name}{op}{}", quote(matcher.value()))
+        })
+        .collect();
+    Ok(format!("{{{}}}", texts.join(", ")))
 }
 
 fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfigMaps> {
@@ -174,4 +199,30 @@ fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfig
         namespaces,
         selector,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::normalize_error_selector;
+
+    #[test]
+    fn an_error_selector_may_name_a_counter() {
+        for (text, expected) in [
+            ("{result='failed'}", r#"{result="failed"}"#),
+            ("errors_total", r#"{__name__="errors_total"}"#),
+            (
+                r#"errors_total{"error.type"=~`a\.b`}"#,
+                r#"{"error.type"=~"a\\.b", __name__="errors_total"}"#,
+            ),
+        ] {
+            assert_eq!(normalize_error_selector(text).as_deref(), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn an_error_selector_that_the_web_ui_cannot_use_is_rejected() {
+        for text in ["{}", "rate(errors_total[5m])", "{__name__=~'errors.*'}"] {
+            assert!(normalize_error_selector(text).is_err(), "{text}");
+        }
+    }
 }
