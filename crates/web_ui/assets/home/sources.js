@@ -96,7 +96,7 @@ export async function loadAlerts() {
   const isRouted = !receivers || receivers.length > 0 || regions.names.length > 0;
   const sent = isRouted ? await attempt(alertmanager("alerts", { params: inRegions() })) : [];
   if (quorumIsLost()) gaps.add("Rules are not evaluated without a quorum.");
-  for (const name of regions.missing()) gaps.add(`region ${name} is not available`);
+  if (!gaps.size) regions.missing().forEach((/** @type {string} */ name) => gaps.add(`region ${name} is not available`));
 
   /** @type {{health: string, alerts?: Parameters<typeof mergeAlerts>[1]}[]} */
   const rules = groups?.data.groups.flatMap((/** @type {{rules: unknown[]}} */ group) => group.rules) ?? [];
@@ -126,28 +126,45 @@ export async function loadServices() {
 }
 
 /**
+ * @param {string} [scrapePool]
+ * @returns {Promise<{labels: Labels, health: string, lastError: string}[]>}
+ */
+async function activeTargets(scrapePool) {
+  await loadRegionNames();
+  return (await api("targets", { ...inRegions(), state: "active", scrapePool })).data.activeTargets;
+}
+
+/**
  * Reads `up`, so it includes the targets of agents and of other regions.
  * @returns {Promise<Targets>}
  */
-export async function loadTargets() {
+async function storedTargets() {
   const gaps = new Set();
   const [all, failing] = await Promise.all(
     ["count(up)", "up == 0"].map((query) => queryAt(query, undefined, (text) => gaps.add(text))),
   );
 
-  /** @type {(pool: string) => Promise<{labels: Labels, lastError: string}[]>} */
-  const targetsOf = async (scrapePool) => {
-    await loadRegionNames();
-    return (await api("targets", { ...inRegions(), state: "active", scrapePool })).data.activeTargets;
-  };
   const pools = [...new Set(failing.map(({ metric }) => metric.job))].filter(Boolean).slice(0, MAX_POOLS);
   // A target is listed as down even if its error is not available.
-  const known = (await Promise.all(pools.map((pool) => targetsOf(pool).catch(() => [])))).flat();
+  const known = (await Promise.all(pools.map((pool) => activeTargets(pool).catch(() => [])))).flat();
   const keyOf = (/** @type {Labels} */ { job, instance, __region__: region }) => JSON.stringify([job, instance, region]);
   const errors = new Map(known.map(({ labels, lastError }) => [keyOf(labels), lastError]));
   const down = failing.map(({ metric }) => ({ labels: metric, error: errors.get(keyOf(metric)) ?? "" }));
   return { total: all[0]?.value ?? 0, down, gaps: [...gaps] };
 }
+
+/**
+ * Where queries fail, as on an agent, the scrapers still know their own targets.
+ * @returns {Promise<Targets>}
+ */
+export const loadTargets = () =>
+  storedTargets().catch(async (error) => {
+    const targets = await activeTargets();
+    const down = targets
+      .filter(({ health }) => health === "down")
+      .map(({ labels, lastError }) => ({ labels, error: lastError }));
+    return { total: targets.length, down, gaps: [error.message] };
+  });
 
 /** @returns {Promise<Health>} */
 export async function loadHealth() {

@@ -118,7 +118,7 @@ function signalCells(row, urlOf) {
   const { duration, unit } = service;
   const name = duration ? headlineLatency(duration).name : "p99";
   const latencyNode = duration ? latencyValue(current(latency), duration, unit) : el("span", {}, "–");
-  if (name !== "p99") latencyNode.prepend(el("small", { class: "soft" }, `${name} `));
+  if (name !== "p99" && Number.isFinite(current(latency))) latencyNode.prepend(el("small", { class: "soft" }, `${name} `));
   return [
     signalCell("Requests", el("span", {}, valueText(current(requests), "reqps")), requests),
     signalCell("Errors", errorValue(current(errorRatio)), errorRatio, MIN_ERROR_SCALE),
@@ -148,7 +148,13 @@ export function serviceTable(rows, { selected, urlOf = serviceUrl } = {}) {
     const counter = byJob.get(row.job)?.length !== 1 && el("small", { class: "soft" }, row.service?.counter);
     return [
       el("td", { class: "service-name" }, link, counter),
-      el("td", { class: "service-state" }, statePill(row), row.reason ? el("small", { class: "soft" }, row.reason) : null),
+      el(
+        "td",
+        { class: "service-state" },
+        statePill(row),
+        " ",
+        row.reason ? el("small", { class: "soft" }, row.reason) : null,
+      ),
       targetsCell(row),
       signalCells(row, urlOf),
     ];
