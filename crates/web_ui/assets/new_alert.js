@@ -54,17 +54,28 @@ function templateTabs(current, params) {
 }
 
 /**
+ * Returns a time shortly before the first value, or before the end of the range if there is none.
+ * @param {import("./new_alert/history_chart.js").History} past
+ */
+const beforeFirstValue = ({ lines, range, step }) => Math.min(...lines.map(({ points }) => points[0][0]), range.end) - step;
+
+/**
  * Loads the history and the preview of a draft, and returns a function that draws them.
  * @param {import("./new_alert/form.js").Draft} draft
- * @param {import("./new_alert/history_chart.js").Range} range
+ * @param {import("./new_alert/history_chart.js").Range} chosen
  * @param {string} period
  * @param {AbortSignal} signal
  */
-async function loadResult(draft, range, period, signal) {
+async function loadResult(draft, chosen, period, signal) {
+  // An alert about missing samples would have fired for all the time before its job existed.
+  const presence = draft.presence ? await loadHistory(draft.presence, ">", chosen, signal) : null;
+  const range = { ...chosen, start: Math.max(chosen.start, presence?.lines.length ? beforeFirstValue(presence) : 0) };
+  const isNewJob = range.start > chosen.start;
+
   const load = (/** @type {typeof range} */ within) => loadHistory(draft.signal, draft.condition.comparison, within, signal);
-  const [whole, preview] = await Promise.all([load(range), loadPreview(draft.rules, range, signal)]);
+  const [whole, preview] = await Promise.all([load(range), loadPreview(draft.rules, range, isNewJob, signal)]);
   // A new installation has too few points at the step of the whole range.
-  const first = Math.min(...whole.lines.map(({ points }) => points[0][0]), range.end) - whole.step;
+  const first = beforeFirstValue(whole);
   const past = range.end - first < (range.end - range.start) / 4 ? await load({ start: first, end: range.end }) : whole;
   const hasSamples = past.lines.length > 0;
   const warnings = new Set([...draft.warnings, ...preview.warnings, ...past.warnings]);
@@ -72,7 +83,7 @@ async function loadResult(draft, range, period, signal) {
     el(
       "section",
       { class: "card" },
-      verdictOf(preview, period, hasSamples),
+      verdictOf(preview, isNewJob ? "since the job's first sample" : `in ${period}`, hasSamples),
       [...warnings].map((text) => note("warn", text)),
       hasSamples && historyChart(past, draft.condition, preview.alerts),
       alertList(preview, range),

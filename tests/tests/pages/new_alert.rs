@@ -88,6 +88,10 @@ fn every_template_finds_the_incident_and_an_alert_is_stored() -> Result<()> {
     let once = "fired 1 time in the last week. It would have notified pager.";
     for (parameters, expected) in [
         ("template=target-down", once),
+        (
+            "template=target-down&history=30d",
+            "fired 1 time since the job's first sample.",
+        ),
         ("template=error-rate", once),
         (
             "template=error-rate&for=3h",
@@ -121,15 +125,11 @@ fn every_template_finds_the_incident_and_an_alert_is_stored() -> Result<()> {
         )?;
     }
 
+    let editor = format!("new-alert?template=full-soon&job={}", percent_encode(JOB));
     let click = |browser: &mut Browser, text| {
         browser.click_element(&js_for_element_with_text("button", text), 0)
     };
-    open_and_check_page(
-        browser,
-        &node,
-        "new-alert?template=full-soon",
-        &["Store alert"],
-    )?;
+    open_and_check_page(browser, &node, &editor, &["Store alert"])?;
     click(browser, "Store alert")?;
     browser.wait_for_text("is stored")?;
     let (_, stored) = node.http_get("/config/v1/rules/web-ui/ItSShopFullSoon")?;
@@ -139,12 +139,7 @@ fn every_template_finds_the_incident_and_an_alert_is_stored() -> Result<()> {
     assert_eq!(preview[0]["labels"], labels);
 
     open_and_check_page(browser, &node, "rules", &["ItSShopFullSoon"])?;
-    open_and_check_page(
-        browser,
-        &node,
-        "new-alert?template=full-soon",
-        &["Store alert"],
-    )?;
+    open_and_check_page(browser, &node, &editor, &["Store alert"])?;
     click(browser, "Store alert")?;
     browser.wait_for_text("exists already")?;
     click(browser, "Delete")?;

@@ -120,13 +120,21 @@ fn reload_until(browser: &mut Browser, url: &str, condition: &str) -> Result<()>
     let deadline = Instant::now() + TIMEOUT;
     loop {
         browser.open_url(url)?;
-        let checked =
-            format!("new Promise((done) => setTimeout(() => done(Boolean({condition})), 2000))");
-        if browser.eval_js(&checked)? == true {
+        let checked = format!(
+            "(async () => {{
+               for (let tries = 0; tries < 100 && !({condition}); tries++) await new Promise((done) => setTimeout(done, 100));
+               return Boolean({condition});
+             }})()"
+        );
+        // The evaluation fails if the browser reloads a page of a server that was still starting.
+        if browser.eval_js(&checked).is_ok_and(|holds| holds == true) {
             return Ok(());
         }
-        let text = browser.eval_js("document.body.innerText")?;
-        ensure!(Instant::now() < deadline, "{url}: {condition}: {text}");
+        ensure!(
+            Instant::now() < deadline,
+            "{url}: {condition}: {:?}",
+            browser.eval_js("document.body.innerText")
+        );
     }
 }
 
@@ -159,7 +167,8 @@ fn the_tutorial_leads_from_an_empty_directory_to_a_page() -> Result<()> {
     browser.click_element(&slo_link, 0)?;
     browser.wait_for_text("Download shop-availability.yml")?;
     let editor = browser.eval_js("location.href")?;
-    let verdict = shows("It would not have fired in the last week. It would notify pager.");
+    let verdict =
+        shows("It would not have fired since the job's first sample. It would notify pager.");
     reload_until(browser, editor.as_str().context("a URL")?, &verdict)?;
     browser.click_element(&js_for_element_with_text("button", "Download"), 0)?;
     let deadline = Instant::now() + TIMEOUT;

@@ -12,6 +12,7 @@ import { TEMPLATES } from "./templates.js";
  * @typedef {{jobs: string[], services: Service[], metricsOf: (job: string) => Promise<string[]>}} Choices
  * @typedef {object} Draft
  * @property {string} signal
+ * @property {string} [presence] For an alert that fires without samples: an expression that has values while there are some.
  * @property {{measure: string, unit: string, comparison: string, threshold: number}} condition
  * @property {{group?: string, namespace?: string, slo?: string}} rules The parameters of its preview.
  * @property {string[]} warnings
@@ -156,6 +157,7 @@ export async function draftAlert(form, templateId, choices) {
   const isUnreachable = templateId === "latency" && threshold >= lastBucket;
   return {
     signal,
+    presence: template.presence?.(subject),
     condition: { measure, unit, comparison, threshold },
     needsThreshold: !thresholdText,
     rules: { group, namespace: NAMESPACE },
@@ -190,6 +192,7 @@ export function draftSlo(form, { services }) {
   const { errors, total } = sloQueries({ service, le }, "5m");
   return {
     signal: `100 * ((${errors}) or 0 * ${total}) / (${total} > 0)`,
+    presence: total,
     condition: { measure: le ? "Slow requests" : "Failed requests", unit: "%", comparison: ">", threshold: 100 - objective },
     rules: { slo: file.text },
     warnings: [],

@@ -24,10 +24,11 @@ const MAX_LISTED = 25;
 /**
  * @param {{group?: string, namespace?: string, slo?: string}} rules
  * @param {Range} range
+ * @param {boolean} omitsEarlier Whether to omit the alerts that fired before the range.
  * @param {AbortSignal} signal
  * @returns {Promise<Preview>}
  */
-export async function loadPreview(rules, { start, end }, signal) {
+export async function loadPreview(rules, { start, end }, omitsEarlier, signal) {
   const [{ data, warnings = [] }, external] = await Promise.all([
     api("rules_preview", { ...rules, start: start / 1000, end: end / 1000 }, { signal, post: true }),
     externalAlertmanagers(),
@@ -35,13 +36,16 @@ export async function loadPreview(rules, { start, end }, signal) {
   /** @type {{labels: Labels, firedAt: string, resolvedAt: string | null}[]} */
   const periods = data.alerts;
   const alerts = await Promise.all(
-    periods.toReversed().map(async ({ labels, firedAt, resolvedAt }, at) => ({
-      labels,
-      from: Date.parse(firedAt),
-      to: resolvedAt ? Date.parse(resolvedAt) : end,
-      isFiring: !resolvedAt,
-      receivers: at < MAX_LISTED ? await routeAlert(labels) : [],
-    })),
+    periods
+      .filter(({ firedAt }) => !omitsEarlier || Date.parse(firedAt) > start)
+      .reverse()
+      .map(async ({ labels, firedAt, resolvedAt }, at) => ({
+        labels,
+        from: Date.parse(firedAt),
+        to: resolvedAt ? Date.parse(resolvedAt) : end,
+        isFiring: !resolvedAt,
+        receivers: at < MAX_LISTED ? await routeAlert(labels) : [],
+      })),
   );
   const receivers = alerts.length ? alerts.flatMap((alert) => alert.receivers) : await routeAlert(data.ruleLabels[0]);
   if (external.length) warnings.push("Alerts also go to an external Alertmanager, whose routes are not known here.");
@@ -53,7 +57,7 @@ export async function loadPreview(rules, { start, end }, signal) {
 
 /**
  * @param {Preview} preview
- * @param {string} period Such as "the last week".
+ * @param {string} period Such as "in the last week".
  * @param {boolean} hasSamples
  */
 export function verdictOf({ alerts, receivers }, period, hasSamples) {
@@ -63,15 +67,11 @@ export function verdictOf({ alerts, receivers }, period, hasSamples) {
     ".",
   ];
   if (!alerts.length && !hasSamples) {
-    return note("warn", el("strong", {}, `There are no values in ${period}, so the alert cannot be tested.`), notified);
+    return note("warn", el("strong", {}, `There are no values ${period}, so the alert cannot be tested.`), notified);
   }
-  if (!alerts.length) return note("info", el("strong", {}, `It would not have fired in ${period}.`), notified);
+  if (!alerts.length) return note("info", el("strong", {}, `It would not have fired ${period}.`), notified);
   const now = alerts.some(({ isFiring }) => isFiring) ? ", and would be firing now" : "";
-  return note(
-    "bad",
-    el("strong", {}, `It would have fired ${counted(alerts.length, "time")} in ${period}${now}.`),
-    notified,
-  );
+  return note("bad", el("strong", {}, `It would have fired ${counted(alerts.length, "time")} ${period}${now}.`), notified);
 }
 
 /**

@@ -16,6 +16,7 @@ import { quoted, selectorOf } from "../series.js";
  * @property {number} [threshold] Without one, the editor suggests one from the samples.
  * @property {string} duration
  * @property {(subject: Subject) => string} signal The expression, in `unit`. Throws if the subject lacks a metric for it.
+ * @property {(subject: Subject) => string} [presence] The series whose absence also fires the alert.
  * @property {string} summary The annotation, after the name of the job.
  * @property {RegExp} [likelyMetrics]
  */
@@ -26,6 +27,9 @@ const BASELINE_WEEKS = [1, 2, 3];
 
 /** @param {Subject} subject */
 const metricSelector = ({ metric, job }) => (job ? selectorOf(metric, `job=${quoted(job)}`) : selectorOf(metric));
+
+/** @param {Subject} subject */
+const upSelector = ({ job }) => selectorOf("up", `job=${quoted(job)}`);
 
 /**
  * @param {string | null | undefined} expr
@@ -60,10 +64,8 @@ export const TEMPLATES = {
     comparison: "<",
     threshold: 1,
     duration: "2m",
-    signal({ job }) {
-      const up = selectorOf("up", `job=${quoted(job)}`);
-      return `${up} or 0 * absent(${up})`;
-    },
+    signal: (subject) => `${upSelector(subject)} or 0 * absent(${upSelector(subject)})`,
+    presence: upSelector,
     summary: "{{ with $labels.instance }}{{ . }} is down{{ else }}no target is left{{ end }}",
   },
   "error-rate": {
