@@ -9,8 +9,8 @@
 //! ticks of different nodes aligned.
 //!
 //! A longer interval only slows down a sender that waits for each response before its next request.
-//! It is therefore kept only while entries do combine several batches, and otherwise tried briefly
-//! from time to time.
+//! It is therefore kept only while entries do combine several batches, and otherwise tried briefly:
+//! when the node becomes busy, and then from time to time.
 
 use std::time::Duration;
 
@@ -49,6 +49,8 @@ struct Load {
     previous: Window,
     /// When an entry last held at least [`COMBINED_BATCHES`].
     combined_at: Option<Instant>,
+    /// When the node became busy and when it last was, unless it never has been.
+    busy_period: Option<(Instant, Instant)>,
 }
 
 /// The number of shards that proposed an entry in one period, and the batches in their entries.
@@ -101,6 +103,7 @@ impl BatchTimer {
                 current: Window::default(),
                 previous: Window::default(),
                 combined_at: None,
+                busy_period: None,
             }),
         }
     }
@@ -118,7 +121,13 @@ impl BatchTimer {
         load.start_new_window_if_due(now, window);
 
         let tick = now.duration_since(origin).as_nanos() / interval.as_nanos();
-        let is_trial = tick % u128::from(TRIAL_PERIOD_TICKS) < u128::from(MAX_FACTOR);
+        // Unlike the regular trials, the first one begins between two ticks, so it needs two
+        // intervals to cover a whole one.
+        let is_first_trial = load
+            .busy_period
+            .is_some_and(|(since, _)| now.duration_since(since) < interval * MAX_FACTOR * 2);
+        let is_trial =
+            is_first_trial || tick % u128::from(TRIAL_PERIOD_TICKS) < u128::from(MAX_FACTOR);
         let saves_entries = load
             .combined_at
             .is_some_and(|at| now.duration_since(at) < window);
@@ -141,6 +150,11 @@ impl BatchTimer {
         load.current.batches += batches;
         if batches >= COMBINED_BATCHES {
             load.combined_at = Some(now);
+        }
+        if load.current.batches > BUSY_BATCHES {
+            let max_pause = self.shortest.interval * TRIAL_PERIOD_TICKS;
+            let ongoing = (load.busy_period).filter(|(_, at)| now.duration_since(*at) < max_pause);
+            load.busy_period = Some((ongoing.map_or(now, |(since, _)| since), now));
         }
     }
 }
@@ -280,7 +294,7 @@ mod tests {
 
         for shards in [24, 43] {
             let (requests, entries) = count_requests_and_entries(shards, 40, false);
-            assert!(requests == 250 && entries < 100, "{requests}, {entries}");
+            assert!(requests == 250 && entries < 75, "{requests}, {entries}");
         }
         let (requests, entries) = count_requests_and_entries(16, 5, false);
         assert!(requests == 2000 && entries < 700, "{requests}, {entries}");
