@@ -9,8 +9,8 @@
 //! ticks of different nodes aligned.
 //!
 //! A longer interval only slows down a sender that waits for each response before its next request.
-//! It is therefore kept only while entries do combine several batches, and otherwise tried briefly:
-//! when the node becomes busy, and then from time to time.
+//! It is therefore kept only while entries do combine several batches, and otherwise tried briefly
+//! from time to time: often when the node has just become busy, so that short bursts benefit too.
 
 use std::time::Duration;
 
@@ -33,6 +33,10 @@ const COMBINED_BATCHES: usize = 3;
 /// The time between two trials of the longer interval, in shortest intervals. Each trial lasts for
 /// one longest interval.
 const TRIAL_PERIOD_TICKS: u32 = 8 * MAX_FACTOR;
+/// For how long after a node has become busy its load is new (2.56 s by default), and the time
+/// between two trials until then.
+const NEW_LOAD_TICKS: u32 = 2 * TRIAL_PERIOD_TICKS;
+const NEW_LOAD_TRIAL_PERIOD_TICKS: u32 = 2 * MAX_FACTOR;
 
 /// The batch timer of a node.
 #[derive(Debug)]
@@ -121,13 +125,15 @@ impl BatchTimer {
         load.start_new_window_if_due(now, window);
 
         let tick = now.duration_since(origin).as_nanos() / interval.as_nanos();
-        // Unlike the regular trials, the first one begins between two ticks, so it needs two
-        // intervals to cover a whole one.
-        let is_first_trial = load
+        let is_new_load = load
             .busy_period
-            .is_some_and(|(since, _)| now.duration_since(since) < interval * MAX_FACTOR * 2);
-        let is_trial =
-            is_first_trial || tick % u128::from(TRIAL_PERIOD_TICKS) < u128::from(MAX_FACTOR);
+            .is_some_and(|(since, _)| now.duration_since(since) < interval * NEW_LOAD_TICKS);
+        let period = if is_new_load {
+            NEW_LOAD_TRIAL_PERIOD_TICKS
+        } else {
+            TRIAL_PERIOD_TICKS
+        };
+        let is_trial = tick % u128::from(period) < u128::from(MAX_FACTOR);
         let saves_entries = load
             .combined_at
             .is_some_and(|at| now.duration_since(at) < window);
@@ -303,7 +309,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sequential_sender_is_delayed_only_by_trials() {
         let (requests, _) = count_requests_and_entries(43, 10, true);
-        assert!((750..1000).contains(&requests), "{requests}");
+        assert!((700..1000).contains(&requests), "{requests}");
     }
 
     #[tokio::test(start_paused = true)]
