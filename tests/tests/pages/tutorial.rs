@@ -1,6 +1,8 @@
 //! Follows the tutorial from an empty directory to a notification: runs its commands in a shell,
 //! and does in a browser what its text says. No PromQL is typed.
 
+#![allow(clippy::disallowed_methods, reason = "it polls real processes")]
+
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
