@@ -456,7 +456,7 @@ fn check_prometheus_graph_link_compatibility(browser: &mut Browser, base_url: &s
     let found = browser.eval_js(&parse_link(prometheus2_link))?;
     let end = 1_767_323_045_000_i64;
     let expected = json!({"expr": "demo_requests_total", "tab": "graph", "end": end, "range": 1_800_000, "density": "medium",
-        "step": 20_000, "mode": "stacked", "yMin": null, "exemplars": false, "tree": false, "live": false, "instant": false});
+        "step": 20_000, "mode": "stacked", "yMin": null, "exemplars": false, "title": "", "tree": false, "live": false, "instant": false});
     ensure!(
         found[0][0] == expected && found[0][1]["expr"] == "up" && found[1] == json!([]),
         "{found}"
@@ -474,7 +474,7 @@ fn check_prometheus_graph_link_compatibility(browser: &mut Browser, base_url: &s
     }
 
     let found = browser.eval_js(&parse_link(prometheus3_link))?;
-    let expected = json!({"expr": "up", "tab": "graph", "end": end, "range": 1_209_600_000, "density": "medium",
+    let expected = json!({"expr": "up", "title": "", "tab": "graph", "end": end, "range": 1_209_600_000, "density": "medium",
         "step": 3_600_000, "mode": "lines", "yMin": 0, "exemplars": true, "tree": false, "live": false, "instant": false});
     ensure!(found[0] == json!([expected]), "{found}");
 
