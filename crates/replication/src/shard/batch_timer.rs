@@ -309,7 +309,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sequential_sender_is_delayed_only_by_trials() {
         let (requests, _) = count_requests_and_entries(43, 10, true);
-        assert!((700..1000).contains(&requests), "{requests}");
+        assert!((750..1000).contains(&requests), "{requests}");
     }
 
     #[tokio::test(start_paused = true)]
