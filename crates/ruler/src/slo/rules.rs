@@ -404,6 +404,25 @@ impl Recorder<'_> {
         Ok(())
     }
 
+    /// Returns an expression that has a value for each label set with events in `window` that pass
+    /// the filters of the SLO's queries.
+    fn window_has_traffic_expr(
+        &self,
+        window: &str,
+        options: &ParseOptions,
+    ) -> Result<String, String> {
+        let indicator = &self.slo.indicator;
+        match indicator
+            .normalize_slo_queries_for_window(window, options)?
+            .0
+        {
+            Indicator::Events { total, .. } if !self.analysis.is_ratio_filtered => {
+                Ok(format!("({total}) > 0"))
+            }
+            _ => self.slo.unchecked_error_ratio_expr(window, options),
+        }
+    }
+
     fn add_windowed_error_ratio_rules(&mut self, options: &ParseOptions) -> Result<(), String> {
         for window in SHORT_WINDOWS.into_iter().chain(LONG_WINDOWS) {
             let inputs = self.analyzed_sli_query_inputs();
@@ -415,20 +434,15 @@ impl Recorder<'_> {
             // If the range window starts before the latency SLO's histogram bucket existed, fall
             // back to the ratio of the SLO's recorded error and event counts in that window.
             if window_ms > COUNTED_WINDOW && !self.analyzed_sli_query_inputs().buckets.is_empty() {
-                let mut recorded_ratio = self.wrap_expr_in_slo_group_aggregation(
-                    &self.error_ratio_from_recorded_series_expr(window),
-                );
-                if self.analysis.is_ratio_filtered {
-                    let window_ratio = self.slo.unchecked_error_ratio_expr(window, options)?;
-                    recorded_ratio = format!(
-                        "{recorded_ratio} and {}",
-                        self.wrap_expr_in_slo_group_aggregation(&window_ratio)
-                    );
-                }
-                expr = format!(
-                    "{} or {recorded_ratio}",
-                    self.wrap_expr_in_slo_group_aggregation(&expr)
-                );
+                // The recorded counts trail the service's series by minutes, so they apply only
+                // while the window itself has traffic.
+                let [own, recorded, has_traffic] = [
+                    expr,
+                    self.error_ratio_from_recorded_series_expr(window),
+                    self.window_has_traffic_expr(window, options)?,
+                ]
+                .map(|part| self.wrap_expr_in_slo_group_aggregation(&part));
+                expr = format!("{own} or {recorded} and {has_traffic}");
             }
             self.add_recording_rule(
                 &format!("{RATIO}{window}"),

@@ -146,16 +146,20 @@ async fn preview_applies_the_query_offset_and_lists_alerts_that_were_pending_bef
 }
 
 #[tokio::test]
-async fn preview_of_an_slo_equals_its_evaluation_through_errors_and_an_outage() {
+async fn preview_of_an_slo_equals_its_evaluation_through_errors_idle_time_and_an_outage() {
     let slow = r#"sum(rate(latency_count[W])) - sum(rate(latency_bucket{le="1"}[W]))"#;
     for (errors, total) in [(FAILED, TOTAL), (slow, "sum(rate(latency_count[W]))")] {
         let store = MemoryStore::default();
         let (mut good, mut bad) = (0.0, 0.0);
-        // The service fails twice, and is down for a while after the second time.
+        // The service is idle after its first failure, and down for a while after its second.
         for scrape in (0..130).chain(160..240) {
-            let is_failing = (30..40).contains(&scrape) || (120..130).contains(&scrape);
-            good += if is_failing { 30.0 } else { 100.0 };
-            bad += if is_failing { 70.0 } else { 0.0 };
+            let (succeeded, failed) = match scrape {
+                30..40 | 120..130 => (30.0, 70.0),
+                40..116 => (0.0, 0.0),
+                _ => (100.0, 0.0),
+            };
+            good += succeeded;
+            bad += failed;
             for (series, value) in [
                 ("requests{code='200'}", good),
                 ("requests{code='500'}", bad),
