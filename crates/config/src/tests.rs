@@ -563,6 +563,17 @@ fn unset_environment_variables_cause_a_warning() {
 }
 
 #[test]
+fn an_error_selector_that_the_web_ui_cannot_use_causes_a_warning() {
+    let config =
+        |errors| format!("isobar:\n  services:\n  - {{requests: a, errors: '{errors}'}}\n");
+    for errors in ["{}", r#"{__name__=~"errors.*"}"#] {
+        let warnings = load_valid_config(&config(errors)).warnings.concat();
+        assert!(warnings.contains("line 3: errors is ignored"), "{warnings}");
+    }
+    assert!(load_config_text(&config("rate(errors_total[5m])")).is_err());
+}
+
+#[test]
 fn passwords_in_addresses_are_rejected_and_masked() {
     let job_with = |extra_keys: &str| {
         format!(

@@ -132,12 +132,7 @@ fn read_ui_service_metrics_config(entry: &mut Section<'_>) -> ServiceMetrics {
         entry.report_validation_error("requests", "a service requires requests or duration");
     }
 
-    let errors = entry.read_text("errors").and_then(|text| {
-        normalize_error_selector(&text)
-            .map_err(|problem| entry.report_validation_error("errors", problem))
-            .ok()
-    });
-
+    let errors = read_error_selector(entry);
     ServiceMetrics {
         requests,
         duration,
@@ -147,19 +142,32 @@ fn read_ui_service_metrics_config(entry: &mut Section<'_>) -> ServiceMetrics {
     }
 }
 
+fn read_error_selector(entry: &mut Section<'_>) -> Option<String> {
+    let text = entry.read_text("errors")?;
+    let matchers = promql::parse_selector(&text, &ParseOptions::default()).map_err(|error| {
+        let problem = format!(
+            "errors must be a counter or a selector such as {{result=\"failed\"}}: {error}"
+        );
+        entry.report_validation_error("errors", problem);
+    });
+    // A selector that only the web UI cannot use must not keep a node from starting.
+    let warn = |problem| {
+        let warning = format!("errors is ignored: it must {problem}");
+        (entry.reader).report_warning(entry.value_position("errors"), &warning);
+    };
+    normalize_error_selector(&matchers.ok()?).map_err(warn).ok()
+}
+
 /// Rewrites a selector as matchers in braces with JSON strings, which the web UI takes apart
 /// without a PromQL parser.
-fn normalize_error_selector(text: &str) -> Result<String, String> {
-    let matchers = promql::parse_selector(text, &ParseOptions::default()).map_err(|error| {
-        format!("errors must be a counter or a selector such as {{result=\"failed\"}}: {error}")
-    })?;
+fn normalize_error_selector(matchers: &[Matcher]) -> Result<String, &'static str> {
     if matchers.is_empty() {
-        return Err("errors must name a counter or have a matcher".into());
+        return Err("name a counter or have a matcher");
     }
     let is_name = |matcher: &&Matcher| matcher.name() == "__name__";
     let names: Vec<&Matcher> = matchers.iter().filter(is_name).collect();
     if names.len() > 1 || names.iter().any(|name| name.match_op() != MatchOp::Equal) {
-        return Err("errors must name at most one counter, by its exact name".into());
+        return Err("name at most one counter, by its exact name");
     }
 
     let is_plain = |name: &str| {
@@ -203,7 +211,7 @@ fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfig
 
 #[cfg(test)]
 mod tests {
-    use super::normalize_error_selector;
+    use super::*;
 
     #[test]
     fn an_error_selector_may_name_a_counter() {
@@ -215,14 +223,8 @@ mod tests {
                 r#"{"error.type"=~"a\\.b", __name__="errors_total"}"#,
             ),
         ] {
-            assert_eq!(normalize_error_selector(text).as_deref(), Ok(expected));
-        }
-    }
-
-    #[test]
-    fn an_error_selector_that_the_web_ui_cannot_use_is_rejected() {
-        for text in ["{}", "rate(errors_total[5m])", "{__name__=~'errors.*'}"] {
-            assert!(normalize_error_selector(text).is_err(), "{text}");
+            let matchers = promql::parse_selector(text, &ParseOptions::default()).unwrap();
+            assert_eq!(normalize_error_selector(&matchers).as_deref(), Ok(expected));
         }
     }
 }
