@@ -101,6 +101,15 @@ fn saved_dashboards_are_replicated_private_and_limited() -> Result<()> {
             .contains("First")
     );
 
+    // Behind a load balancer, each request goes to another node.
+    for round in 0..30 {
+        let node = |step: usize| &nodes[(round + step) % nodes.len()];
+        let body = dashboard("brief", &round.to_string());
+        assert_eq!(request(node(0), "c", "POST", &body)?.0, 200);
+        assert_eq!(request(node(1), "c", "GET uid=brief", "")?.0, 200);
+        assert_eq!(request(node(2), "c", "DELETE uid=brief", "")?.0, 200);
+    }
+
     // The tenant `full` reaches its limit, which does not affect the others.
     let rejection = (0..50).find_map(|number| {
         let response = request(node, "full", "POST", &large(&number.to_string(), 800 << 10));
@@ -125,6 +134,11 @@ fn saved_dashboards_are_replicated_private_and_limited() -> Result<()> {
         let saved = json!({"uid": "a/b ü", "title": "Second", "tags": null, "source": "saved"});
         assert_eq!(list["data"][0], saved);
     }
+
+    // Without a quorum, a node cannot tell that a dashboard does not exist.
+    nodes.remove(0).kill()?;
+    assert_eq!(request(&nodes[0], "a", read, "")?.0, 200);
+    assert_eq!(request(&nodes[0], "a", "GET uid=unknown", "")?.0, 503);
     Ok(())
 }
 

@@ -87,7 +87,13 @@ pub(crate) async fn list_dashboards_or_get_by_uid(
         }));
     }
 
-    if let Some(record) = store.map_or(Ok(None), |store| store.get_record(&tenant, uid))? {
+    let mut record = store.map_or(Ok(None), |store| store.get_record(&tenant, uid))?;
+    // Another node may just have saved it. Known dashboards are served without a quorum.
+    if let Some(store) = store.filter(|_| record.is_none() && !catalog.contains_key(uid)) {
+        store.catch_up(&tenant).await?;
+        record = store.get_record(&tenant, uid)?;
+    }
+    if let Some(record) = record {
         let text = decode_text(&record)
             .map_err(|error| Failure::internal(format!("the saved dashboard {uid}: {error}")))?;
         return Ok(success_response(|out| out.push_str(&text)));

@@ -103,6 +103,7 @@ pub(crate) async fn save_dashboard(
         .map_err(|error| ApiError::bad_data(format!("invalid dashboard: {error}")))?;
     AuditedParams::of_request(&parts.extensions).record("uid", format_args!("{uid:?}"));
 
+    store.catch_up(&tenant).await?;
     let current = store.get_record(&tenant, &uid)?;
     // A repeated request is no conflict.
     if !may_overwrite && current.as_ref() != Some(&record) {
@@ -129,6 +130,7 @@ pub(crate) async fn delete_dashboard(
 ) -> Result<Response, ApiError> {
     let store = dashboard_store(&state)?;
     let (tenant, uid) = (params.tenant(), params.get("uid"));
+    store.catch_up(&tenant).await?;
     let Some(current) = store.get_record(&tenant, uid)? else {
         let message = format!("there is no saved dashboard with the uid {uid:?}");
         return Err(ApiError::new(ErrorKind::NotFound, message));

@@ -5,6 +5,10 @@ use model::{Failure, TenantId};
 
 /// Keeps one record for each saved dashboard, by tenant and UID.
 pub trait DashboardStore: Send + Sync {
+    /// Waits until reads see the changes to the dashboards of `tenant` that other nodes have
+    /// acknowledged. Requires a quorum.
+    fn catch_up<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<(), Failure>>;
+
     /// Returns the UID and record of each dashboard of `tenant`.
     fn list_records(&self, tenant: &TenantId) -> Result<Vec<(String, Vec<u8>)>, Failure>;
 

@@ -26,6 +26,15 @@ fn dashboard_key(tenant: &TenantId, uid: &str) -> Vec<u8> {
     format!("dashboards/saved/{tenant}/{}", golang::query_escape(uid)).into_bytes()
 }
 
+fn version_key(tenant: &TenantId) -> Vec<u8> {
+    format!("dashboards/version/{tenant}").into_bytes()
+}
+
+fn concurrent_changes_error() -> Failure {
+    let message = "dashboards are being changed concurrently; try again";
+    Failure::unavailable(message, Duration::from_secs(1))
+}
+
 impl SavedDashboards {
     fn check_limits(&self, tenant: &TenantId, uid: &str, record: &[u8]) -> Result<(), Failure> {
         let mut others = self.list_records(tenant)?;
@@ -52,6 +61,22 @@ impl SavedDashboards {
 }
 
 impl DashboardStore for SavedDashboards {
+    fn catch_up<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let key = version_key(tenant);
+            for _ in 0..CHANGE_TRIES {
+                // The leader checks the condition against the latest state.
+                let version = self.0.get(&key)?;
+                let is_latest = vec![(key.clone(), version.clone())];
+                if self.0.compare_and_set(is_latest, Vec::new()).await? {
+                    return Ok(());
+                }
+                self.wait_for_change(&key, &version).await?;
+            }
+            Err(concurrent_changes_error())
+        })
+    }
+
     fn list_records(&self, tenant: &TenantId) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         let prefix = dashboard_key(tenant, "");
         let entries = self.0.list_entries_with_key_prefix(&prefix)?.into_iter();
@@ -77,7 +102,7 @@ impl DashboardStore for SavedDashboards {
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
             let key = dashboard_key(tenant, uid);
-            let version_key = format!("dashboards/version/{tenant}").into_bytes();
+            let version_key = version_key(tenant);
             for _ in 0..CHANGE_TRIES {
                 let version = self.0.get(&version_key)?;
                 let current = self.0.get(&key)?;
@@ -101,10 +126,7 @@ impl DashboardStore for SavedDashboards {
                     return Ok(true);
                 }
             }
-            Err(Failure::unavailable(
-                "dashboards are being changed concurrently; try again",
-                Duration::from_secs(1),
-            ))
+            Err(concurrent_changes_error())
         })
     }
 }

@@ -34,7 +34,7 @@ impl Workload for SavedDashboards {
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         for number in 0..self.saved_at.partition_point(|time| *time < as_of_ms) {
             let request = Request::get(&format!("{PATH}?uid=saved-{number}"));
-            // A node reads its own replica, which may briefly lack the newest dashboard.
+            // A node that lacks the dashboard needs a quorum to catch up.
             retry_until_ok("I1: a saved dashboard is returned", || {
                 let (status, body) = api.with_tenant(TENANT).try_send(&request)?;
                 let is_unchanged = body.contains(&dashboard(number).to_string());
