@@ -6,6 +6,8 @@
 mod alerting;
 #[path = "pages/browser.rs"]
 mod browser;
+#[path = "pages/cluster_tutorial.rs"]
+mod cluster_tutorial;
 #[path = "pages/dashboards.rs"]
 mod dashboards;
 #[path = "pages/diagnosis.rs"]
@@ -20,6 +22,8 @@ mod regions;
 mod saved_dashboards;
 #[path = "pages/services.rs"]
 mod services;
+#[path = "pages/terminal.rs"]
+mod terminal;
 #[path = "pages/transformations.rs"]
 mod transformations;
 #[path = "pages/tutorial.rs"]
