@@ -78,13 +78,14 @@ function configOf(field, { type, fieldConfig: { defaults = {}, overrides } = {} 
   // A label such as a version is no amount, unless a panel shows that label alone and gives it a unit.
   if (field.type === "time") config.unit = undefined;
   else if (field.type !== "number" && (type === "table" || ["none", "short"].includes(config.unit))) config.unit = undefined;
-  for (const { matcher: { id, options, scope = "series" } = {}, properties = [] } of overrides ?? []) {
+  for (const { matcher: { id, options, scope = "series" } = {}, properties = [], replacesMappings } of overrides ?? []) {
     const matches = (name) => supported(MATCHERS, id, "override matcher")({ ...field, name }, typeof options === "string" ? interpolate(options) : options);
     const report = (what) => properties.every((property) => isCosmeticProperty(property.id)) || ignore(what);
     if (scope !== "series" || !optional(() => matches(field.name) || (config.displayName && id !== "byNames" && matches(config.displayName)), report)) continue;
     for (const { id: property, value } of properties) {
       const [outer, key, inner] = property.split(".");
       if (outer === "custom") config.custom = { ...config.custom, [key]: inner ? { ...config.custom[key], [inner]: value } : value };
+      else if (outer === "mappings" && value && !replacesMappings) config.mappings = [...value, ...(config.mappings ?? [])];
       else config[outer] = value;
     }
   }
@@ -102,6 +103,17 @@ export const fieldVariables = ({ name, labels = {} }) => ({
 /** The variables that describe a row of a frame. */
 export const rowVariables = (frame, row) => Object.fromEntries(frame.flatMap(({ name, originalName, values }, at) =>
   [`__cell_${at}`, ...[at, name, originalName ?? name].map((key) => `__data.fields.${key}`)].map((key) => [key, values[row] ?? ""])));
+
+const FULL_PERCENT = { percent: 100, percentunit: 1 };
+
+/** The range to which percentage thresholds and colour scales refer. Unlike a bar, it does not begin at zero by default. */
+function colorRange({ min, max, unit }, [least, most], { type, pluginVersion }) {
+  // Before Grafana 8, percentages had their natural range in all panels.
+  const isNatural = Object.hasOwn(FULL_PERCENT, unit) && (type === "gauge" || (["stat", "bargauge"].includes(type) && !(parseFloat(pluginVersion) >= 8)));
+  return [min ?? (isNatural ? 0 : least), max ?? (isNatural ? FULL_PERCENT[unit] : most)];
+}
+
+const shareOf = (value, min, max) => Math.max(0, Math.min(1, (value - min) / (max - min) || 0));
 
 /**
  * Adds to each field `config`, `nameAt(row)`, `min`, `max`, `thresholds`, `share(value)` and `display(value)`, which gives {text, color}.
@@ -126,14 +138,16 @@ export function configured(frames, panel, context) {
     if (config.nullValueMode === "null as zero" && field.type === "number") field.values = field.values.map((value) => value ?? 0);
     const [least, most] = config.fieldMinMax ? extent([field]) : common;
     field.min = config.min ?? Math.min(0, least);
-    field.max = config.max ?? ({ percent: 100, percentunit: 1 }[config.unit] ?? most);
-    field.share = (value) => Math.max(0, Math.min(1, (value - field.min) / (field.max - field.min) || 0));
+    field.max = config.max ?? FULL_PERCENT[config.unit] ?? most;
+    field.share = (value) => shareOf(value, field.min, field.max);
+    const [low, high] = colorRange(config, [least, most], panel);
     const { mode, steps = [] } = config.thresholds ?? DEFAULT_THRESHOLDS;
     const limitOf = ({ value, valueExpr }) => [valueExpr && parseFloat(interpolate(valueExpr)), parseFloat(value)].find(Number.isFinite) ?? -Infinity;
-    const absolute = (value) => (mode === "percentage" ? field.min + (value / 100) * (field.max - field.min) : value);
+    // In an empty range, every value is at 0 %.
+    const absolute = (value) => (mode !== "percentage" ? value : low === high && value > 0 ? Infinity : low + (value / 100) * (high - low));
     field.thresholds = steps.map((step, at) => ({ value: at ? absolute(limitOf(step)) : -Infinity, color: cssColor(step.color) })).sort((a, b) => compare(a.value, b.value));
     const colorMode = config.color?.mode ?? (["timeseries", "piechart"].includes(panel.type) ? "palette-classic" : "thresholds");
-    field.display = (value) => display(field, value, colorOf(field, value, colorMode, colors), ignore);
+    field.display = (value) => display(field, value, colorOf(field, value, shareOf(value, low, high), colorMode, colors), ignore);
   }
   return all;
 }
@@ -144,12 +158,21 @@ export function displayReduced(field, value, calculation) {
   return unit && isPresent(value) ? { text: formatValue(value, unit) } : field.display(value);
 }
 
-function colorOf(field, value, mode, colors) {
-  if (mode === "fixed" || mode === "shades") return cssColor(field.config.color.fixedColor);
-  if (mode.startsWith("continuous-")) return scaleColor(mode, field.share(value));
+function colorOf(field, value, share, mode, colors) {
+  if (mode === "fixed" || mode === "shades") return cssColor(field.config.color.fixedColor ?? "gray");
+  if (mode.startsWith("continuous-")) return scaleColor(mode, share);
   if (mode !== "thresholds") return colors.get(field.name);
   // No value must not look like a good one.
-  return isPresent(value) ? field.thresholds.findLast((step) => value >= step.value)?.color : undefined;
+  if (!isPresent(value) || value === "") return undefined;
+  // A text has the base colour.
+  return (field.thresholds.findLast((step) => value >= step.value) ?? field.thresholds[0])?.color;
+}
+
+/** The colour that an override gives to the row `name` of a panel that shows all values. */
+export function rowColor({ overrides } = {}, name) {
+  const properties = (overrides ?? []).filter(({ matcher }) => matcher?.id === "byName" && matcher.options === name).flatMap((one) => one.properties ?? []);
+  const fixedColor = properties.find(({ id }) => id === "color")?.value?.fixedColor;
+  return fixedColor && cssColor(fixedColor);
 }
 
 function display({ config }, value, color, ignore) {

@@ -26,6 +26,8 @@ const currentMappings = (mappings) => mappings?.map((one) => (one.options ? one 
 
 function graph(panel) {
   const { legend = {}, yaxes = panel.y_formats?.map((format) => ({ format })) ?? [] } = panel;
+  // Grafana 7 gave the graph a field configuration besides its own options.
+  const { defaults, overrides } = panel.fieldConfig ?? {};
   const thresholds = Array.isArray(panel.thresholds) ? panel.thresholds : [];
   const axis = ({ format, min, max, logBase, label } = {}) =>
     ({ unit: format, min: numberOf(min), max: numberOf(max), "custom.axisLabel": label, "custom.scaleDistribution": { type: logBase > 1 ? "log" : "linear" } });
@@ -58,9 +60,12 @@ function graph(panel) {
       sortBy: CALCULATIONS[legend.sort] && titleOf(CALCULATIONS[legend.sort]), sortDesc: legend.sortDesc,
     } },
     fieldConfig: {
-      defaults: { decimals: panel.decimals, thresholds: { steps: [{}, ...limits] }, custom: { thresholdsStyle: { mode: "line" } } },
+      defaults: { displayName: defaults?.displayName, decimals: panel.decimals ?? defaults?.decimals, thresholds: { steps: [{}, ...limits] }, custom: { thresholdsStyle: { mode: "line" } } },
       overrides: [
         override("/^/", styled({ ...panel, yaxis: 1, hiddenSeries: false, transform: undefined })),
+        ...(overrides ?? []),
+        ...[legend.hideZero && "allIsZero", legend.hideEmpty && "allIsNull"].filter(Boolean).map((reducer) =>
+          ({ matcher: { id: "byValue", options: { reducer } }, properties: [{ id: "custom.hideFrom.legend", value: true }] })),
         ...Object.entries(panel.aliasColors ?? {}).map(([name, color]) => override(name, fixedColor(color))),
         ...(panel.seriesOverrides ?? []).filter(({ alias }) => alias).map((one) => override(one.alias, styled(one))),
       ],
@@ -78,7 +83,7 @@ function singlestat(panel) {
       reduceOptions: { calcs: [{ ...CALCULATIONS, name: "last" }[valueName] ?? valueName], fields: panel.targets?.[0]?.format === "table" ? panel.tableColumn : "" },
     },
     fieldConfig: { defaults: {
-      unit: panel.format, decimals: panel.decimals, mappings: mappingsOf(panel), thresholds: stepsOf(String(panel.thresholds).split(","), panel.colors),
+      unit: panel.format, decimals: panel.decimals, noValue: panel.nullText || undefined, mappings: mappingsOf(panel), thresholds: stepsOf(String(panel.thresholds).split(","), panel.colors),
       ...(gauge?.show && { min: gauge.minValue, max: gauge.maxValue }),
     } },
   };
@@ -117,7 +122,7 @@ function table(panel) {
     options: { sortBy: Number.isInteger(panel.sort?.col) ? [{ column: panel.sort.col, desc: panel.sort.desc }] : [] },
     transformations: [...(panel.transformations ?? []), ...((hasSeries && seriesTransformations(panel)) || [{ id: "merge" }])],
     // The first style that matches applies, whereas the last override does.
-    fieldConfig: { overrides: (panel.styles ?? []).filter(({ pattern }) => pattern).map(styled).reverse() },
+    fieldConfig: { overrides: (panel.styles ?? []).filter(({ pattern }) => pattern).map((style) => ({ ...styled(style), replacesMappings: true })).reverse() },
   };
 }
 

@@ -28,8 +28,8 @@ const LEGACY_PANELS = {
   },
   singlestat: {
     applied: `colorBackground colorValue colors format gauge mappingType postfix prefix rangeMaps sparkline tableColumn
-      valueMaps valueName`,
-    cosmetic: "colorPostfix colorPrefix mappingTypes nullText postfixFontSize prefixFontSize valueFontSize",
+      nullText valueMaps valueName`,
+    cosmetic: "colorPostfix colorPrefix mappingTypes postfixFontSize prefixFontSize valueFontSize",
   },
   table: { applied: "styles transform columns sort", cosmetic: "fontSize pageSize scroll showHeader filterNull" },
   heatmap: {
@@ -92,7 +92,8 @@ const TARGET = {
   // sources leave behind.
   cosmetic: `editorMode disableTextWrap fullMetaSearch includeNullMetadata useBackend key legendLink metric step intervalMs
     maxDataPoints utcOffsetSec requestId queryType calculatedInterval datasourceErrors errors prometheusLink target
-    refID logBase alias maxLines dsType groupBy measurement policy resultFormat select tags orderByTime`,
+    refID logBase alias maxLines dsType groupBy measurement policy resultFormat select tags orderByTime
+    mode bucketAggs metrics timeField`,
 };
 
 /** The paths below `options`, by transformation. @type {Record<string, Options>} */

@@ -58,9 +58,9 @@ const percent = (share) => (share === null ? "" : `${Number((share * 100).toPrec
  * @param {{title?: string, options?: Record<string, any>, fieldConfig?: Record<string, any>}} panel
  * @param {any} context
  */
-export function pieChart(frames, { title, options = {} }, context) {
+export function pieChart(frames, { title, options = {}, fieldConfig }, context) {
   /** @type {Value[]} */
-  const values = valuesOf(frames, options, context).filter(
+  const values = valuesOf(frames, { options, fieldConfig }, context).filter(
     (/** @type {Value} */ { field }) => !field.config.custom.hideFrom?.viz,
   );
   const slices = slicesOf(values, options.sort);

@@ -1,7 +1,7 @@
 // The panels that reduce each series to one value: stat, gauge and bar gauge.
 
 import { el } from "../base.js";
-import { regexOf } from "./fields.js";
+import { regexOf, rowColor } from "./fields.js";
 import { reduce, titleOf } from "./reduce.js";
 
 const MAX_VALUES = 200;
@@ -14,7 +14,8 @@ export function svg(tag, attributes, ...children) {
 }
 
 /** [{field, name, value, text, color}]. The single value of a single query has no name unless the dashboard gives it one. */
-export function valuesOf(frames, { reduceOptions = {}, prefix = "", postfix = "", showPercentChange = false }, { results, warn, ignore }) {
+export function valuesOf(frames, { options = {}, fieldConfig }, { results, interpolate, warn, ignore }) {
+  const { reduceOptions = {}, prefix = "", postfix = "", showPercentChange = false } = options;
   const { calcs, fields, values: eachRow, limit } = reduceOptions;
   const calculations = calcs?.length ? calcs : ["lastNotNull"];
   const hasName = (name = "") => name === fields || regexOf(fields).test(name);
@@ -34,7 +35,10 @@ export function valuesOf(frames, { reduceOptions = {}, prefix = "", postfix = ""
     // A calculation skips NaN, so the text for no value applies. Without one, NaN says more than "No data".
     const isAbsent = Number.isNaN(one.value) && one.field.display(NaN).text === "NaN" && one.field.display(null).text;
     const { text, color } = one.field.display(isAbsent ? null : one.value);
-    return { ...one, isNamed: all.length > 1 || results.length > 1 || Boolean(one.field.config.displayName), text: text ? prefix + text + postfix : "No data", color };
+    return {
+      ...one, isNamed: all.length > 1 || results.length > 1 || Boolean(one.field.config.displayName),
+      text: text ? interpolate(prefix ?? "") + text + interpolate(postfix ?? "") : "No data", color: (eachRow && rowColor(fieldConfig, one.name)) || color,
+    };
   });
 }
 
@@ -48,9 +52,10 @@ function sparkline(values, color = "var(--accent)") {
 
 const nameNode = (name) => el("bdi", { class: "name", title: name }, name);
 
-export function stat(frames, { title, options = {} }, context) {
+export function stat(frames, panel, context) {
+  const { title, options = {} } = panel;
   const { colorMode = "value", graphMode = "area", textMode = "auto" } = options;
-  return el("div", { class: "tiles" }, valuesOf(frames, options, context).map(({ field, name, isNamed, text, color }) => {
+  return el("div", { class: "tiles" }, valuesOf(frames, panel, context).map(({ field, name, isNamed, text, color }) => {
     const shown = { name: name || text, none: "" }[textMode] ?? text;
     const isFilled = colorMode.startsWith("background") && color && color !== "transparent";
     return el("div", { class: isFilled ? "tile filled" : "tile", style: { "--color": colorMode === "none" ? null : color, "--letters": Math.max(5, shown.length) } },
@@ -65,11 +70,11 @@ function arc(radius, width, from, to, stroke = "var(--soft)") {
   return svg("path", { d: `M${-x} ${y}A${radius} ${radius} 0 1 1 ${x} ${y}`, fill: "none", stroke, pathLength: 1, "stroke-width": width, "stroke-dasharray": `0 ${from} ${to - from} 2` });
 }
 
-export function gauge(frames, { options = {} }, context) {
-  return el("div", { class: "tiles" }, valuesOf(frames, options, context).map(({ field: { share, thresholds }, name, isNamed, value, text, color }) => {
+export function gauge(frames, panel, context) {
+  return el("div", { class: "tiles" }, valuesOf(frames, panel, context).map(({ field: { share, thresholds }, name, isNamed, value, text, color }) => {
     const markers = thresholds.map((step, at) => arc(48, 2, share(step.value), share(thresholds[at + 1]?.value ?? Infinity), step.color));
     return el("div", { class: "tile" },
-      svg("svg", { class: "gauge", viewBox: "-50 -50 100 77" }, ...(options.showThresholdMarkers === false ? [] : markers), arc(40, 10, 0, 1, "var(--grid)"), arc(40, 10, 0, share(value), color),
+      svg("svg", { class: "gauge", viewBox: "-50 -50 100 77" }, ...(panel.options?.showThresholdMarkers === false ? [] : markers), arc(40, 10, 0, 1, "var(--grid)"), arc(40, 10, 0, share(value), color),
         svg("text", { class: "value", y: 7, "font-size": Math.min(17, 88 / text.length) }, text)),
       isNamed && nameNode(name));
   }));
@@ -78,7 +83,7 @@ export function gauge(frames, { options = {} }, context) {
 export const bar = (share, color) => el("span", { class: "meter" }, el("i", { style: { width: `${share * 100}%`, backgroundColor: color } }));
 
 /** Always horizontal, which leaves room for names. */
-export function barGauge(frames, { options = {} }, context) {
-  return el("div", { class: "meters" }, valuesOf(frames, options, context).map(({ field, name, isNamed, value, text, color }) =>
+export function barGauge(frames, panel, context) {
+  return el("div", { class: "meters" }, valuesOf(frames, panel, context).map(({ field, name, isNamed, value, text, color }) =>
     [nameNode(isNamed ? name : ""), bar(field.share(value), color), el("b", { class: "value" }, text)]));
 }

@@ -20,24 +20,28 @@ function numbered(frame) {
   return frame.map((field) => (namesakes.get(field.name).length > 1 ? renamed(field, `${field.name} ${namesakes.get(field.name).indexOf(field) + 1}`) : field));
 }
 
-/** An outer join keeps the last row of each key; the modes for tables combine every row with every other of its key. */
+/**
+ * An outer join keeps the last row of each key, unless all frames have the same list of keys: then their rows pair up in order.
+ * The modes for tables combine every row with every other of its key.
+ */
 function joinByField(frames, { byField, mode = "outer" }) {
   const combine = supported({ outer: (rows) => rows.slice(-1), outerTabular: (rows) => rows, inner: (rows) => rows }, mode, "join mode");
   const keyOf = (frame) => (byField ? fieldOf(frame, byField) : frame.find(({ type }) => type === "time"));
   const keyed = frames.filter(keyOf);
   if (frames.length < 2 || !keyed.length) return frames;
   if (mode === "inner" && keyed.length < frames.length) return [];
-  const indexes = keyed.map((frame) => {
-    const { values } = keyOf(frame);
-    return Map.groupBy(rowsOf(frame), (row) => values[row]);
-  });
-  const keys = [...new Set(indexes.flatMap((index) => [...index.keys()]))].filter((key) => mode !== "inner" || indexes.every((index) => index.has(key))).sort(compare);
-  const joined = keys.flatMap((key) => {
+  const lists = keyed.map((frame) => keyOf(frame).values);
+  const isPaired = mode === "outer" && lists.every((list) => list.length === lists[0].length && list.every((key, row) => key === lists[0][row]));
+  const indexes = lists.map((list) => Map.groupBy([...list.keys()], (row) => list[row]));
+  const keys = [...new Set(lists.flat())].filter((key) => mode !== "inner" || indexes.every((index) => index.has(key)));
+  const joined = isPaired ? lists[0].map((key, row) => ({ key, rows: lists.map(() => row) })) : keys.flatMap((key) => {
     const choices = indexes.map((index) => combine(index.get(key) ?? [undefined]));
     const count = choices.reduce((product, rows) => product * rows.length, 1);
     if (count * keys.length > MAX_JOINED_ROWS) throw new Unsupported("a join of this many rows with the same key");
     return choices.reduce((tuples, rows) => tuples.flatMap((tuple) => rows.map((row) => [...tuple, row])), [[]]).map((rows) => ({ key, rows }));
   });
+  // Texts stay in the order of the query, which may have sorted them by value.
+  if (keyOf(keyed[0]).type !== "string") joined.sort((a, b) => compare(a.key, b.key));
   const others = keyed.flatMap((frame, at) => picked(frame.filter((field) => field !== keyOf(frame)), joined.map(({ rows }) => rows[at])));
   return [numbered([{ ...keyOf(keyed[0]), values: joined.map(({ key }) => key) }, ...others])];
 }
@@ -55,7 +59,7 @@ function merge(all) {
   for (const row of frames.flatMap((frame) => rowsOf(frame).map((at) => new Map(frame.map(({ name, values }) => [name, values[at]]))))) {
     const key = JSON.stringify(shared.map((name) => row.get(name)));
     if (!merged.has(key)) merged.set(key, []);
-    const fitting = merged.get(key).filter((other) => [...row].every(([name, value]) => value === null || (other.get(name) ?? value) === value));
+    const fitting = merged.get(key).filter((other) => [...row].every(([name, value]) => value === null || Object.is(other.get(name) ?? value, value)));
     for (const other of fitting) row.forEach((value, name) => other.set(name, value ?? other.get(name)));
     if (!fitting.length) merged.get(key).push(row);
   }

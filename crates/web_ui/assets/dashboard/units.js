@@ -23,10 +23,10 @@ function stepped(steps, own = 0) {
 
 const powers = (base, suffixes, own) => stepped(suffixes.map((suffix, at) => [base ** at, suffix]), own);
 const LARGE = ["", "k", "M", "G", "T", "P", "E"];
-const decimal = (unit, own) => powers(1000, LARGE.map((prefix) => ` ${prefix}${unit}`), own);
 const binary = (unit, own) => powers(1024, LARGE.map((prefix) => ` ${prefix && prefix.toUpperCase() + "i"}${unit}`), own);
 const METRIC = ["n", "µ", "m", ...LARGE];
 const physical = (unit, own = "") => powers(1000, METRIC.map((prefix) => ` ${prefix}${unit}`), METRIC.indexOf(own));
+const decimal = (unit, own = 0) => physical(unit, LARGE[own]);
 const count = (unit) => powers(1000, ["", "K", "M", "B", "T"].map((prefix) => `${prefix} ${unit}`.trimEnd()));
 const suffixed = (suffix, factor = 1) => ({ scale: () => 1 / factor, format: (value, decimals) => fixed(value * factor, decimals) + suffix });
 const prefixed = (prefix, unit) => ({ ...unit, format: (value, decimals) => prefix + unit.format(value, decimals) });
@@ -56,7 +56,7 @@ const UNITS = new Map([
   ...table(suffixed, { none: "", percent: "%", celsius: "°C", fahrenheit: "°F", kelvin: " K", rotrpm: " rpm", dB: " dB", dBm: " dBm", humidity: "%H", ppm: " ppm", pressurehpa: " hPa", degree: "°" }),
   ...table((symbol) => prefixed(symbol, count("")), { currencyUSD: "$", currencyEUR: "€", currencyGBP: "£" }),
   ...Object.entries({
-    percentunit: suffixed("%", 100), bits: binary("b"), decbits: decimal("b"), pps: decimal("p/s"), dtdurationms: duration(1), clockms: duration(1), timeticks: duration(10),
+    percentunit: suffixed("%", 100), bits: binary("b"), decbits: physical("b"), pps: physical("p/s"), dtdurationms: duration(1), clockms: duration(1), timeticks: duration(10),
     string: worded(String), sci: worded((value, decimals) => value.toExponential(decimals >= 0 ? Math.min(decimals ?? 2, 20) : undefined)),
     bool: switched("True", "False"), bool_yes_no: switched("Yes", "No"), bool_on_off: switched("On", "Off"),
     locale: worded((value) => value.toLocaleString()),

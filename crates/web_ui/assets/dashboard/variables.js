@@ -12,6 +12,9 @@ const AUTO = "$__auto";
 const option = (value, text = value) => ({ value, text });
 const queryOf = ({ query }) => String(query?.query ?? query ?? "").trim();
 
+/** Patterns rely on the braces, which are there even without labels. */
+const selectorOf = (metric) => seriesText(metric, ",").replace(/^[^{]*$/, "$&{}");
+
 async function textsOf(query, { start, end }) {
   const within = { start: start / 1000, end: end / 1000 };
   const [, call, inside] = /^(label_values|label_names|metrics|query_result)\s*\((.*)\)$/s.exec(query) ?? [];
@@ -22,9 +25,9 @@ async function textsOf(query, { start, end }) {
   }
   if (call === "label_names") return (await api("labels", { ...within, "match[]": inside })).data;
   if (call === "metrics") return (await api("label/__name__/values", within)).data.filter((name) => new RegExp(inside).test(name));
-  if (!call) return query ? (await api("series", { ...within, "match[]": query }, { post: true })).data.map((metric) => seriesText(metric, ",")) : [];
+  if (!call) return query ? (await api("series", { ...within, "match[]": query }, { post: true })).data.map(selectorOf) : [];
   const { resultType, result } = (await api("query", { query: inside, time: within.end }, { post: true })).data;
-  return resultType === "vector" ? result.map(({ metric, value: [time, value] }) => `${seriesText(metric, ",")} ${value} ${time * 1000}`) : [result[1]];
+  return resultType === "vector" ? result.map(({ metric, value: [time, value] }) => `${selectorOf(metric)} ${value} ${time * 1000}`) : [result[1]];
 }
 
 function listed(variable, scope) {

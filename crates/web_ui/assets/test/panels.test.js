@@ -3,7 +3,7 @@ import "./browser.js";
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { seriesColors } from "../dashboard/colors.js";
+import { cssColor, seriesColors } from "../dashboard/colors.js";
 import { configured } from "../dashboard/fields.js";
 import { extended, inText } from "../dashboard/interpolate.js";
 import { currentPanel } from "../dashboard/legacy.js";
@@ -22,10 +22,12 @@ const override = (id, options, property, value) => ({ matcher: { id, options }, 
 const series = (name, values, labels = {}) => [{ name, originalName: "Value", type: "number", labels, values }];
 
 /** Applies a field configuration, and returns the fields and the notices. */
-function configure(fieldConfig, ...frames) {
+const configure = (fieldConfig, ...frames) => configurePanel({ type: "stat", fieldConfig }, ...frames);
+
+function configurePanel(panel, ...frames) {
   const notices = new Set();
   const context = { interpolate, ignore: (what) => notices.add(what), warn: assert.fail, results: [] };
-  const result = configured(frames, { type: "stat", fieldConfig }, context);
+  const result = configured(frames, panel, context);
   return { frames: result, fields: result.flat(), notices, context };
 }
 
@@ -126,7 +128,7 @@ test("a display name that stays a template gives a notice", () => {
 test("a stat shows each calculation, or each row under the names of its labels", () => {
   const shown = (reduceOptions, fieldConfig, frame) => {
     const { frames, context } = configure(fieldConfig, frame);
-    return valuesOf(frames, { reduceOptions }, context).map(({ name, text }) => `${name}=${text}`);
+    return valuesOf(frames, { options: { reduceOptions } }, context).map(({ name, text }) => `${name}=${text}`);
   };
   assert.deepEqual(shown({ calcs: ["min", "max"] }, {}, series("a", [1, 2])), ["a (Min)=1", "a (Max)=2"]);
   const pods = [
@@ -241,4 +243,86 @@ test("two series never get similar colours, even if each had its colour before",
     const colors = [...seriesColors(pair).values()].sort();
     assert.ok(colors[0] !== colors[1] && !similar.includes(String(colors)), `${pair}: ${colors}`);
   }
+});
+
+test("the mappings of an override come before the default ones, which still apply", () => {
+  const mappings = (options) => [{ type: "value", options }];
+  const defaults = { mappings: mappings({ 0: { text: "down" }, 1: { text: "up" } }) };
+  const overrides = [override("byName", "a", "mappings", mappings({ 1: { text: "leader" } }))];
+  const [field] = configure({ defaults, overrides }, series("a", [1])).fields;
+  assert.deepEqual([field.display(0).text, field.display(1).text], ["down", "leader"]);
+});
+
+test("a column of the old table has only the mappings of its first style", () => {
+  const styles = [{ pattern: "a" }, { pattern: "/.*/", valueMaps: [{ value: "1", text: "up" }] }];
+  const { fields } = configurePanel(currentPanel({ type: "table", styles }), series("a", [1]), series("b", [1]));
+  assert.deepEqual(
+    fields.map((field) => field.display(1).text),
+    ["1", "up"],
+  );
+});
+
+test("percentage thresholds refer to the range of the data, except for percentages in a gauge", () => {
+  const thresholds = { mode: "percentage", steps: [{ color: "green" }, { color: "red", value: 50 }] };
+  const colors = (type, unit, values) => {
+    const panel = { type, pluginVersion: "11.0.0", fieldConfig: { defaults: { unit, thresholds } } };
+    const [field] = configurePanel(panel, series("a", values)).fields;
+    return values.map((value) => field.display(value).color);
+  };
+  const [green, red] = ["green", "red"].map(cssColor);
+  assert.deepEqual(colors("stat", "short", [80, 100]), [green, red]);
+  assert.deepEqual(colors("stat", "short", [80]), [green]);
+  assert.deepEqual(colors("stat", "percent", [10, 20]), [green, red]);
+  assert.deepEqual(colors("gauge", "percent", [10, 20]), [green, green]);
+});
+
+test("a text has the base colour, and no value has none", () => {
+  const [field] = configure({}, [{ name: "version", type: "string", values: ["v1"] }]).fields;
+  assert.deepEqual(
+    ["v1", "", null].map((value) => field.display(value).color),
+    [cssColor("green"), undefined, undefined],
+  );
+});
+
+test("an override colours a row by its name", () => {
+  const fieldConfig = { overrides: [override("byName", "failed", "color", { mode: "fixed", fixedColor: "red" })] };
+  const { frames, context } = configure(fieldConfig, [
+    { name: "state", type: "string", values: ["done", "failed"] },
+    { name: "Value", type: "number", values: [1, 2] },
+  ]);
+  const values = valuesOf(frames, { options: { reduceOptions: { values: true } }, fieldConfig }, context);
+  assert.deepEqual(
+    values.map(({ color }) => color),
+    ["green", "red"].map(cssColor),
+  );
+});
+
+test("the old graph applies its field configuration and hides series of zeros from its legend", () => {
+  const panel = currentPanel({
+    type: "graph",
+    legend: { hideZero: true },
+    yaxes: [{ format: "short" }],
+    fieldConfig: {
+      defaults: { displayName: "Pod ${__field.labels.pod}" },
+      overrides: [override("byName", "b", "unit", "s")],
+    },
+  });
+  const { fields } = configurePanel(panel, series("a", [0], { pod: "x" }), series("b", [1], { pod: "y" }));
+  assert.deepEqual(
+    fields.map(({ name, config }) => [name, config.unit, config.custom.hideFrom.legend]),
+    [
+      ["Pod x", "short", true],
+      ["Pod y", "s", false],
+    ],
+  );
+});
+
+test("the singlestat has its text for null, and variables in its postfix", () => {
+  const panel = currentPanel({ type: "singlestat", nullText: "0", postfix: " per $period" });
+  const { frames, context } = configurePanel(panel, series("a", [null]));
+  const [{ text }] = valuesOf(frames, panel, {
+    ...context,
+    interpolate: (template) => interpolate(template, { period: "day" }),
+  });
+  assert.equal(text, "0 per day");
 });

@@ -243,10 +243,10 @@ test("table joins combine all rows of a key", () => {
   const join = (mode) => apply("joinByField", { byField: "zone", mode }, PODS, zones);
   assertFrames(join("inner"), { zone: ["east", "east"], pod: ["a", "c"], cpu: [2, 4], cost: [3, 3] });
   assertFrames(join("outerTabular"), {
-    zone: ["east", "east", "north", "west"],
-    pod: ["a", "c", null, "b"],
-    cpu: [2, 4, null, 10],
-    cost: [3, 3, 4, null],
+    zone: ["east", "east", "west", "north"],
+    pod: ["a", "c", "b", null],
+    cpu: [2, 4, 10, null],
+    cost: [3, 3, null, 4],
   });
 });
 
@@ -287,4 +287,20 @@ test("transformations and results can be limited to some queries", () => {
 test("calculateField adds no field if an operand is missing", () => {
   const binary = { left: "cpu", operator: "/", right: "Value #B" };
   assert.deepEqual(fieldNames(apply("calculateField", { mode: "binary", binary }, PODS)), ["pod", "zone", "cpu"]);
+});
+
+test("merge keeps NaN in the row of its key", () => {
+  const frames = apply("merge", {}, table({ pod: ["a"], cpu: [1] }), table({ pod: ["a"], ratio: [NaN] }));
+  assertFrames(frames, { pod: ["a"], cpu: [1], ratio: [NaN] });
+});
+
+test("an outer join pairs the rows of frames with the same keys, in their order", () => {
+  const zone = ["west", "east", "east"];
+  const frames = apply(
+    "joinByField",
+    { byField: "zone" },
+    table({ zone, cpu: [3, 2, 1] }),
+    table({ zone, pods: [4, 5, 6] }),
+  );
+  assertFrames(frames, { zone, cpu: [3, 2, 1], pods: [4, 5, 6] });
 });

@@ -151,3 +151,10 @@ test("scale returns the size of the displayed unit", () => {
   assert.equal(unitOf("ms").scale(90_000), 60_000);
   assert.equal(unitOf("percentunit").scale(0.5), 0.01);
 });
+
+test("a small rate is not rounded to zero", () => {
+  assertFormats([
+    ["pps", 0.042, "42.0 mp/s", 1],
+    ["Mbits", 0.002, "2 kb/s", 0],
+  ]);
+});

@@ -250,3 +250,8 @@ test("a variable that fails to load keeps its error and does not affect the othe
   assert.ok(scope.get("logs").error instanceof Unsupported);
   assert.deepEqual(scope.get("job").values, ["api"]);
 });
+
+test("a result without labels has empty braces", async (context) => {
+  mockApi(context, () => ({ resultType: "vector", result: [{ metric: {}, value: [7200, "12"] }] }));
+  assert.deepEqual(await queryOptions({ query: "query_result(count(up))", regex: "/{} (.*) .*/" }), [["12", "12"]]);
+});
