@@ -2,7 +2,7 @@
 
 import { roughly } from "../alert.js";
 import { formatNumber } from "../series.js";
-import { formatTime } from "../time.js";
+import { formatDuration, formatTime } from "../time.js";
 import { formatDate } from "./dates.js";
 import { optional } from "./reduce.js";
 
@@ -11,6 +11,9 @@ function fixed(value, decimals) {
   if (Number.isInteger(decimals)) return value.toFixed(Math.max(0, Math.min(decimals, 20)));
   return Math.abs(value) >= 100 ? value.toFixed(0) : String(Number(value.toPrecision(3)));
 }
+
+/** At most two parts of a duration. Seconds keep their fraction, which is much of a latency. */
+const largestParts = (ms) => (ms < 6e4 ? `${fixed(ms / 1000)}s` : formatDuration(Math.floor(ms / 1000) * 1000).match(/\d+[a-z]+/g).slice(0, 2).join(" "));
 
 /** Uses the largest of `steps` ([size, suffix], ascending) that a value reaches. The value is in the unit at `own`. */
 function stepped(steps, own = 0) {
@@ -32,7 +35,7 @@ const suffixed = (suffix, factor = 1) => ({ scale: () => 1 / factor, format: (va
 const prefixed = (prefix, unit) => ({ ...unit, format: (value, decimals) => prefix + unit.format(value, decimals) });
 const worded = (format) => ({ scale: () => 1, format });
 const switched = (on, off) => worded((value) => (value ? on : off));
-const duration = (ms) => worded((value) => (Math.abs(value * ms) < 1000 ? `${fixed(value * ms)} ms` : (value < 0 ? "-" : "") + roughly(Math.abs(value * ms))));
+const duration = (ms) => worded((value) => (Math.abs(value * ms) < 1000 ? `${fixed(value * ms)} ms` : (value < 0 ? "-" : "") + largestParts(Math.abs(value * ms))));
 const date = worded((ms) => formatTime(Math.floor(ms / 1000) * 1000));
 
 const TIME = [[1, " ns"], [1e3, " µs"], [1e6, " ms"], [1e9, " s"], [6e10, " min"], [36e11, " h"], [864e11, " d"], [31536e12, " y"]];

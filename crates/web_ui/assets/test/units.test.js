@@ -158,3 +158,10 @@ test("a small rate is not rounded to zero", () => {
     ["Mbits", 0.002, "2 kb/s", 0],
   ]);
 });
+
+test("short durations keep their seconds and fractions", () => {
+  assertFormats([
+    ["clockms", 1900, "1.9s"],
+    ["clocks", 119, "1m 59s"],
+  ]);
+});
