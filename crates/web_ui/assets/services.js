@@ -6,6 +6,7 @@ import { loadAnnotations } from "./dashboard/annotations.js";
 import { showDashboard } from "./dashboard/view.js";
 import { breakdownCards } from "./services/breakdown.js";
 import { jobAnnotations, servicePanels, targetPanels } from "./services/charts.js";
+import { currentWindow } from "./services/interval.js";
 import { mappingCard } from "./services/mapping.js";
 import { jobScope } from "./services/queries.js";
 import { loadOverview } from "./services/state.js";
@@ -20,6 +21,7 @@ import { sampleIntervals } from "./signals.js";
  */
 
 const MAX_ROWS = 1000;
+const MINUTE_MS = 60e3;
 
 /** The jobs that the URL names. Links from dashboards may name several, or all. */
 const selectedJobs = () =>
@@ -69,7 +71,8 @@ function overviewCard(select) {
     body.replaceChildren(rows.length ? table : el("div", { class: "empty" }, "No jobs match."));
     table.scrollTop = scrollTop;
     if (focused) table.querySelector(`[data-key="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
-    footer.textContent = `Numbers cover the last ${overview.window} of the time range, and lines its last hour.`;
+    footer.textContent =
+      "Numbers cover the last 5m of the time range, or four samples if that is longer, and lines its last hour.";
     if (rows.length > MAX_ROWS) footer.append(` Search for the other ${(rows.length - MAX_ROWS).toLocaleString()} rows.`);
   }
 
@@ -96,8 +99,10 @@ function overviewNotes({ rows, failures }) {
  * @param {Row} row
  * @param {View} view
  */
-async function panelsOf({ job, service }, { range }) {
+async function panelsOf({ job, service, interval }, { range }) {
   if (!service) return targetPanels(job);
+  // The table measures long intervals, and `sampleIntervals` short ones.
+  if (interval > MINUTE_MS) return servicePanels(service, `${Math.ceil(interval / 1000)}s`);
   const selector = jobScope(job, "").select(service.counter, "", []);
   // Without the interval, the charts use a step that suits any sender.
   const intervals = await sampleIntervals(selector, range).catch(() => undefined);
@@ -116,19 +121,21 @@ export function servicesPage(main) {
     window.dispatchEvent(new window.PopStateEvent("popstate"));
   });
 
-  /** @type {(row: Row | undefined, view: View, window: string, isCurrent: () => boolean) => void} */
-  function showDetails(row, { range }, window, isCurrent) {
+  /** @type {(row: Row | undefined, view: View, isCurrent: () => boolean) => void} */
+  function showDetails(row, { range }, isCurrent) {
     const url = row ? serviceUrl(row) : "";
     if (url !== shownUrl) [mapping, breakdown].forEach((node) => node.replaceChildren());
     shownUrl = url;
     summary.replaceChildren(row ? serviceSummary(row) : "");
     if (!row) return;
 
-    const { job, service, state } = row;
-    const needsMapping = service ? !service.errors : !["down", "no data", "gone", "unknown"].includes(state);
+    const { job, service, state, uncounted, interval } = row;
+    const needsMapping = service ? !service.errors || uncounted : !["down", "no data", "gone", "unknown"].includes(state);
     if (needsMapping) mappingCard(job, service, range.end).then((node) => isCurrent() && mapping.replaceChildren(node));
     else mapping.replaceChildren();
-    breakdownCards({ job, service, range, window }).then((cards) => isCurrent() && breakdown.replaceChildren(...cards));
+    breakdownCards({ job, service, range, window: currentWindow(interval), uncounted }).then(
+      (cards) => isCurrent() && breakdown.replaceChildren(...cards),
+    );
   }
 
   /** @param {View} view */
@@ -146,7 +153,7 @@ export function servicesPage(main) {
     overview.warnings.forEach((text) => view.warn(text));
     notes.replaceChildren(...overviewNotes(overview));
     card.show(overview, row);
-    showDetails(row, view, overview.window, isCurrent);
+    showDetails(row, view, isCurrent);
     view.annotations = loadAnnotations(row ? jobAnnotations(row) : [], view);
     const panels = row ? await panelsOf(row, view) : [];
     // The page is long enough only once the dashboard has added the panels.

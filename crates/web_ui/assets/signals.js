@@ -3,14 +3,26 @@
 
 import { stepFor } from "./dashboard/range.js";
 import { labelName, quoted } from "./series.js";
-import { countOf, errorRatio, eventRate, jobScope, oneOf, quantileOf, queryAt, rateWithin } from "./services/queries.js";
-import { familyOf, INCIDENTAL_METRICS, recognise, relevantLabels, relevantMetrics } from "./services/recognition.js";
+import { relevantLabels, relevantMetrics } from "./services/conventions.js";
+import { familyOf, INCIDENTAL_METRICS } from "./services/names.js";
+import {
+  countOf,
+  errorRatio,
+  eventRate,
+  jobScope,
+  oneOf,
+  quantileOf,
+  queryAt,
+  rateWithin,
+  totalRate,
+} from "./services/queries.js";
+import { candidatesOf, recognise } from "./services/recognition.js";
 
 /**
  * @typedef {import("./services/recognition.js").Signals} Signals
  * @typedef {import("./services/recognition.js").Mapping} Mapping
  * @typedef {object} Expressions PromQL for one service, each of one series. It is null where the job lacks the metric.
- * @property {string} requests Per second.
+ * @property {string} requests Per second; never fewer than `errors`.
  * @property {string | null} errors Per second; it has no series until the first error.
  * @property {string | null} errorRatio
  * @property {(quantile: number) => string | null} latency In the service's `unit`.
@@ -19,6 +31,7 @@ import { familyOf, INCIDENTAL_METRICS, recognise, relevantLabels, relevantMetric
  * @typedef {object} OfJob
  * @property {string} job
  * @property {Set<string>} families The job's metrics that could belong to a service, without suffixes such as `_count`.
+ * @property {boolean} isOnlyService Of its job.
  * @property {string[]} buckets The finite `le` values of the service's histogram, ascending.
  * @property {(window: string) => Expressions} expressions
  * @typedef {Signals & OfJob} Service
@@ -33,7 +46,7 @@ import { familyOf, INCIDENTAL_METRICS, recognise, relevantLabels, relevantMetric
 function expressionsOf(job, { requests, errors, duration }, window) {
   const scope = jobScope(job, window);
   return {
-    requests: eventRate(requests, scope),
+    requests: totalRate(errors, requests, scope),
     errors: errors && eventRate(errors, scope),
     errorRatio: errors && errorRatio(errors, requests, scope),
     latency: (quantile) => duration && quantileOf(duration, Number(quantile), scope),
@@ -68,7 +81,25 @@ async function loadBuckets(found, time, warn) {
 }
 
 /**
- * The services with samples in the last hour of the range, by job. A job can have several. It takes two queries.
+ * Loads the instances that expose each counter, for the jobs with several candidates.
+ * @param {{job: string, counters: string[]}[]} jobs
+ * @param {number} time
+ * @param {(text: string) => void} warn
+ * @returns {Promise<(job: string, counter: string) => string[]>}
+ */
+async function loadInstances(jobs, time, warn) {
+  const ambiguous = jobs.filter(({ counters }) => counters.length > 1);
+  if (!ambiguous.length) return () => [];
+
+  const [names, jobNames] = [ambiguous.flatMap(({ counters }) => counters), ambiguous.map(({ job }) => job)];
+  // The range is short so that the instances that a deployment has replaced soon lose their row.
+  const query = `group by (__name__, job, instance) (last_over_time({${oneOf("__name__", names)}, ${oneOf("job", jobNames)}}[15m]))`;
+  const samples = Map.groupBy(await queryAt(query, time, warn), ({ metric }) => `${metric.__name__} ${metric.job ?? ""}`);
+  return (job, counter) => (samples.get(`${counter} ${job}`) ?? []).map(({ metric }) => metric.instance ?? "");
+}
+
+/**
+ * The services with samples in the last hour of the range, by job. A job can have several. It takes up to three queries.
  * @param {{range: {end: number}, services?: Mapping[], warn?: (text: string) => void}} view
  *   `services` has the entries of `isobar.services`.
  * @returns {Promise<Service[]>}
@@ -83,18 +114,23 @@ export async function findServices({ range, services = [], warn = () => {} }) {
     .join(` or on (${labels}) `);
   const series = (await queryAt(query, range.end, warn)).map(({ metric }) => metric);
 
-  const found = [...Map.groupBy(series, ({ job }) => job ?? "")]
+  const jobs = [...Map.groupBy(series, ({ job }) => job ?? "")]
     .sort(([a], [b]) => a.localeCompare(b))
-    .flatMap(([job, ofJob]) => {
+    .map(([job, ofJob]) => {
       const metrics = Map.groupBy(ofJob, ({ __name__: name }) => name);
-      const families = new Set([...metrics.keys()].map(familyOf));
-      return recognise(metrics, services).map((signals) => ({ job, families, signals }));
+      return { job, metrics, counters: candidatesOf(metrics, services).map(({ signals }) => signals.counter) };
     });
+  const instancesOf = await loadInstances(jobs, range.end, warn);
+  const found = jobs.flatMap(({ job, metrics }) => {
+    const families = new Set([...metrics.keys()].map(familyOf));
+    const ofJob = recognise(metrics, services, (counter) => instancesOf(job, counter));
+    return ofJob.map((signals) => ({ job, families, isOnlyService: ofJob.length === 1, signals }));
+  });
   await loadBuckets(found, range.end, warn);
-  return found.map(({ job, families, signals }) => ({
+  return found.map(({ job, signals, ...ofJob }) => ({
     ...signals,
+    ...ofJob,
     job,
-    families,
     buckets: signals.duration?.buckets ?? [],
     expressions: (window) => expressionsOf(job, signals, window),
   }));

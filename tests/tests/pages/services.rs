@@ -41,7 +41,11 @@ pub(super) fn linear_series(
     let mut labels = [&[("__name__", name), ("job", job)], labels].concat();
     labels.sort_unstable();
     // OpenTelemetry exports less often than the scrape interval.
-    let seconds = (0..=1800).step_by(if job == "otel" { 60 } else { 15 });
+    let seconds = (0..=1800).step_by(match job {
+        "otel" => 60,
+        "rare" => 300,
+        _ => 15,
+    });
     seconds.fold(Series::from_labels(&labels), |series, second| {
         series.with_float(
             end - (1800 - second) * 1000,
@@ -91,6 +95,10 @@ fn convention_series(end: i64) -> Vec<Series> {
         ("rpc", "rpc_server_duration_milliseconds_count", "rpc_grpc_status_code", "0", "14"),
         ("micrometer", "http_server_requests_seconds_count", "status", "200", "500"),
         ("mapped", "jobs_done_total", "job.result", "ok", "failed"),
+        ("grpc", "grpc_server_handled_total", "grpc_code", "OK", "INTERNAL"),
+        ("mixed", "mixed_requests_total", "status", "200", "error"),
+        ("placeholder", "typed_requests_total", "error_type", "none", "Boom"),
+        ("unclear", "unclear_requests_total", "status", "ok", "not_found"),
         ("words", "words_http_requests_total", "status", "ok", "failed"),
         ("cache", "cache_requests_total", "status", "hit", "miss"),
         ("typo", "mails_total", "outcome", "sent", "failed"),
@@ -162,6 +170,11 @@ fn service_series(end: i64) -> Vec<Series> {
         counter("http_request_duration_seconds_count", "slow", NO_LABELS, 2.0),
         counter("http_requests_total", "$__range|\"{{x}}", &ok, 3.0),
         counter("http_requests_total", "idle", &ok, 0.0),
+        counter("http_requests_total", "rare", &ok, 4.0),
+        counter("http_requests_total", "pods", &[("code", "200"), a], 9.0),
+        counter("http_requests_total", "pods", &[("status", "5xx"), b], 1.0),
+        counter("shop_requests_total", "uncounted", &ok, 1.0),
+        counter("shop_errors_total", "uncounted", NO_LABELS, 9.0),
         gauge("up", "dead", &[a], 0.0),
         linear_series(end - 900_000, ("http_requests_total", "vanished"), &ok, (0.0, 5.0)),
         linear_series(end - 7_200_000, ("up", "removed"), NO_LABELS, (1.0, 0.0)),
@@ -178,6 +191,13 @@ fn check_table(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
         ("api", "failing 10% of requests fail 10 req/s 10% 480 ms"),
         ("separate", "10 req/s 40%"),
         ("words", "10 req/s 10%"),
+        ("grpc", "10 req/s 10%"),
+        ("mixed", "10 req/s 10%"),
+        ("placeholder", "10 req/s 10%"),
+        ("pods", "10 req/s 10%"),
+        ("rare", "healthy 4 req/s 0%"),
+        ("unclear", "not counted: requests with status=not_found"),
+        ("uncounted", "not counted: shop_errors_total 1 req/s –"),
         ("micrometer", "10% mean 250 ms"),
         ("native", "healthy 2 req/s 0% 1.99 s"),
         ("slow", "beyond the last bucket 2 req/s 0% > 1 s"),

@@ -5,14 +5,14 @@ import { api, el, errorNote } from "../base.js";
 import { pill, table } from "../parts.js";
 import { selectorOf } from "../series.js";
 import { countOf, eventRate, headlineLatency, jobScope, literal, meanOf, queryAt } from "./queries.js";
-import { errorLevel, ratioOf } from "./state.js";
+import { errorLevel, ratioOf, shownRatio } from "./state.js";
 import { errorValue, latencyValue, valueText } from "./table.js";
 
 /**
  * @typedef {import("../signals.js").Service} Service
  * @typedef {import("./recognition.js").Counter} Counter
  * @typedef {import("./recognition.js").Distribution} Distribution
- * @typedef {{job: string, service: Service | undefined, range: {start: number, end: number}, window: string}} Subject
+ * @typedef {{job: string, service: Service | undefined, range: {start: number, end: number}, window: string, uncounted: string}} Subject
  * @typedef {Subject & {labelsOf: (counter: Counter) => Promise<string[]>, warn: (text: string) => void}} Context
  * @typedef {{name: string, up: number, requests: number, errorRatio: number, latency: number, mean: number}} Part
  */
@@ -32,7 +32,7 @@ const MAX_ROWS = 50;
  * @param {Distribution | null | undefined} duration
  * @returns {Promise<Part[]>}
  */
-async function loadParts({ job, service, range, window, labelsOf, warn }, label, duration) {
+async function loadParts({ job, service, range, window, uncounted, labelsOf, warn }, label, duration) {
   const scope = { ...jobScope(job, window), by: [label] };
   /** @type {(counter: Counter | null | undefined) => Promise<Counter | null>} */
   const ifLabelled = async (counter) => (counter && (await labelsOf(counter)).includes(label) ? counter : null);
@@ -52,7 +52,14 @@ async function loadParts({ job, service, range, window, labelsOf, warn }, label,
 
   const parts = [...new Set(values.flatMap((byName) => [...byName.keys()]))].map((name) => {
     const [up, rate, failed, latency, mean] = values.map((byName) => byName.get(name) ?? NaN);
-    return { name, up, requests: rate, errorRatio: errors ? ratioOf(failed, rate) : NaN, latency, mean };
+    return {
+      name,
+      up,
+      requests: rate,
+      errorRatio: errors ? shownRatio(ratioOf(failed, rate), uncounted !== "") : NaN,
+      latency,
+      mean,
+    };
   });
   const failing = (/** @type {Part} */ part) =>
     errorLevel(part.errorRatio) === "neutral" ? 0 : part.errorRatio * part.requests;
@@ -124,7 +131,7 @@ async function routes(context, { requests, routeDuration }) {
  */
 async function countByType({ job, range, labelsOf, warn }, counter) {
   const labels = await labelsOf(counter);
-  const selecting = counter.matchers.map(({ name }) => name);
+  const selecting = [counter.matchers, ...(counter.alternatives ?? [])].flat().map(({ name }) => name);
   const by = [...new Set([...selecting, ...TYPE_LABELS])].filter((name) => labels.includes(name));
   const seconds = Math.ceil((range.end - range.start) / 1000);
   const query = `${eventRate(counter, { ...jobScope(job, `${seconds}s`), by })} * ${seconds} > 0`;

@@ -3,20 +3,21 @@
 
 import { api } from "../base.js";
 import { numberOf, selectorOf } from "../series.js";
-import { formatDuration } from "../time.js";
+import { spacingOf } from "./interval.js";
+import { familyOf } from "./names.js";
 import { eventRate, headlineLatency, oneOf } from "./queries.js";
-import { familyOf } from "./recognition.js";
 
 /**
  * @typedef {import("../signals.js").Service} Service
  * @typedef {import("./queries.js").Scope} Scope
  * @typedef {{metric: string, expression: (scope: Scope) => string}} Signal
- * @typedef {{service: Service, signal: Signal}} Member
+ * @typedef {{service: Service, signal: Signal, window: string}} Member
  * @typedef {Map<Service, number[]>} History A value per step, oldest first; NaN where there is none.
  */
 
+const HOUR_MS = 3600e3;
 const STEP_MS = 120e3;
-const STEPS = 30;
+const TIMESTAMP_STEP_MS = 60e3;
 
 /** @type {Record<"requests" | "errors" | "latency", (service: Service) => Signal | null>} */
 export const SIGNALS = {
@@ -24,13 +25,6 @@ export const SIGNALS = {
   errors: ({ errors }) => errors && { metric: errors.metric, expression: (scope) => eventRate(errors, scope) },
   latency: ({ duration }) => duration && { metric: duration.metric, expression: headlineLatency(duration).expression },
 };
-
-/**
- * The range of the rates that count as current.
- * @param {number} scrapeInterval
- * @returns {string}
- */
-export const currentWindow = (scrapeInterval) => formatDuration(Math.max(300e3, 4 * scrapeInterval));
 
 /**
  * Whether one selector for the metrics and jobs of both would select a series that neither of them wants.
@@ -49,29 +43,28 @@ function conflicts(a, b) {
  * @returns {Member[][]}
  */
 export function batchesOf(members) {
-  /** @type {Scope} */
-  const anonymous = { window: "", select: (_, suffix, matchers) => `${suffix}{${matchers}}` };
-  return [...Map.groupBy(members, ({ signal }) => signal.expression(anonymous)).values()].flatMap((alike) => {
-    /** @type {Member[][]} */
-    const batches = [];
-    for (const member of alike) {
-      const batch = batches.find((others) => !others.some((other) => conflicts(member, other)));
-      if (batch) batch.push(member);
-      else batches.push([member]);
-    }
-    return batches;
-  });
+  /** @type {Scope["select"]} */
+  const select = (_, suffix, matchers) => `${suffix}{${matchers}}`;
+  return [...Map.groupBy(members, ({ signal, window }) => signal.expression({ window, select })).values()].flatMap(
+    (alike) => {
+      /** @type {Member[][]} */
+      const batches = [];
+      for (const member of alike) {
+        const batch = batches.find((others) => !others.some((other) => conflicts(member, other)));
+        if (batch) batch.push(member);
+        else batches.push([member]);
+      }
+      return batches;
+    },
+  );
 }
 
-/**
- * @param {Member[]} batch
- * @param {string} window
- */
-function expressionOf(batch, window) {
+/** @param {Member[]} batch */
+function expressionOf(batch) {
   const metrics = [...new Set(batch.map(({ signal }) => signal.metric))];
   const jobs = batch.map(({ service }) => service.job);
   return batch[0].signal.expression({
-    window,
+    window: batch[0].window,
     by: ["job"],
     select(metric, suffix, matchers) {
       const names = metrics.map((name) => name + suffix);
@@ -84,22 +77,22 @@ function expressionOf(batch, window) {
 /**
  * @param {Service[]} services
  * @param {(service: Service) => Signal | null} signalOf
- * @param {{end: number, window: string, warn: (text: string) => void}} options
+ * @param {{end: number, windowOf: (service: Service) => string, step?: number, warn: (text: string) => void}} options
  * @returns {Promise<History>}
  */
-export async function loadHistory(services, signalOf, { end, window, warn }) {
+export async function loadHistory(services, signalOf, { end, windowOf, step = STEP_MS, warn }) {
   const members = services.flatMap((service) => {
     const signal = signalOf(service);
-    return signal ? [{ service, signal }] : [];
+    return signal ? [{ service, signal, window: windowOf(service) }] : [];
   });
   const batches = batchesOf(members);
   if (!batches.length) return new Map();
 
   const query = batches
-    .map((batch, position) => `label_replace(${expressionOf(batch, window)}, "batch", "${position}", "", "")`)
+    .map((batch, position) => `label_replace(${expressionOf(batch)}, "batch", "${position}", "", "")`)
     .join(" or ");
-  const start = end - STEPS * STEP_MS;
-  const params = { query, start: start / 1000, end: end / 1000, step: STEP_MS / 1000 };
+  const start = end - HOUR_MS;
+  const params = { query, start: start / 1000, end: end / 1000, step: step / 1000 };
   const { data, warnings = [] } = await api("query_range", params, { post: true });
   for (const text of warnings) warn(text);
 
@@ -107,9 +100,53 @@ export async function loadHistory(services, signalOf, { end, window, warn }) {
   const history = new Map();
   for (const { metric, values = [] } of data.result) {
     const member = batches[metric.batch].find(({ service }) => service.job === (metric.job ?? ""));
-    const points = Array(STEPS + 1).fill(NaN);
-    for (const [time, text] of values) points[Math.round((time * 1000 - start) / STEP_MS)] = numberOf(text);
+    const points = Array(HOUR_MS / step + 1).fill(NaN);
+    for (const [time, text] of values) points[Math.round((time * 1000 - start) / step)] = numberOf(text);
     if (member) history.set(member.service, points);
   }
   return history;
+}
+
+/**
+ * The current rate of each of a service's `doubts`.
+ * @param {Service[]} services
+ * @param {Parameters<typeof loadHistory>[2]} options
+ * @returns {Promise<Map<import("./recognition.js").Doubt, number>>}
+ */
+export async function loadDoubts(services, { windowOf, ...options }) {
+  const parts = services.flatMap((service) =>
+    service.doubts.map((doubt) => ({ doubt, service: { ...service, requests: doubt.counter }, window: windowOf(service) })),
+  );
+  const windows = new Map(parts.map(({ service, window }) => [service, window]));
+  const history = await loadHistory([...windows.keys()], SIGNALS.requests, {
+    ...options,
+    windowOf: (service) => String(windows.get(service)),
+    step: HOUR_MS,
+  });
+  return new Map(parts.map(({ doubt, service }) => [doubt, history.get(service)?.at(-1) ?? NaN]));
+}
+
+/**
+ * The time between the samples of each service in ms, if it has two. It is a minute for any time below two minutes.
+ * @param {Service[]} services
+ * @param {{end: number, warn: (text: string) => void}} options
+ * @returns {Promise<Map<Service, number>>}
+ */
+export async function loadIntervals(services, options) {
+  /** @type {(service: Service) => Signal} */
+  const timestamps = ({ counter }) => ({
+    metric: counter,
+    expression({ select, window }) {
+      const selector = select(counter, "", []);
+      // Instances are scraped at different moments, so only a single series shows the interval.
+      return `max by (job) (timestamp(${selector}) and topk by (job) (1, count_over_time(${selector}[${window}] @ end())))`;
+    },
+  });
+  const history = await loadHistory(services, timestamps, { ...options, windowOf: () => "1h", step: TIMESTAMP_STEP_MS });
+  return new Map(
+    [...history].flatMap(([service, points]) => {
+      const spacing = spacingOf(points);
+      return spacing ? [[service, spacing < 2 * TIMESTAMP_STEP_MS ? TIMESTAMP_STEP_MS : spacing]] : [];
+    }),
+  );
 }

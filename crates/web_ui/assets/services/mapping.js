@@ -4,8 +4,8 @@
 import { api, el, errorNote } from "../base.js";
 import { copyButton } from "../parts.js";
 import { labelName, quoted, selectorOf } from "../series.js";
+import { familyOf, INCIDENTAL_METRICS } from "./names.js";
 import { literal } from "./queries.js";
-import { familyOf, INCIDENTAL_METRICS } from "./recognition.js";
 
 /**
  * @typedef {import("../signals.js").Service} Service
@@ -99,7 +99,8 @@ async function loadSuggestion(job, service, end) {
 
   const counter = selectorOf(suggestion.requests ?? `${suggestion.duration}_count`, matcher);
   const series = await api("series", { "match[]": counter, limit: MAX_SERIES, ...within });
-  const errors = suggestErrorSelector(series.data) ?? (suggestion.errors && selectorOf(suggestion.errors));
+  const uncounted = service?.doubts.find((doubt) => doubt.counter.metric !== service.counter)?.counter.metric;
+  const errors = uncounted ?? suggestErrorSelector(series.data) ?? (suggestion.errors && selectorOf(suggestion.errors));
   return { ...suggestion, errors };
 }
 

@@ -42,8 +42,14 @@ export const jobScope = (job, window) => ({
   select: (metric, suffix, matchers) => selectorOf(metric + suffix, `job=${literal(job)}`, ...matchers),
 });
 
-/** @param {Counter} counter */
-export const matcherTexts = ({ matchers }) => matchers.map(({ name, op, value }) => labelName(name) + op + literal(value));
+/**
+ * The matchers of each selector of a counter.
+ * @param {Counter} counter
+ */
+export const matcherTexts = ({ matchers, alternatives = [] }) =>
+  [matchers, ...alternatives].map((selector) =>
+    selector.map(({ name, op, value }) => labelName(name) + op + literal(value)),
+  );
 
 /** @param {string[]} labels */
 const grouping = (labels = []) => (labels.length ? ` by (${labels.map(labelName).join(", ")}) ` : "");
@@ -66,19 +72,34 @@ const rateOf = (scope, metric, suffix, matchers = []) =>
  * @param {Scope} scope
  */
 export function eventRate(counter, scope) {
-  const rate = rateOf(scope, counter.metric, "", matcherTexts(counter));
+  const rate = matcherTexts(counter)
+    .map((matchers) => rateOf(scope, counter.metric, "", matchers))
+    .join(" or ");
   return `sum${grouping(scope.by)}(${counter.isNative ? `histogram_count(${rate})` : rate})`;
 }
 
 /**
- * Zero while there are requests but no series of errors yet, and empty without requests.
+ * Requests per second, but no fewer than the errors: beside a separate counter of errors, `requests` may count only
+ * successes, and then stops in a total outage.
+ * @param {Counter | null} errors
+ * @param {Counter} requests
+ * @param {Scope} scope
+ */
+export function totalRate(errors, requests, scope) {
+  const counted = eventRate(requests, scope);
+  if (!errors || errors.metric === requests.metric) return counted;
+  const failed = eventRate(errors, scope);
+  return `(${counted} >= ${failed} or ${failed} or ${counted})`;
+}
+
+/**
+ * Zero while there are requests but no series of errors yet, and empty with neither requests nor errors.
  * @param {Counter} errors
  * @param {Counter} requests
  * @param {Scope} scope
  */
 export function errorRatio(errors, requests, scope) {
-  const total = eventRate(requests, scope);
-  return `(${eventRate(errors, scope)} or 0 * ${total}) / (${total} > 0)`;
+  return `(${eventRate(errors, scope)} or 0 * ${eventRate(requests, scope)}) / (${totalRate(errors, requests, scope)} > 0)`;
 }
 
 /**

@@ -4,7 +4,8 @@
 import { api } from "../base.js";
 import { formatValue } from "../dashboard/units.js";
 import { findServices } from "../signals.js";
-import { currentWindow, loadHistory, SIGNALS } from "./history.js";
+import { loadDoubts, loadHistory, loadIntervals, SIGNALS } from "./history.js";
+import { currentWindow } from "./interval.js";
 import { headlineLatency, lastBound, oneOf, queryAt } from "./queries.js";
 
 /**
@@ -23,8 +24,10 @@ import { headlineLatency, lastBound, oneOf, queryAt } from "./queries.js";
  * @property {number[]} requests The last hour, oldest first; NaN where there is no value.
  * @property {number[]} errorRatio
  * @property {number[]} latency
+ * @property {string} uncounted The events that could make it unhealthy if they were counted as errors.
+ * @property {number} interval The time between its samples in ms.
  * @typedef {Facts & {state: keyof typeof STATES, level: Level, reason: string}} Row
- * @typedef {{rows: Row[], failures: string[], warnings: string[], window: string}} Overview
+ * @typedef {{rows: Row[], failures: string[], warnings: string[]}} Overview
  */
 
 /** Worst first. */
@@ -48,6 +51,8 @@ const STATES = /** @type {const} */ ({
 const FAILING_RATIO = 0.05;
 const DEGRADED_RATIO = 0.01;
 const DAY_MS = 864e5;
+/** How long an instant query finds a sample, by default. */
+const LOOKBACK_MS = 300e3;
 const NOT_AN_ALERT = '__name__!~"ALERTS|ALERTS_FOR_STATE"';
 
 /** @param {number[]} points */
@@ -78,10 +83,36 @@ export function alertLevel({ severity, priority }) {
 export const ratioOf = (errors, requests) => (errors > 0 ? Math.min(1, errors / (requests || 0)) : requests > 0 ? 0 : NaN);
 
 /**
+ * With uncounted errors, a ratio is only a lower bound, which is worth showing only if it is already too high.
+ * @param {number} ratio
+ * @param {boolean} isLowerBound
+ */
+export const shownRatio = (ratio, isLowerBound) => (isLowerBound && ratio < DEGRADED_RATIO ? NaN : ratio);
+
+/**
+ * Whether a service would be degraded or worse if the events of a doubt were errors.
+ * @param {{doubtful: number, errors: number, requests: number}} rates
+ * @param {boolean} isSeparate Another counter may count the same errors again.
+ */
+export const isSignificant = ({ doubtful, errors, requests }, isSeparate) =>
+  doubtful > 0 && ratioOf(doubtful + (isSeparate ? 0 : errors || 0), requests) >= DEGRADED_RATIO;
+
+/**
  * @param {Facts} facts
  * @returns {[keyof typeof STATES, string]} The state and its reason.
  */
-export function stateOf({ service, targets, hadTargets, isPresent, isIncomplete, alerts, requests, errorRatio, latency }) {
+export function stateOf({
+  service,
+  targets,
+  hadTargets,
+  isPresent,
+  isIncomplete,
+  alerts,
+  requests,
+  errorRatio,
+  latency,
+  uncounted,
+}) {
   const firing = (/** @type {Level} */ level) =>
     [...new Set(alerts.filter((labels) => alertLevel(labels) === level).map(({ alertname }) => alertname))].join(", ");
   const failed = `${formatValue(current(errorRatio), "percentunit")} of requests fail`;
@@ -102,6 +133,7 @@ export function stateOf({ service, targets, hadTargets, isPresent, isIncomplete,
   if (service.duration && current(latency) >= lastBound(service.duration)) {
     return ["slow", `${headlineLatency(service.duration).name} is beyond the last bucket`];
   }
+  if (uncounted) return ["errors unknown", `not counted: ${uncounted}`];
   if (current(requests) === 0) return ["no traffic", ""];
   return service.errors ? ["healthy", ""] : ["errors unknown", ""];
 }
@@ -120,6 +152,20 @@ function compareRows(a, b) {
     Number(a.isIsobar) - Number(b.isIsobar) ||
     a.job.localeCompare(b.job, undefined, { numeric: true })
   );
+}
+
+/**
+ * The query for the targets of jobs that are scraped too rarely for an instant query to always find `up`.
+ * @param {Map<Service, number>} intervals
+ */
+function rareTargetsQuery(intervals) {
+  const rare = [...intervals].filter(([, interval]) => interval >= LOOKBACK_MS);
+  return [...Map.groupBy(rare, ([, interval]) => interval)]
+    .map(([interval, same]) => {
+      const jobs = same.map(([{ job }]) => job);
+      return `count_values by (job) ("value", last_over_time(up{${oneOf("job", jobs)}}[${Math.ceil((1.5 * interval) / 1000)}s]))`;
+    })
+    .join(" or ");
 }
 
 /**
@@ -153,39 +199,54 @@ export async function loadOverview({ range, services: mappings, scrapeInterval =
   const servicesByJob = Map.groupBy(services, ({ job }) => job);
   const jobs = [...new Set([...listed, ...scraped.keys(), ...servicesByJob.keys()])];
   const others = jobs.filter((job) => !scraped.has(job) && !servicesByJob.has(job));
-  const window = currentWindow(scrapeInterval);
-  const [present, requests, errors, latency] = await Promise.all([
+  const intervals = await attempt(loadIntervals(services, { end: range.end, warn }), new Map());
+  const intervalOf = (/** @type {Service | undefined} */ service) => (service && intervals.get(service)) ?? scrapeInterval;
+  const options = { end: range.end, windowOf: (/** @type {Service} */ service) => currentWindow(intervalOf(service)), warn };
+  const rareQuery = rareTargetsQuery(intervals);
+  const [rareUp, doubts, present, requests, errors, latency] = await Promise.all([
+    rareQuery ? byJob(rareQuery) : undefined,
+    attempt(loadDoubts(services, options), undefined),
     // After a failure, `others` may be every job, and this query would read every series.
     others.length && !failures.size ? byJob(`group by (job) ({${oneOf("job", others)}, ${NOT_AN_ALERT}})`) : undefined,
     ...[SIGNALS.requests, SIGNALS.errors, SIGNALS.latency].map((signal) =>
-      attempt(loadHistory(services, signal, { end: range.end, window, warn }), undefined),
+      attempt(loadHistory(services, signal, options), undefined),
     ),
   ]);
 
   /** @type {(job: string, service: Service | undefined) => Row} */
   const rowOf = (job, service) => {
+    const targets = up.get(job) ?? rareUp?.get(job);
     const count = (/** @type {(value: string) => boolean} */ isCounted) =>
-      (up.get(job) ?? []).reduce((sum, { metric, value }) => sum + (isCounted(metric.value) ? value : 0), 0);
+      (targets ?? []).reduce((sum, { metric, value }) => sum + (isCounted(metric.value) ? value : 0), 0);
     const rates = (service && requests?.get(service)) ?? [];
     const failed = service && errors?.get(service);
+    const uncounted = (service?.doubts ?? []).filter((doubt) =>
+      isSignificant(
+        { doubtful: doubts?.get(doubt) ?? NaN, errors: current(failed ?? []), requests: current(rates) },
+        doubt.counter.metric !== service?.counter,
+      ),
+    );
+    const ratios = service?.errors && errors ? rates.map((rate, step) => ratioOf(failed?.[step] ?? NaN, rate)) : [];
     /** @type {Facts} */
     const facts = {
       job,
       service,
-      targets: up.has(job) ? { up: count((value) => value === "1"), total: count(() => true) } : undefined,
+      targets: targets && { up: count((value) => value === "1"), total: count(() => true) },
       hadTargets: scraped.has(job),
       isPresent: present?.has(job) ?? false,
       isIsobar: own.has(job),
       isIncomplete: failures.size > 0,
       alerts: (alerts?.get(job) ?? []).map(({ metric }) => metric),
       requests: rates,
-      errorRatio: service?.errors && errors ? rates.map((rate, step) => ratioOf(failed?.[step] ?? NaN, rate)) : [],
+      errorRatio: ratios.map((ratio) => shownRatio(ratio, uncounted.length > 0)),
       latency: (service && latency?.get(service)) ?? [],
+      uncounted: uncounted.map(({ description }) => description).join("; "),
+      interval: intervalOf(service),
     };
     const [state, reason] = stateOf(facts);
     return { ...facts, state, reason, level: STATES[state] };
   };
 
   const rows = jobs.flatMap((job) => (servicesByJob.get(job) ?? [undefined]).map((service) => rowOf(job, service)));
-  return { rows: rows.sort(compareRows), failures: [...failures], warnings: [...warnings], window };
+  return { rows: rows.sort(compareRows), failures: [...failures], warnings: [...warnings] };
 }

@@ -19,8 +19,10 @@ function alertLinks({ job, service, hadTargets }) {
     duration && duration.kind !== "mean" && ["latency", "Latency"],
     (service?.errors || duration?.kind === "classic") && ["slo", "SLO"],
   ].filter((template) => Array.isArray(template));
+  /** @type {Record<string, string>} */
+  const subject = service && !service.isOnlyService ? { job, counter: service.counter } : { job };
   const links = templates.map(([template, title]) =>
-    el("a", { class: "button-link", href: `new-alert?${new URLSearchParams({ template, job })}` }, title),
+    el("a", { class: "button-link", href: `new-alert?${new URLSearchParams({ template, ...subject })}` }, title),
   );
   return links.length > 0 && el("div", { class: "alert-links" }, el("span", { class: "soft" }, "New alert"), links);
 }
@@ -29,9 +31,16 @@ function alertLinks({ job, service, hadTargets }) {
 function sources({ job, service, targets, alerts }) {
   const link = (/** @type {string} */ page, /** @type {Record<string, string>} */ params, /** @type {string} */ text) =>
     el("a", { href: `${page}?${new URLSearchParams(params)}` }, text);
+  const errors = service?.errors;
   const metrics = [
     ["requests", service?.counter],
-    ["errors", service?.errors && selectorOf(service.errors.metric, ...matcherTexts(service.errors))],
+    [
+      "errors",
+      errors &&
+        matcherTexts(errors)
+          .map((matchers) => selectorOf(errors.metric, ...matchers))
+          .join(" or "),
+    ],
     ["latency", service?.duration?.metric],
   ].filter(([, metric]) => metric);
   return el(

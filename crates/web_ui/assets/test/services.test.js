@@ -4,17 +4,19 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { batchesOf, SIGNALS } from "../services/history.js";
+import { currentWindow, spacingOf } from "../services/interval.js";
 import { mappingYaml, suggestErrorSelector, suggestMetrics } from "../services/mapping.js";
-import { jobScope, literal, quantileOf, rateWithin } from "../services/queries.js";
+import { errorRatio, jobScope, literal, quantileOf, rateWithin } from "../services/queries.js";
 import { recognise } from "../services/recognition.js";
-import { ratioOf, stateOf } from "../services/state.js";
+import { isSignificant, ratioOf, shownRatio, stateOf } from "../services/state.js";
 
 /** Each series is a name, or a name and its labels. */
-function servicesOf(series, mappings = []) {
+function servicesOf(series, mappings = [], instancesOf = undefined) {
   const labelSets = series.map((one) => [one].flat()).map(([name, labels]) => ({ __name__: name, job: "a", ...labels }));
   return recognise(
     Map.groupBy(labelSets, (labels) => labels.__name__),
     mappings,
+    instancesOf,
   );
 }
 const histogram = (name) => [`${name}_bucket`, `${name}_count`];
@@ -57,11 +59,86 @@ test("FastAPI's fine histogram is preferred, and the coarse one serves for route
   assert.equal(service.routeDuration.metric, "http_request_duration_seconds");
 });
 
-test("a status label counts only if its values are understood", () => {
-  const errorsOf = (...values) => servicesOf(values.map((status) => ["x_requests_total", { status }]))[0].errors;
-  assert.equal(errorsOf("2xx").matchers[0].value, "5..");
-  assert.equal(errorsOf("success").matchers[0].op, "!~");
-  assert.equal(errorsOf("success", "throttled"), null);
+test("outgoing calls are not the requests of a service", () => {
+  for (const prefix of ["client", "outbound"]) {
+    assert.deepEqual(namesOf([`${prefix}_http_requests_total`, "shop_requests_total"]), [
+      ["shop_requests_total", undefined, undefined],
+    ]);
+  }
+});
+
+test("a name with a prefix hides neither another prefix nor a plain name", () => {
+  const names = ["bank_http_requests_total", "web_http_requests_total", "shop_requests_total"];
+  assert.deepEqual(
+    servicesOf(names).map(({ counter }) => counter),
+    names,
+  );
+});
+
+test("a library is one service, also with a namespace", () => {
+  const django = ["responses_total_by_status_total", "responses_total_by_status_view_method_total", "ajax_requests_total"];
+  assert.deepEqual(namesOf(django.map((name) => `my_shop_django_http_${name}`)), [
+    ["my_shop_django_http_responses_total_by_status_view_method_total", undefined, undefined],
+  ]);
+  assert.equal(servicesOf(["flask_http_request_total", ...histogram("flask_http_request_duration_seconds")]).length, 1);
+});
+
+test("a second convention is a service only if some instance has no other", () => {
+  const [django, fastapi, plain] = [
+    "django_http_responses_total_by_status_total",
+    "http_requests_total",
+    "x_requests_total",
+  ];
+  const countersOf = (instances) =>
+    servicesOf(Object.keys(instances), [], (name) => instances[name]).map(({ counter }) => counter);
+  assert.deepEqual(countersOf({ [django]: ["a", "b"], [fastapi]: ["a"], [plain]: ["b"] }), [django]);
+  assert.deepEqual(countersOf({ [django]: ["a"], [fastapi]: ["b"], [plain]: ["b"] }), [django, fastapi]);
+  assert.deepEqual(countersOf({ [django]: ["a"], [plain]: ["a", "c"] }), [django, plain]);
+});
+
+test("an error counter that is not used is a doubt", () => {
+  const doubtsOf = (...series) => servicesOf(series)[0].doubts.map(({ counter }) => counter.metric);
+  const requests = ["shop_requests_total", { status: "200" }];
+  assert.deepEqual(doubtsOf(requests, "shop_errors_total", "db_errors_total"), ["shop_errors_total"]);
+  assert.deepEqual(doubtsOf("shop_requests_total", "shop_errors_total", "shop_failures_total"), ["shop_failures_total"]);
+  assert.deepEqual(doubtsOf(requests), []);
+});
+
+test("a doubt matters only if it could make the service degraded", () => {
+  assert.ok(isSignificant({ doubtful: 9, errors: NaN, requests: 1 }, true));
+  assert.ok(isSignificant({ doubtful: 1, errors: NaN, requests: 0 }, true));
+  assert.ok(isSignificant({ doubtful: 6, errors: 6, requests: 1000 }, false));
+  assert.ok(!isSignificant({ doubtful: 6, errors: 6, requests: 1000 }, true));
+  assert.ok(!isSignificant({ doubtful: NaN, errors: 1, requests: 1 }, false));
+  assert.deepEqual([shownRatio(0, true), shownRatio(0.9, true), shownRatio(0, false)], [NaN, 0.9, 0]);
+});
+
+test("the total of a ratio includes the errors of a separate counter", () => {
+  const [scope, requests] = [jobScope("a", "5m"), { metric: "r", matchers: [] }];
+  const [r, e, failed] = ['r{job="a"}', 'e{job="a"}', 'r{job="a", code="500"}'].map(
+    (selector) => `sum(rate(${selector}[5m]))`,
+  );
+  assert.equal(
+    errorRatio({ metric: "e", matchers: [] }, requests, scope),
+    `(${e} or 0 * ${r}) / ((${r} >= ${e} or ${e} or ${r}) > 0)`,
+  );
+  const errors = { metric: "r", matchers: [{ name: "code", op: "=", value: "500" }] };
+  assert.equal(errorRatio(errors, requests, scope), `(${failed} or 0 * ${r}) / (${r} > 0)`);
+});
+
+test("the interval of a series ignores repeated timestamps, gaps and its distant past", () => {
+  assert.equal(spacingOf([NaN, 0, 0, 180.01, 180.01, 360, 1800, 1980]), 180e3);
+  assert.equal(spacingOf([...Array(30).keys(), 329, 629, 929, 1229]), 300e3);
+  assert.equal(spacingOf([5, 5, NaN]), NaN);
+  assert.deepEqual([15e3, 180e3].map(currentWindow), ["5m", "12m"]);
+});
+
+test("services with different windows do not share an expression", () => {
+  const member = (job, window) => {
+    const service = { job, requests: { metric: "x", matchers: [] } };
+    return { service, signal: SIGNALS.requests(service), window };
+  };
+  assert.equal(batchesOf([member("a", "5m"), member("b", "12m"), member("c", "5m")]).length, 2);
 });
 
 test("a configured selector that cannot match leaves errors unknown", () => {
@@ -130,6 +207,9 @@ test("missing data is never healthy", () => {
     [{ requests: [1, NaN] }, "no data"],
     [{ requests: [] }, "no rate yet"],
     [{ service: {} }, "errors unknown"],
+    [{ uncounted: "errors_total" }, "errors unknown"],
+    [{ uncounted: "errors_total", requests: [0] }, "errors unknown"],
+    [{ uncounted: "errors_total", errorRatio: [0.9] }, "failing"],
     [{ service: undefined }, "not recognised"],
     [{ isIncomplete: true }, "unknown"],
     [{ isIncomplete: true, errorRatio: [0.5] }, "failing"],
