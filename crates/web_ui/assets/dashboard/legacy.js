@@ -138,9 +138,11 @@ function withFieldOptions({ options: { fieldOptions, ...options } }) {
 
 /** A panel in the current model. */
 export function currentPanel(panel) {
+  // Grafana may save a panel under its new type before it has converted the options.
+  const isPending = panel.autoMigrateFrom && !Object.keys(panel.fieldConfig?.defaults?.custom ?? {}).length && !panel.options?.reduceOptions;
   const convert = {
     graph, singlestat, "grafana-singlestat-panel": singlestat, "grafana-piechart-panel": pie, "table-old": table, table: panel.styles && !panel.fieldConfig?.defaults?.custom && table,
-  }[panel.type] || (panel.options?.fieldOptions && !panel.options.reduceOptions && withFieldOptions);
+  }[isPending ? panel.autoMigrateFrom : panel.type] || (panel.options?.fieldOptions && !panel.options.reduceOptions && withFieldOptions);
   if (convert) {
     const converted = convert(panel);
     return { ...panel, ...converted, unsupported: panel.unsupported || converted.unsupported, ignored: [...(panel.ignored ?? []), ...(converted.ignored ?? [])] };

@@ -13,7 +13,7 @@ const REDUCE = "reduceOptions.calcs reduceOptions.fields reduceOptions.values re
 const PANEL = {
   applied: `type title subtitle description id gridPos span height links repeat repeatDirection maxPerRow datasource targets
     interval maxDataPoints timeFrom timeShift transformations options fieldConfig.defaults fieldConfig.overrides
-    libraryPanel stepsFromEnd ignored unsupported`,
+    autoMigrateFrom libraryPanel stepsFromEnd ignored unsupported`,
   cosmetic: `transparent pluginVersion hideTimeOverride cacheTimeout queryCachingTTL editable error isNew minSpan key
     scopedVars repeatIteration repeatedByRow alert collapsed panels uid x y w h`,
 };
@@ -93,7 +93,7 @@ const TARGET = {
   cosmetic: `editorMode disableTextWrap fullMetaSearch includeNullMetadata useBackend key legendLink metric step intervalMs
     maxDataPoints utcOffsetSec requestId queryType calculatedInterval datasourceErrors errors prometheusLink target
     refID logBase alias maxLines dsType groupBy measurement policy resultFormat select tags orderByTime
-    mode bucketAggs metrics timeField`,
+    mode bucketAggs metrics timeField application functions group host item options`,
 };
 
 /** The paths below `options`, by transformation. @type {Record<string, Options>} */

@@ -61,7 +61,8 @@ const CALCULATIONS = {
   distinctCount: ["Distinct Count", (values) => new Set(values).size],
   range: ["Range", (values) => max(values) - min(values)],
   diff: ["Difference", (values) => values.at(-1) - values[0]],
-  delta: ["Delta", (values) => sum(values.slice(1).map((value, at) => (value < values[at] ? value : value - values[at])))],
+  // Grafana counts neither a fall nor the step after it.
+  delta: ["Delta", (values) => sum(differences(values).filter((step, at, steps) => step > 0 && !(steps[at - 1] < 0)))],
 };
 
 const ALIASES = new Map(Object.entries({ avg: "mean", current: "lastNotNull", total: "sum" }));

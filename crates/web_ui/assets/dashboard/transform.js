@@ -14,10 +14,10 @@ const withFields = (frames) => frames.filter((frame) => frame.length);
 const typeOf = (values) => (typeof values.find(isPresent) === "string" ? "string" : "number");
 const own = (object, key) => (Object.hasOwn(object ?? {}, key) ? object[key] : undefined);
 
-/** Repeated names get a number: `Time 1`, `Time 2`. */
+/** Repeated names get a number: `Time 1`, `Time 2`. Those of series stay, so that overrides still find them. */
 function numbered(frame) {
-  const namesakes = Map.groupBy(frame, ({ name }) => name);
-  return frame.map((field) => (namesakes.get(field.name).length > 1 ? renamed(field, `${field.name} ${namesakes.get(field.name).indexOf(field) + 1}`) : field));
+  const namesakes = Map.groupBy(frame.filter(({ labels }) => !labels), ({ name }) => name);
+  return frame.map((field) => (!field.labels && namesakes.get(field.name).length > 1 ? renamed(field, `${field.name} ${namesakes.get(field.name).indexOf(field) + 1}`) : field));
 }
 
 /**
@@ -122,7 +122,7 @@ function calculateField(all, options) {
     // An operand is missing, for example because its query has no result.
     if (!valueOf) return options.replaceFields ? [] : frame;
     const kept = frame.filter(({ type }) => !options.replaceFields || (type === "time" && options.timeSeries !== false));
-    return [...kept, { name: options.alias || name, originalName: name, type: "number", refId: frame[0].refId, values: rowsOf(frame).map(valueOf) }];
+    return [...kept, { name: options.alias || name, type: "number", refId: frame[0].refId, values: rowsOf(frame).map(valueOf) }];
   });
 }
 

@@ -326,3 +326,18 @@ test("the singlestat has its text for null, and variables in its postfix", () =>
   });
   assert.equal(text, "0 per day");
 });
+
+test("an override finds a calculated field by its alias after it is renamed", () => {
+  const frames = transformer([
+    { id: "calculateField", options: { alias: "sum", replaceFields: true } },
+    { id: "organize", options: { renameByName: { sum: "Memory" } } },
+  ])([series("a", [1])]);
+  const [{ name, config }] = configure({ overrides: [override("byName", "sum", "unit", "bytes")] }, ...frames).fields;
+  assert.deepEqual([name, config.unit], ["Memory", "bytes"]);
+});
+
+test("a graph that is saved as a time series keeps its unit", () => {
+  const panel = currentPanel({ type: "timeseries", autoMigrateFrom: "graph", yaxes: [{ format: "bytes" }] });
+  assert.equal(configurePanel(panel, series("a", [1])).fields[0].config.unit, "bytes");
+  assert.deepEqual(unknownOptions(panel), []);
+});

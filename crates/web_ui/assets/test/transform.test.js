@@ -195,8 +195,9 @@ test("calculations skip gaps, except first, last and countAll", () => {
   assert.equal(reduce([null, null], "count"), 0);
 });
 
-test("the delta calculation accounts for counter resets", () => {
-  assert.equal(reduce([4, 10, 1, 5], "delta"), 11);
+test("the delta calculation skips a fall and the step after it", () => {
+  assert.equal(reduce([4, 10, 1, 5, 7], "delta"), 8);
+  assert.equal(reduce([100, 99, 98], "delta"), 0);
 });
 
 test("limit keeps the first rows, or the last ones if it is negative", () => {
@@ -303,4 +304,9 @@ test("an outer join pairs the rows of frames with the same keys, in their order"
     table({ zone, pods: [4, 5, 6] }),
   );
   assertFrames(frames, { zone, cpu: [3, 2, 1], pods: [4, 5, 6] });
+});
+
+test("a join keeps the names of series that have the same legend", () => {
+  const frames = ["a", "b"].map((pod) => series("Uptime", { pod }, [1], [60]));
+  assert.deepEqual(fieldNames(apply("joinByField", {}, ...frames)), ["Time", "Uptime", "Uptime"]);
 });
