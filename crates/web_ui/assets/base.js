@@ -41,6 +41,9 @@ const lacking = new Map();
 /** The regions of this node, on pages that list all of them. */
 export const regions = { names: [], missing: () => [...new Set([...lacking.values()].flat())], changed() {} };
 
+/** With `isLocal`, the page's queries and label lookups read only this cluster, unless they pass their own `own`. */
+export const queryScope = { isLocal: false };
+
 /** Parameters as a form; lists give their name several times, what is empty is left out. */
 function formOf(params) {
   const form = new URLSearchParams();
@@ -72,7 +75,8 @@ async function request(url, how, again = !how.method) {
 const addressOf = (path, form) => path + (form.size ? "?" + form : "");
 
 function ask(path, params, { signal, post, method, headers }) {
-  const form = formOf(params);
+  const own = (queryScope.isLocal && /^(query|query_range|label\/.*)$/.test(path)) || undefined;
+  const form = formOf({ own, ...params });
   if (post) return request("api/v1/" + path, { signal, headers, method: "POST", body: form }, true);
   return request(addressOf("api/v1/" + path, form), { signal, method });
 }

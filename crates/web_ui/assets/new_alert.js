@@ -1,12 +1,15 @@
 // @ts-check
 // The page at `new-alert`: builds an alert or an SLO from a template, and previews it on stored samples. Its state is in the URL.
 
-import { api, el, errorNote, note, when } from "./base.js";
+import { api, el, errorNote, note, queryScope, when } from "./base.js";
 import { draftAlert, draftSlo, Form } from "./new_alert/form.js";
-import { historyChart, loadHistory, suggestThreshold } from "./new_alert/history_chart.js";
+import { beforeFirstValue, historyChart, loadHistory, suggestThreshold } from "./new_alert/history_chart.js";
+import { jobStartWithin } from "./new_alert/job_start.js";
+import { evaluatesRules, otherRegionProblem } from "./new_alert/locality.js";
 import { alertList, loadPreview, verdictOf } from "./new_alert/preview.js";
 import { TEMPLATES } from "./new_alert/templates.js";
 import { quoted } from "./series.js";
+import { scrapeIntervalOf } from "./services/interval.js";
 import { findServices } from "./signals.js";
 import { parseDuration } from "./time.js";
 import { loadUser } from "./user.js";
@@ -34,7 +37,8 @@ async function loadChoices() {
     const { data } = await api("label/__name__/values", { ...recent, "match[]": job && `{job=${quoted(job)}}` });
     return data;
   }
-  return { jobs: jobs.data, services: await findServices({ range: { end }, services: settings.data.services }), metricsOf };
+  const services = await findServices({ range: { end }, services: settings.data.services });
+  return { jobs: jobs.data, services, metricsOf, intervalOf: scrapeIntervalOf };
 }
 
 /**
@@ -54,10 +58,11 @@ function templateTabs(current, params) {
 }
 
 /**
- * Returns a time shortly before the first value, or before the end of the range if there is none.
- * @param {import("./new_alert/history_chart.js").History} past
+ * The series that a draft is about or, if its job lacks the metrics for one, those of the job.
+ * @param {import("./new_alert/form.js").Draft | Error} draft
+ * @param {string} job
  */
-const beforeFirstValue = ({ lines, range, step }) => Math.min(...lines.map(({ points }) => points[0][0]), range.end) - step;
+const seriesOf = (draft, job) => (draft instanceof Error ? job && `{job=${quoted(job)}}` : draft.series);
 
 /**
  * Loads the history and the preview of a draft, and returns a function that draws them.
@@ -67,13 +72,11 @@ const beforeFirstValue = ({ lines, range, step }) => Math.min(...lines.map(({ po
  * @param {AbortSignal} signal
  */
 async function loadResult(draft, chosen, period, signal) {
-  // An alert about missing samples would have fired for all the time before its job existed.
-  const presence = draft.presence ? await loadHistory(draft.presence, ">", chosen, signal) : null;
-  const range = { ...chosen, start: Math.max(chosen.start, presence?.lines.length ? beforeFirstValue(presence) : 0) };
+  const range = { ...chosen, start: draft.presence ? await jobStartWithin(draft.presence, chosen, signal) : chosen.start };
   const isNewJob = range.start > chosen.start;
 
   const load = (/** @type {typeof range} */ within) => loadHistory(draft.signal, draft.condition.comparison, within, signal);
-  const [whole, preview] = await Promise.all([load(range), loadPreview(draft.rules, range, isNewJob, signal)]);
+  const [whole, preview] = await Promise.all([load(range), loadPreview(draft, range, isNewJob, signal)]);
   // A new installation has too few points at the step of the whole range.
   const first = beforeFirstValue(whole);
   const past = range.end - first < (range.end - range.start) / 4 ? await load({ start: first, end: range.end }) : whole;
@@ -92,6 +95,12 @@ async function loadResult(draft, chosen, period, signal) {
 
 /** @param {HTMLElement} main */
 export async function newAlertPage(main) {
+  if (!(await evaluatesRules())) {
+    const text = "This process evaluates no rules. Open this page on a node of the cluster that stores the job's samples.";
+    return main.replaceChildren(note("info", text));
+  }
+  const hasRegions = (await api("federation/regions")).data.length > 0;
+  queryScope.isLocal = hasRegions;
   const choices = await loadChoices();
   const tabs = el("div", { class: "templates" });
   const fields = el("div", { class: "card alert-form", onchange: changeField });
@@ -127,11 +136,16 @@ export async function newAlertPage(main) {
     if (template !== SLO && !Object.hasOwn(TEMPLATES, template)) throw new Error(`There is no template “${template}”.`);
 
     const form = new Form(params);
-    const drafting = (async () => (template === SLO ? draftSlo(form, choices) : draftAlert(form, template, choices)))();
+    const drafting = template === SLO ? draftSlo(form, choices) : draftAlert(form, template, choices);
     const draft = await drafting.catch((/** @type {Error} */ error) => error);
     const period = form.select("history", "Test on", [...PERIODS]);
     if (signal.aborted) return;
     showFields(form);
+    const job = form.chosen.get("job") ?? "";
+    const series = hasRegions && seriesOf(draft, job);
+    const problem = series && (await otherRegionProblem(series, job, signal));
+    if (signal.aborted) return;
+    if (problem) return result.replaceChildren(note("warn", problem));
     if (draft instanceof Error) {
       return result.replaceChildren("type" in draft ? errorNote(draft) : note("warn", draft.message));
     }
@@ -167,6 +181,7 @@ export async function newAlertPage(main) {
     if (!signal.aborted) result.ariaBusy = null;
   }
 
-  main.replaceChildren(tabs, fields, result, save);
+  const scope = hasRegions ? el("p", { class: "hint" }, "The alert reads only this cluster, not the other regions.") : "";
+  main.replaceChildren(tabs, fields, scope, result, save);
   await update();
 }

@@ -34,7 +34,7 @@ export async function routingPage(main) {
   };
   const draw = ({ root, isValid, external }) => el("div", {}, externalNote(external),
     !isValid && note("warn", "Write labels as name=value, separated by commas."),
-    root?.receiver ? [receiversOf(root).length > 0 && note("info", `Receivers: ${receiversOf(root).join(", ")}`), card("Routing tree", el("ul", { class: "routes" }, routeNode(root)))]
+    root?.isHidden ? card("Routing tree", empty("The operator's routes apply. They are hidden from your tenant.")) : root?.receiver ? [receiversOf(root).length > 0 && note("info", `Receivers: ${receiversOf(root).join(", ")}`), card("Routing tree", el("ul", { class: "routes" }, routeNode(root)))]
       : card("Routing tree", empty(root ? "There are no routes: no Alertmanager configuration is loaded." : "This process sends no notifications. Open this page in a region.")));
   const box = el("div");
   main.replaceChildren(el("div", { class: "controls" }, input), box);

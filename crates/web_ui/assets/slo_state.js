@@ -4,6 +4,7 @@
 
 import { alertmanager, api } from "./base.js";
 import { externalAlertmanagers } from "./external.js";
+import { routeAlert } from "./routes.js";
 import { numberOf, quoted } from "./series.js";
 
 /**
@@ -48,48 +49,36 @@ const QUERIES = {
 
 /** @type {State[]} Worst first. */
 const STATES = ["invalid", "no data", "budget spent", "no budget yet", "within budget", "no traffic"];
-const ROUTES_CACHED_MS = 60e3;
+const ANONYMOUS = "anonymous";
 
-/** @type {Map<string, {time: number, receivers: Promise<string[]>}>} */
-const routeCache = new Map();
+/** @type {Promise<string> | undefined} */
+let ownTenant;
 
 /** @param {Sample} sample */
 const sloKey = ({ metric }) => `${metric.sloth_id} ${metric.__region__}`;
 
-/**
- * @param {{matched: boolean, receiver: string, routes: any[]}} route
- * @returns {string[]}
- */
-const matchedReceivers = (route) => [...(route.matched ? [route.receiver] : []), ...route.routes.flatMap(matchedReceivers)];
-
-/**
- * The receivers that the routes of this cluster select for an alert.
- * @param {Labels} labels
- */
-export function routeAlert(labels) {
-  const pairs = Object.entries(labels).map(([name, value]) => `${name}=${value}`);
-  const cached = routeCache.get(pairs.join());
-  if (cached && Date.now() - cached.time < ROUTES_CACHED_MS) return cached.receivers;
-
-  const receivers = api("routes", { "label[]": pairs }).then(({ data }) => (data?.receiver ? matchedReceivers(data) : []));
-  routeCache.set(pairs.join(), { time: Date.now(), receivers });
-  receivers.catch(() => routeCache.delete(pairs.join()));
-  return receivers;
+/** The tenant whose rules the user sees. */
+function loadTenant() {
+  ownTenant ??= api("status/limits").then(({ data }) => data.tenant);
+  ownTenant.catch(() => (ownTenant = undefined));
+  return ownTenant;
 }
 
 /**
  * The labels that an alert of `rule` would have.
  * @param {Rule} rule
  * @param {Labels} series
- * @param {Labels} externalLabels
+ * @param {Pick<Alerting, "externalLabels" | "tenant">} alerting
  * @returns {Labels}
  */
-function predictLabels(rule, series, externalLabels) {
+function predictLabels(rule, series, { externalLabels, tenant }) {
   const labels = { ...(rule.labels.__scope__ ? {} : externalLabels), ...series };
   for (const [name, text] of Object.entries(rule.labels)) {
     labels[name] = text.replace(/\{\{\s*\$labels\.(\w+)\s*\}\}/g, (_, source) => series[source] ?? "");
   }
   labels.alertname = rule.name;
+  // The server sets this label, which also selects the routing tree.
+  if (tenant !== ANONYMOUS) labels.tenant = tenant;
   return Object.fromEntries(Object.entries(labels).filter(([name]) => !name.startsWith("__")));
 }
 
@@ -139,25 +128,30 @@ function groupsOf(labels, ofSlo) {
   return (distinct.size ? [...distinct.values()] : [{}]).map((group) => ({ ...group, ...region }));
 }
 
-/** @typedef {{rules: Rule[], sent: SentAlert[], externalLabels: Labels, isExternal: boolean, error?: string}} Alerting */
+/**
+ * @typedef {{rules: Rule[], sent: SentAlert[], externalLabels: Labels, tenant: string, isExternal: boolean, error?: string}} Alerting
+ */
 
 /** @returns {Promise<Alerting>} The budgets are shown even if this fails. */
 async function loadAlerting() {
   try {
-    const [rules, sent, settings, external] = await Promise.all([
+    const [rules, sent, settings, external, tenant] = await Promise.all([
       api("rules", { type: "alert", "match[]": '{sloth_severity!=""}', exclude_alerts: true }),
       alertmanager("alerts", { params: { filter: 'sloth_id=~".+"' } }),
       api("status/ui"),
       externalAlertmanagers(),
+      loadTenant(),
     ]);
     return {
       rules: rules.data.groups.flatMap((/** @type {{rules: Rule[]}} */ group) => group.rules),
       sent,
       externalLabels: settings.data.externalLabels ?? {},
+      tenant,
       isExternal: external.length > 0,
     };
   } catch (error) {
-    return { rules: [], sent: [], externalLabels: {}, isExternal: false, error: /** @type {Error} */ (error).message };
+    const { message } = /** @type {Error} */ (error);
+    return { rules: [], sent: [], externalLabels: {}, tenant: ANONYMOUS, isExternal: false, error: message };
   }
 }
 
@@ -170,9 +164,10 @@ async function loadAlerting() {
  * @param {Alerting} alerting
  * @returns {Promise<Alert[]>}
  */
-function alertsOf(labels, group, rules, firing, { sent, externalLabels, isExternal }) {
+function alertsOf(labels, group, rules, firing, alerting) {
+  const { sent, isExternal } = alerting;
   const keyOf = (/** @type {Labels} */ alert) => `${alert.alertname} ${alert.sloth_severity}`;
-  const defined = rules.map((rule) => predictLabels(rule, { ...labels, ...group }, externalLabels));
+  const defined = rules.map((rule) => predictLabels(rule, { ...labels, ...group }, alerting));
   const all = new Map([...firing.map(({ metric }) => metric), ...defined].map((alert) => [keyOf(alert), alert]));
 
   return Promise.all(
@@ -181,7 +176,8 @@ function alertsOf(labels, group, rules, firing, { sent, externalLabels, isExtern
         (one) => one.labels.sloth_id === labels.sloth_id && keyOf(one.labels) === key && appliesTo(one.labels, group),
       );
       let receivers = actual?.receivers.map(({ name }) => name).filter(Boolean);
-      if (!receivers && defined.includes(alert)) receivers = await routeAlert(alert);
+      // A sent alert has no receivers for a tenant from which they are hidden.
+      if (!receivers?.length && defined.includes(alert)) receivers = await routeAlert(alert);
       return {
         name: alert.alertname,
         severity: alert.sloth_severity,

@@ -2,25 +2,36 @@
 // The form of the alert editor. It turns the parameters of the URL into fields, and into the alert or SLO that they describe.
 
 import { el } from "../base.js";
-import { parseDuration } from "../time.js";
+import { currentWindow } from "../services/interval.js";
+import { formatDuration, parseDuration } from "../time.js";
+import { user } from "../user.js";
 import { alertName, ruleGroupYaml, sloFile, sloQueries } from "./files.js";
 import { NAMESPACE, sloFileCard, storeCard } from "./save.js";
-import { TEMPLATES } from "./templates.js";
+import { seriesOfSubject, TEMPLATES } from "./templates.js";
 
 /**
  * @typedef {import("../signals.js").Service} Service
- * @typedef {{jobs: string[], services: Service[], metricsOf: (job: string) => Promise<string[]>}} Choices
+ * @typedef {import("./series_probe.js").Rules} Rules
+ * @typedef {object} Choices
+ * @property {string[]} jobs
+ * @property {Service[]} services
+ * @property {(job: string) => Promise<string[]>} metricsOf
+ * @property {(job: string) => Promise<number>} intervalOf The time between a job's samples, in ms.
  * @typedef {object} Draft
  * @property {string} signal
+ * @property {string} series An expression with the labels of the signal, which has values also while that has none.
  * @property {string} [presence] For an alert that fires without samples: an expression that has values while there are some.
  * @property {{measure: string, unit: string, comparison: string, threshold: number}} condition
- * @property {{group?: string, namespace?: string, slo?: string}} rules The parameters of its preview.
+ * @property {Rules} rules
+ * @property {(expr: string) => Rules} [rulesThatFireFor] The same alert for each positive value of `expr`, without a delay.
  * @property {string[]} warnings
  * @property {() => Node} saveCard
  */
 
 const SEVERITIES = ["page", "critical", "warning", "info"];
 const NOT_GAUGE = /_(total|bucket|count|sum|created|info)$|^ALERTS/;
+/** The shortest window of the burn-rate alerts. */
+const SLO_WINDOW_MS = 300e3;
 
 /** Collects the fields of the form while their values are read. */
 export class Form {
@@ -29,6 +40,8 @@ export class Form {
     this.params = params;
     /** @type {HTMLElement[]} */
     this.fields = [];
+    /** @type {Map<string, string>} The value of each list. */
+    this.chosen = new Map();
   }
 
   /**
@@ -65,6 +78,7 @@ export class Form {
     const all = offered.some(([value]) => value === chosen) ? offered : [[chosen], ...offered];
     const options = all.map(([value, text = value]) => el("option", { value, selected: value === chosen }, text));
     this.fields.push(el("label", { class: name }, label, el("select", { name }, options)));
+    this.chosen.set(name, chosen);
     return chosen;
   }
 }
@@ -88,7 +102,7 @@ function chooseService(form, services) {
  * @param {Form} form
  * @param {import("./templates.js").Template} template
  * @param {Choices} choices
- * @returns {Promise<import("./templates.js").Subject>}
+ * @returns {Promise<Omit<import("./templates.js").Subject, "interval">>}
  */
 async function chooseSubject(form, { needs, likelyMetrics }, { jobs, services, metricsOf }) {
   const subject = { job: "", metric: "", expr: "" };
@@ -128,8 +142,8 @@ function parseNumber(text, what) {
 export async function draftAlert(form, templateId, choices) {
   const template = TEMPLATES[templateId];
   const { measure, unit, summary } = template;
-  const subject = await chooseSubject(form, template, choices);
-  const { job, service } = subject;
+  const chosen = await chooseSubject(form, template, choices);
+  const { job, service } = chosen;
   const comparison =
     template.needs === "expr"
       ? form.select("comparison", "Alert when", [
@@ -144,23 +158,30 @@ export async function draftAlert(form, templateId, choices) {
   const severity = form.text("severity", "Severity", "page", SEVERITIES);
   const name = form.text("name", "Name", alertName(job, template.name));
 
-  if (template.needs === "metric" && !subject.metric) throw new Error("Choose a metric.");
+  if (template.needs === "metric" && !chosen.metric) throw new Error("Choose a metric.");
   if (template.needs === "job" && !job) throw new Error("There are no targets yet.");
   if (!/^\d+[a-z]/.test(duration) || Number.isNaN(parseDuration(duration) ?? NaN)) {
     throw new Error(`“${duration}” is not a duration such as 5m.`);
   }
   const threshold = parseNumber(thresholdText, "threshold");
+  const subject = { ...chosen, interval: job || service ? await choices.intervalOf(job) : 0 };
   const signal = template.signal(subject);
-  const group = ruleGroupYaml({ name, signal, comparison, threshold, duration, severity, job, summary });
+  const settings = { name, signal, comparison, threshold, duration, severity, job, summary };
+  const group = ruleGroupYaml(settings);
 
   const lastBucket = Number(service?.buckets.at(-1)) / (service?.unit === "ms" ? 1000 : 1);
   const isUnreachable = templateId === "latency" && threshold >= lastBucket;
   return {
     signal,
+    series: seriesOfSubject(template, subject),
     presence: template.presence?.(subject),
     condition: { measure, unit, comparison, threshold },
     needsThreshold: !thresholdText,
     rules: { group, namespace: NAMESPACE },
+    rulesThatFireFor: (expr) => ({
+      group: ruleGroupYaml({ ...settings, signal: expr, comparison: ">", threshold: 0, duration: "0s" }),
+      namespace: NAMESPACE,
+    }),
     warnings: isUnreachable
       ? [`This alert can never fire: the histogram ends at ${lastBucket} s. Choose a lower threshold, or add buckets.`]
       : [],
@@ -169,12 +190,35 @@ export async function draftAlert(form, templateId, choices) {
 }
 
 /**
+ * What keeps an SLO's file from working as previewed.
+ * @param {number} interval The time between the samples of its job, in ms.
+ */
+export function sloWarnings(interval) {
+  const warnings = [];
+  if (2 * interval > SLO_WINDOW_MS) {
+    warnings.push(
+      `This job has a sample every ${formatDuration(interval)}, too few for the SLO's window of five minutes, ` +
+        "so its alerts can be late or missing. Scrape it more often, or add an Error rate alert.",
+    );
+  }
+  // The server does not reveal the default tenant to such a user.
+  const tenants = user.roles?.read;
+  if (tenants) {
+    warnings.push(
+      `SLO files read only the default tenant. Unless that is ${tenants.join(" or ")}, ` +
+        "this file will not see your service: store an Error rate or Latency alert instead.",
+    );
+  }
+  return warnings;
+}
+
+/**
  * Adds the fields of an SLO to `form`. Throws, after adding all of them, if the choices are incomplete.
  * @param {Form} form
  * @param {Choices} choices
- * @returns {Draft}
+ * @returns {Promise<Draft>}
  */
-export function draftSlo(form, { services }) {
+export async function draftSlo(form, { services, intervalOf }) {
   const { service } = chooseService(form, services);
   const fast = (service?.buckets ?? []).map((le) => [le, `take at most ${Number(le)} ${service.unit}`]);
   const le = form.select("le", "Good requests", [["", "have no error"], ...fast]);
@@ -189,13 +233,15 @@ export function draftSlo(form, { services }) {
   if (!(objective > 1 && objective < 100)) throw new Error("The objective is a percentage below 100, such as 99.9.");
   if (!/^\d+d$/.test(period)) throw new Error("Choose a period.");
   const file = sloFile({ service, le, objective, period, severity });
-  const { errors, total } = sloQueries({ service, le }, "5m");
+  const interval = await intervalOf(service.job);
+  const { errors, total } = sloQueries({ service, le }, currentWindow(interval));
   return {
     signal: `100 * ((${errors}) or 0 * ${total}) / (${total} > 0)`,
+    series: total,
     presence: total,
     condition: { measure: le ? "Slow requests" : "Failed requests", unit: "%", comparison: ">", threshold: 100 - objective },
     rules: { slo: file.text },
-    warnings: [],
+    warnings: sloWarnings(interval),
     saveCard: () => sloFileCard(file),
   };
 }

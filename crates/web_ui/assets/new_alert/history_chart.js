@@ -47,6 +47,13 @@ export async function loadHistory(signal, comparison, range, abort) {
 }
 
 /**
+ * Returns a time shortly before the first value, or before the end of the range if there is none.
+ * @param {History} history
+ */
+export const beforeFirstValue = ({ lines, range, step }) =>
+  Math.min(...lines.map(({ points }) => points[0][0]), range.end) - step;
+
+/**
  * A threshold that the values have rarely crossed.
  * @param {History} history
  * @param {string} comparison

@@ -3,56 +3,59 @@
 
 import { roughly } from "../alert.js";
 import { api, el, note } from "../base.js";
-import { externalAlertmanagers } from "../external.js";
 import { cell, counted, pill, table } from "../parts.js";
 import { badges } from "../series.js";
-import { routeAlert } from "../slo_state.js";
 import { formatTime } from "../time.js";
+import { loadRouting } from "./receivers.js";
 
 /**
  * @typedef {Record<string, string>} Labels
  * @typedef {import("./history_chart.js").Range} Range
- * @typedef {{labels: Labels, from: number, to: number, isFiring: boolean, receivers: string[]}} PastAlert
+ * @typedef {{labels: Labels, from: number, to: number, isFiring: boolean}} PastAlert
  * @typedef {object} Preview
- * @property {PastAlert[]} alerts Newest first; only the listed ones have `receivers`.
- * @property {string[]} receivers Those of the listed alerts or, without alerts, of the rule's own labels.
+ * @property {PastAlert[]} alerts Newest first.
+ * @property {import("./receivers.js").Routing} routing
  * @property {string[]} warnings
  */
 
 const MAX_LISTED = 25;
 
 /**
- * @param {{group?: string, namespace?: string, slo?: string}} rules
+ * @param {import("./form.js").Draft} draft
  * @param {Range} range
- * @param {boolean} omitsEarlier Whether to omit the alerts that fired before the range.
+ * @param {boolean} isNewJob Whether the range begins with the job, so that earlier alerts only report its absence.
  * @param {AbortSignal} signal
  * @returns {Promise<Preview>}
  */
-export async function loadPreview(rules, { start, end }, omitsEarlier, signal) {
-  const [{ data, warnings = [] }, external] = await Promise.all([
-    api("rules_preview", { ...rules, start: start / 1000, end: end / 1000 }, { signal, post: true }),
-    externalAlertmanagers(),
-  ]);
+export async function loadPreview(draft, { start, end }, isNewJob, signal) {
+  const params = { ...draft.rules, start: start / 1000, end: end / 1000 };
+  const { data, warnings = [] } = await api("rules_preview", params, { signal, post: true });
   /** @type {{labels: Labels, firedAt: string, resolvedAt: string | null}[]} */
   const periods = data.alerts;
-  const alerts = await Promise.all(
-    periods
-      .filter(({ firedAt }) => !omitsEarlier || Date.parse(firedAt) > start)
-      .reverse()
-      .map(async ({ labels, firedAt, resolvedAt }, at) => ({
-        labels,
-        from: Date.parse(firedAt),
-        to: resolvedAt ? Date.parse(resolvedAt) : end,
-        isFiring: !resolvedAt,
-        receivers: at < MAX_LISTED ? await routeAlert(labels) : [],
-      })),
-  );
-  const receivers = alerts.length ? alerts.flatMap((alert) => alert.receivers) : await routeAlert(data.ruleLabels[0]);
-  if (external.length) warnings.push("Alerts also go to an external Alertmanager, whose routes are not known here.");
-  else if (!receivers.length) {
-    warnings.push("Nobody would be notified: no Alertmanager configuration is loaded. Set isobar.alertmanager_file.");
-  }
-  return { alerts, receivers: [...new Set(receivers)], warnings };
+  const alerts = periods
+    .map(({ labels, firedAt, resolvedAt }) => ({
+      labels,
+      from: Date.parse(firedAt),
+      to: resolvedAt ? Date.parse(resolvedAt) : end,
+      isFiring: !resolvedAt,
+    }))
+    // One that is still firing would notify as soon as it is stored.
+    .filter(({ from, isFiring }) => isFiring || !isNewJob || from > start)
+    .reverse();
+  const fired = alerts.map(({ labels }) => labels);
+  const routing = await loadRouting(draft, data.ruleLabels[0], fired, signal);
+  return { alerts, routing, warnings: [...warnings, ...routing.warnings] };
+}
+
+/** @param {import("./receivers.js").Routing} routing */
+function whoIsNotified({ past, possible, isHidden }) {
+  if (isHidden) return " The operator's routes apply; their receivers are hidden from your tenant.";
+  const sentence = (/** @type {string} */ start, /** @type {string[]} */ names) =>
+    names.length > 0 && [` ${start} `, el("b", {}, names.join(", ")), "."];
+  return [
+    sentence("It would have notified", past),
+    sentence(past.length ? "It can also notify" : "It would notify", possible),
+  ];
 }
 
 /**
@@ -60,12 +63,8 @@ export async function loadPreview(rules, { start, end }, omitsEarlier, signal) {
  * @param {string} period Such as "in the last week".
  * @param {boolean} hasSamples
  */
-export function verdictOf({ alerts, receivers }, period, hasSamples) {
-  const notified = receivers.length > 0 && [
-    alerts.length ? " It would have notified " : " It would notify ",
-    el("b", {}, receivers.join(", ")),
-    ".",
-  ];
+export function verdictOf({ alerts, routing }, period, hasSamples) {
+  const notified = whoIsNotified(routing);
   if (!alerts.length && !hasSamples) {
     return note("warn", el("strong", {}, `There are no values ${period}, so the alert cannot be tested.`), notified);
   }
@@ -78,15 +77,15 @@ export function verdictOf({ alerts, receivers }, period, hasSamples) {
  * @param {Preview} preview
  * @param {Range} range
  */
-export function alertList({ alerts }, range) {
+export function alertList({ alerts, routing }, range) {
   if (!alerts.length) return null;
   const differs = (/** @type {[string, string]} */ [name, value]) => alerts.some(({ labels }) => labels[name] !== value);
   const rows = alerts
     .slice(0, MAX_LISTED)
-    .map(({ labels, from, to, isFiring, receivers }) => [
+    .map(({ labels, from, to, isFiring }) => [
       cell(from <= range.start ? "before the range" : formatTime(Math.floor(from / 1000) * 1000)),
       cell(roughly(to - from), " ", isFiring && pill("bad", "firing")),
-      cell(receivers.join(", ") || "none"),
+      cell((routing.receiversOf(labels) ?? ["unknown"]).join(", ") || "none"),
       cell(badges(Object.fromEntries(Object.entries(labels).filter((pair) => pair[0] === "severity" || differs(pair))))),
     ]);
   const omitted =

@@ -59,7 +59,8 @@ export function storeCard(name, group) {
     return note("info", `${name} is stored, and all nodes have it. `, link, " ", button("Delete", "small", remove));
   }
   async function create() {
-    const { data } = await api("rules", { "file[]": NAMESPACE, "rule_group[]": name, exclude_alerts: true });
+    // Without `own`, a node with regions prefixes the namespace with a region, and the filter finds nothing.
+    const { data } = await api("rules", { "file[]": NAMESPACE, "rule_group[]": name, exclude_alerts: true, own: true });
     if (!data.groups.length) return replace();
     return note(
       "warn",

@@ -2,10 +2,12 @@
 // The templates of the alert editor. Each turns a few choices into a PromQL expression.
 
 import { quoted, selectorOf } from "../series.js";
+import { currentWindow } from "../services/interval.js";
 
 /**
  * @typedef {import("../signals.js").Service} Service
- * @typedef {{job: string, service?: Service, metric: string, expr: string}} Subject What an alert is about.
+ * @typedef {{job: string, service?: Service, metric: string, expr: string, interval: number}} Subject
+ *   What an alert is about. `interval` is the time between its samples in ms, or 0 if that is unknown.
  * @typedef {object} Template
  * @property {string} title
  * @property {"job" | "service" | "metric" | "expr"} needs The part of the subject that the user chooses.
@@ -24,12 +26,37 @@ import { quoted, selectorOf } from "../series.js";
 const VALUE = '{{ $value | printf "%.3g" }}';
 const INSTANCE = "{{ $labels.instance }}";
 const BASELINE_WEEKS = [1, 2, 3];
+const GROWTH_MS = 15 * 60e3;
+/** Beyond this interval, a slow scrape exceeds the five minutes that a selector looks back. */
+const MAX_PLAIN_INTERVAL_MS = 4 * 60e3;
 
 /** @param {Subject} subject */
 const metricSelector = ({ metric, job }) => (job ? selectorOf(metric, `job=${quoted(job)}`) : selectorOf(metric));
 
 /** @param {Subject} subject */
 const upSelector = ({ job }) => selectorOf("up", `job=${quoted(job)}`);
+
+/**
+ * The latest values of `selector`, without gaps between samples, which would restart the alert's `for`.
+ * @param {string} selector
+ * @param {Subject} subject
+ */
+const latest = (selector, { interval }) =>
+  interval > MAX_PLAIN_INTERVAL_MS ? `last_over_time(${selector}[${currentWindow(interval)}])` : selector;
+
+/** @param {Subject} subject */
+const expressionsOf = ({ service, interval }) => service?.expressions(currentWindow(interval));
+
+/**
+ * The series that an alert is about. They have its labels, and values also while its signal has none.
+ * @param {Template} template
+ * @param {Subject} subject
+ */
+export function seriesOfSubject({ needs, signal }, subject) {
+  if (needs === "job") return upSelector(subject);
+  if (needs === "metric") return metricSelector(subject);
+  return expressionsOf(subject)?.requests ?? signal(subject);
+}
 
 /**
  * @param {string | null | undefined} expr
@@ -64,8 +91,11 @@ export const TEMPLATES = {
     comparison: "<",
     threshold: 1,
     duration: "2m",
-    signal: (subject) => `${upSelector(subject)} or 0 * absent(${upSelector(subject)})`,
-    presence: upSelector,
+    signal(subject) {
+      const up = latest(upSelector(subject), subject);
+      return `${up} or 0 * absent(${up})`;
+    },
+    presence: (subject) => latest(upSelector(subject), subject),
     summary: "{{ with $labels.instance }}{{ . }} is down{{ else }}no target is left{{ end }}",
   },
   "error-rate": {
@@ -77,7 +107,7 @@ export const TEMPLATES = {
     comparison: ">",
     threshold: 5,
     duration: "5m",
-    signal: ({ service }) => `100 * (${required(service?.expressions("5m").errorRatio, "count of errors")})`,
+    signal: (subject) => `100 * (${required(expressionsOf(subject)?.errorRatio, "count of errors")})`,
     summary: `${VALUE} % of requests fail`,
   },
   latency: {
@@ -89,9 +119,9 @@ export const TEMPLATES = {
     comparison: ">",
     threshold: 1,
     duration: "5m",
-    signal({ service }) {
-      const quantile = required(service?.expressions("5m").latency(0.95), "histogram of durations");
-      return service?.unit === "ms" ? `(${quantile}) / 1000` : quantile;
+    signal(subject) {
+      const quantile = required(expressionsOf(subject)?.latency(0.95), "histogram of durations");
+      return subject.service?.unit === "ms" ? `(${quantile}) / 1000` : quantile;
     },
     summary: `the 95th percentile of latency is ${VALUE} s`,
   },
@@ -104,7 +134,11 @@ export const TEMPLATES = {
     comparison: ">",
     threshold: 100,
     duration: "15m",
-    signal: (subject) => `delta(${metricSelector(subject)}[15m])`,
+    signal(subject) {
+      const [queue, window] = [metricSelector(subject), 4 * subject.interval];
+      if (window <= GROWTH_MS) return `delta(${queue}[15m])`;
+      return `delta(${queue}[${currentWindow(subject.interval)}]) * ${GROWTH_MS / 1000} / ${window / 1000}`;
+    },
     summary: `a queue of ${INSTANCE} has grown by {{ $value | humanize }} in 15 minutes`,
     likelyMetrics: /queue|backlog|pending|waiting|_lag|messages_ready/,
   },
@@ -118,9 +152,10 @@ export const TEMPLATES = {
     threshold: 3,
     duration: "1h",
     signal(subject) {
-      const free = metricSelector(subject);
+      const selector = metricSelector(subject);
+      const free = latest(selector, subject);
       // What is already full no longer shrinks, and must not resolve the alert.
-      return `0 * (${free} <= 0) or ${free} / -(deriv(${free}[6h]) < 0) / 86400`;
+      return `0 * (${free} <= 0) or ${free} / -(deriv(${selector}[6h]) < 0) / 86400`;
     },
     summary: `${INSTANCE} will be full in ${VALUE} days at the rate of the last 6 hours`,
     likelyMetrics: /avail|free|remaining/,
@@ -134,7 +169,7 @@ export const TEMPLATES = {
     comparison: ">",
     threshold: 50,
     duration: "15m",
-    signal: ({ service }) => deviationFromPreviousWeeks(required(service?.expressions("5m").requests, "count of requests")),
+    signal: (subject) => deviationFromPreviousWeeks(required(expressionsOf(subject)?.requests, "count of requests")),
     summary: `traffic differs by ${VALUE} % from the same time in previous weeks`,
   },
   custom: {

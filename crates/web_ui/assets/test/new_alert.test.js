@@ -1,0 +1,136 @@
+import "./browser.js";
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { api, queryScope } from "../base.js";
+import { sloWarnings } from "../new_alert/form.js";
+import { jobStartWithin } from "../new_alert/job_start.js";
+import { evaluatesRules, otherRegionProblem } from "../new_alert/locality.js";
+import { loadPreview } from "../new_alert/preview.js";
+import { loadRouting } from "../new_alert/receivers.js";
+import { TEMPLATES } from "../new_alert/templates.js";
+import { OPERATOR_ROUTES, routeAlert } from "../routes.js";
+import { user } from "../user.js";
+import { mockApi } from "./mock_api.js";
+
+const route = (receiver, matched, matchers = [], routes = []) => ({ receiver, matched, matchers, routes });
+
+/** Routes an alert to the receiver that its label `team` names, or else to `all`. */
+function routeByTeam(params) {
+  const team = params.getAll("label[]").find((pair) => pair.startsWith("team="));
+  return route("all", !team, [], [route(team?.slice("team=".length), Boolean(team), ['team=~".+"'])]);
+}
+
+/** Each test has its own `alertname`, because routes are cached. */
+function routing(alertname, { fired = [], current = [], presence, routes = routeByTeam }) {
+  const named = (labels) => ({ alertname, ...labels });
+  const requests = mockApi({
+    routes,
+    alertmanagers: () => ({ activeAlertmanagers: [] }),
+    rules_preview: () => ({ alerts: current.map((labels) => ({ labels: named(labels) })) }),
+  });
+  const draft = { series: "up", presence, rulesThatFireFor: (group) => ({ group }) };
+  return loadRouting(draft, named({}), fired.map(named)).then((result) => ({ ...result, requests }));
+}
+
+test("an alert that never fired is routed with the labels of its series", async () => {
+  const { possible, warnings, requests } = await routing("A", { current: [{ team: "pay" }], presence: "up" });
+  assert.deepEqual(possible, ["pay"]);
+  assert.match(warnings.join(), /If no target is left.* notifies all/);
+  assert.match(requests.find(({ path }) => path === "rules_preview").params.get("group"), /group by \(team, tenant\)/);
+});
+
+test("receivers are uncertain without series", async () => {
+  const { possible, warnings } = await routing("B", {});
+  assert.deepEqual(possible, ["all"]);
+  assert.match(warnings.join(), /routes depend on team/);
+});
+
+test("every alert counts for the receivers, with a request for each route", async () => {
+  const fired = [...Array.from({ length: 500 }, (_, pod) => ({ team: "pay", pod: `${pod}` })), { team: "db" }];
+  const { past, possible, warnings, requests } = await routing("C", { fired, current: [{ team: "web" }, { team: "db" }] });
+  assert.deepEqual([past, possible, warnings], [["pay", "db"], ["web"], []]);
+  assert.equal(requests.filter(({ path }) => path === "routes").length, 4);
+});
+
+test("the limit on routed label sets is reported", async () => {
+  const { warnings } = await routing("D", { fired: Array.from({ length: 200 }, (_, team) => ({ team: `t${team}` })) });
+  assert.match(warnings.join(), /There may be more receivers/);
+});
+
+test("hidden routes are not missing routes", async () => {
+  const hidden = await routing("E", { routes: () => ({ ...route("", true), isHidden: true }) });
+  assert.deepEqual([hidden.isHidden, hidden.warnings], [true, []]);
+  assert.deepEqual(await routeAlert({ alertname: "E" }), [OPERATOR_ROUTES]);
+  assert.match((await routing("F", { routes: () => route("", true) })).warnings.join(), /Nobody would be notified/);
+});
+
+test("an alert from before a new job is omitted only if it has resolved", async () => {
+  const alert = (resolvedAt) => ({ labels: {}, firedAt: new Date(0).toISOString(), resolvedAt });
+  mockApi({
+    rules_preview: () => ({ ruleLabels: [{}], alerts: [alert(new Date(2000).toISOString()), alert(null)] }),
+    routes: () => null,
+    alertmanagers: () => ({ activeAlertmanagers: [] }),
+  });
+  const firing = async (isNewJob) =>
+    (await loadPreview({}, { start: 1000, end: 9000 }, isNewJob)).alerts.map(({ isFiring }) => isFiring);
+  assert.deepEqual(await firing(true), [true]);
+  assert.deepEqual(await firing(false), [true, false]);
+});
+
+test("a job is new only if it is known to have no earlier samples", async () => {
+  const startWith = (query) => {
+    mockApi({ query, query_range: () => ({ result: [{ metric: {}, values: [[6000, "1"]] }] }) });
+    return jobStartWithin("up", { start: 3600e3, end: 7200e3 });
+  };
+  assert.equal(await startWith(() => ({ result: [] })), 5990e3);
+  assert.equal(await startWith(() => ({ result: [{}] })), 3600e3);
+  assert.equal(await startWith(() => assert.fail("beyond max_query_length")), 3600e3);
+});
+
+test("series that only another region has are rejected with its name", async () => {
+  const problem = (alerts, result, job = "pay") => {
+    mockApi({ rules_preview: () => ({ alerts }), query: () => ({ result }), "label/__region__/values": () => ["ap"] });
+    return otherRegionProblem("up", job);
+  };
+  const inUs = [{ metric: { __region__: "us" } }];
+  assert.equal(await problem([{}], inUs), undefined);
+  assert.equal(await problem([], []), undefined);
+  assert.match(await problem([], inUs), /“pay” are in region us/);
+  assert.match(await problem([], [{ metric: {} }]), /in region ap/);
+  assert.match(await problem([], [{ metric: {} }], ""), /in another region/);
+});
+
+test("a local page restricts its queries unless they opt out", async () => {
+  const requests = mockApi({ query: () => null, "label/job/values": () => [] });
+  queryScope.isLocal = true;
+  await Promise.all([api("query"), api("label/job/values"), api("query", { own: undefined })]);
+  queryScope.isLocal = false;
+  const restricted = requests.map(({ params }) => params.has("own"));
+  assert.deepEqual(restricted, [true, true, false]);
+});
+
+test("a frontend evaluates no rules", async () => {
+  mockApi({ "status/buildinfo": () => ({ features: { ruler_config_api: "false" } }) });
+  assert.equal(await evaluatesRules(), false);
+});
+
+test("every template spans four samples of a slow job", () => {
+  const service = { expressions: (w) => ({ errorRatio: `e[${w}]`, requests: `r[${w}]`, latency: () => `l[${w}]` }) };
+  const signal = (id, interval) => TEMPLATES[id].signal({ job: "j", metric: "m", service, interval });
+  assert.equal(signal("error-rate", 15e3), "100 * (e[5m])");
+  assert.equal(signal("error-rate", 180e3), "100 * (e[12m])");
+  assert.equal(signal("growing-queue", 600e3), 'delta(m{job="j"}[40m]) * 900 / 2400');
+  for (const id of Object.keys(TEMPLATES).filter((name) => name !== "custom")) {
+    assert.match(signal(id, 600e3), /\[40m\]/, id);
+  }
+});
+
+test("an SLO warns of a slow job and of another tenant", () => {
+  assert.deepEqual(sloWarnings(60e3), []);
+  assert.match(sloWarnings(180e3).join(), /a sample every 3m/);
+  user.roles = { read: ["a"] };
+  assert.match(sloWarnings(60e3).join(), /only the default tenant/);
+  user.roles = null;
+});
