@@ -133,13 +133,14 @@ export async function homePage(main) {
 
   // Each area refreshes by itself, so a slow one does not delay the others.
   const refreshers = sections.map((section) => {
-    const draw = (/** @type {Result} */ result) => {
+    // The verdict and the tile follow each result, even while the card is paused.
+    const onLoad = (/** @type {Result} */ result) => {
       section.result = result;
       drawTile(section);
       drawSummary();
-      return cardOf(section, result);
     };
-    return live(section.card, REFRESH_MS, () => loadResult(section), draw);
+    const draw = (/** @type {Result} */ result) => cardOf(section, result);
+    return live(section.card, REFRESH_MS, () => loadResult(section), draw, onLoad);
   });
   await Promise.all(refreshers.map(({ first }) => first));
 }

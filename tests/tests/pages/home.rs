@@ -198,6 +198,8 @@ fn a_frontend_shows_the_state_of_its_regions() -> Result<()> {
         ],
     )?;
 
+    open_and_check_page(browser, &frontend, "new-alert", &["evaluates no rules"])?;
+
     eu.kill()?;
     let missing = ["Something is wrong", "Region eu is not available"];
     open_and_check_page(browser, &frontend, "home", &missing)?;

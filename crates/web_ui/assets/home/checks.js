@@ -66,7 +66,7 @@ export function checkAlerts({ alerts, pending, rules, failingRules }) {
     return { level, headline: `${firing.length} firing`, detail, problem: `${counted(firing.length, "alert")} firing` };
   }
   if (failingRules) {
-    const problem = `${counted(failingRules, "alerting rule")} failing`;
+    const problem = `${counted(failingRules, "rule")} failing`;
     return { level: "warn", headline: `${counted(failingRules, "rule")} failing`, detail, problem };
   }
   if (!rules && !alerts.length) return { level: "neutral", headline: "No rules", detail: "nothing can fire" };
@@ -141,11 +141,9 @@ export function checkTargets({ total, down }) {
 /**
  * The problems of Isobar itself, worst first.
  * @param {import("./sources.js").Health} health
- * @returns {{level: Level, text: string}[]}
  */
-export function healthProblems({ notices, cluster, regions }) {
-  /** @type {{level: Level, text: string}[]} */
-  const problems = [];
+export function healthProblems({ notices, cluster, regions, ingestion }) {
+  const problems = [...ingestion];
   const add = (/** @type {Level} */ level, /** @type {string} */ text) => problems.push({ level, text });
 
   for (const text of notices) add(text.startsWith("Quorum lost") ? "bad" : "warn", text);

@@ -60,8 +60,8 @@ export function alertList({ alerts, failingRules }) {
   }));
   const failing = {
     label: pill("warn", "failing"),
-    title: el("a", { href: "rules" }, counted(failingRules, "alerting rule")),
-    text: "A rule cannot fire while its evaluation fails.",
+    title: el("a", { href: "rules" }, counted(failingRules, "rule")),
+    text: "An alert cannot fire while its rule fails, or a recording rule that it reads.",
   };
   return itemList(failingRules ? [...items, failing] : items);
 }
@@ -102,8 +102,8 @@ export const targetList = ({ down }) =>
 /** @param {import("./sources.js").Health} health */
 export const healthList = (health) =>
   itemList(
-    healthProblems(health).map(({ level, text }) => ({
+    healthProblems(health).map(({ level, text, href }) => ({
       label: pill(level, level === "bad" ? "critical" : "warning"),
-      title: text,
+      title: href ? el("a", { href }, text) : text,
     })),
   );

@@ -4,10 +4,12 @@
 import { quorumIsLost } from "../banner.js";
 import { alertmanager, api, clock, regions } from "../base.js";
 import { inRegions } from "../region_filter.js";
+import { loadRoutes } from "../routes.js";
 import { queryAt } from "../services/queries.js";
 import { loadOverview } from "../services/state.js";
 import { loadSlos } from "../slo_state.js";
 import { loadUser, user } from "../user.js";
+import { limitProblems, parseQueueLags, queueProblems, rejectionProblems } from "./ingestion.js";
 
 /**
  * @typedef {Record<string, string>} Labels
@@ -22,7 +24,13 @@ import { loadUser, user } from "../user.js";
  * @property {{name: string, answers: boolean, diskFull: boolean, drift: unknown[]}[]} members
  * @property {{replicas: {state: string}[]}[]} shards
  * @typedef {{name: string, available: boolean, required: boolean}} Region
- * @typedef {{notices: string[], cluster: Cluster | null, regions: Region[], isRestricted: boolean, gaps: string[]}} Health
+ * @typedef {object} Health
+ * @property {string[]} notices
+ * @property {Cluster | null} cluster
+ * @property {Region[]} regions
+ * @property {import("./ingestion.js").Problem[]} ingestion
+ * @property {boolean} isRestricted
+ * @property {string[]} gaps
  */
 
 const HOUR_MS = 36e5;
@@ -90,21 +98,22 @@ export function mergeAlerts(sent, ofRules) {
 export async function loadAlerts() {
   const { gaps, attempt } = gapCollector();
   await attempt(loadRegionNames());
-  const [groups, receivers, external] = await Promise.all(
-    [api("rules", { ...inRegions(), type: "alert" }), alertmanager("receivers"), api("alertmanagers")].map(attempt),
+  const [groups, receivers, routes, external] = await Promise.all(
+    [api("rules", inRegions()), alertmanager("receivers"), loadRoutes({}), api("alertmanagers")].map(attempt),
   );
-  const isRouted = !receivers || receivers.length > 0 || regions.names.length > 0;
+  const isRouted = !receivers || receivers.length > 0 || routes?.isHidden || regions.names.length > 0;
   const sent = isRouted ? await attempt(alertmanager("alerts", { params: inRegions() })) : [];
   if (quorumIsLost()) gaps.add("Rules are not evaluated without a quorum.");
   if (!gaps.size) regions.missing().forEach((/** @type {string} */ name) => gaps.add(`region ${name} is not available`));
 
-  /** @type {{health: string, alerts?: Parameters<typeof mergeAlerts>[1]}[]} */
+  /** @type {{type: string, health: string, alerts?: Parameters<typeof mergeAlerts>[1]}[]} */
   const rules = groups?.data.groups.flatMap((/** @type {{rules: unknown[]}} */ group) => group.rules) ?? [];
   const ofRules = rules.flatMap(({ alerts }) => alerts ?? []);
   return {
     alerts: mergeAlerts(sent ?? [], ofRules),
     pending: ofRules.filter(({ state }) => state === "pending").length,
-    rules: rules.length,
+    rules: rules.filter(({ type }) => type === "alerting").length,
+    // Recording rules count too, because alerts read their results.
     failingRules: rules.filter(({ health }) => health === "err").length,
     canNotify: isRouted || external?.data.activeAlertmanagers.length > 0,
     gaps: [...gaps],
@@ -166,22 +175,37 @@ export const loadTargets = () =>
     return { total: targets.length, down, gaps: [error.message] };
   });
 
+/** An agent stores no samples, so no alert can report that it fails to forward them. */
+async function loadQueueLags() {
+  const response = await fetch("metrics");
+  if (!response.ok) throw new Error(`Failed to read the remote write queues: ${response.status} ${response.statusText}`);
+  return parseQueueLags(await response.text());
+}
+
 /** @returns {Promise<Health>} */
 export async function loadHealth() {
   const { gaps, attempt } = gapCollector();
   await Promise.all([loadUser(api), attempt(loadRegionNames())]);
   // The server would reject and log each request of a tenant's user for the cluster.
   const isRestricted = Array.isArray(user.roles?.read);
-  const [notices, status, federation] = await Promise.all([
+  const [notices, limits, rejections, status, federation] = await Promise.all([
     attempt(api("notifications")),
+    attempt(api("status/limits")),
+    attempt(api("status/rejections", { all_tenants: true })),
     isRestricted ? undefined : attempt(api("cluster/status")),
     isRestricted || !regions.names.length ? undefined : attempt(api("federation/status")),
   ]);
+  const lags = status?.data.waitsFor.startsWith("nothing: an agent") ? await attempt(loadQueueLags()) : [];
   return {
     notices: notices?.data.map((/** @type {{text: string}} */ { text }) => text) ?? [],
     // A standalone frontend belongs to no cluster.
     cluster: !status || status.data.waitsFor.startsWith("nothing: ") ? null : status.data,
     regions: federation?.data.regions ?? [],
+    ingestion: [
+      ...limitProblems(limits?.data.usage ?? []),
+      ...rejectionProblems(rejections?.data ?? [], Date.now() + clock.ahead),
+      ...queueProblems(lags ?? []),
+    ],
     isRestricted,
     gaps: [...gaps],
   };

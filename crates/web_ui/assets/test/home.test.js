@@ -3,11 +3,14 @@ import "./browser.js";
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { limitProblems, parseQueueLags, queueProblems, rejectionProblems } from "../home/ingestion.js";
+import { mockApi } from "./mock_api.js";
+
 // The region filter reads the URL when it loads.
 globalThis.location = { search: "" };
 const { checkAlerts, checkHealth, checkSlos, verdictOf, withGaps } = await import("../home/checks.js");
 const { nextStep } = await import("../home/next_step.js");
-const { mergeAlerts } = await import("../home/sources.js");
+const { loadAlerts, loadHealth, mergeAlerts } = await import("../home/sources.js");
 
 const verdict = (...levels) =>
   verdictOf(
@@ -57,7 +60,7 @@ test("an SLO within its budget is in trouble while it pages", () => {
 test("an unreachable node is a problem of Isobar", () => {
   const members = [true, false].map((answers) => ({ name: "n", answers, drift: [] }));
   const cluster = { members, shards: [], notes: [], underReplicatedShards: 2 };
-  const { level, headline } = checkHealth({ cluster, notices: [], regions: [] });
+  const { level, headline } = checkHealth({ cluster, notices: [], regions: [], ingestion: [] });
   assert.deepEqual([level, headline], ["bad", "2 problems"]);
 });
 
@@ -70,4 +73,48 @@ test("the next step is not guessed from incomplete data", () => {
   assert.equal(nextStep(services({ service: {} }), alerting), "alert");
   assert.equal(nextStep(services({}), { ...alerting, rules: 1 }), "notify");
   assert.equal(nextStep(services({}), { ...alerting, rules: 1, canNotify: true }), undefined);
+});
+
+test("a failing recording rule is trouble, and hidden routes notify", async () => {
+  const rules = [
+    { type: "recording", health: "err" },
+    { type: "alerting", health: "ok" },
+  ];
+  mockApi({
+    "federation/regions": () => [],
+    rules: (params) => ({ groups: [{ rules: params.has("type") ? rules.slice(1) : rules }] }),
+    receivers: () => [],
+    routes: () => ({ receiver: "", isHidden: true }),
+    alertmanagers: () => ({ activeAlertmanagers: [] }),
+    alerts: () => [],
+  });
+  const data = await loadAlerts();
+  assert.deepEqual([data.rules, data.canNotify, data.gaps, checkAlerts(data).level], [1, true, [], "warn"]);
+});
+
+test("a reached limit is a problem also for a restricted user", async () => {
+  const usage = (used) => [{ limit: "max_series", scope: "", used, max: 20 }];
+  mockApi({
+    "federation/regions": () => [],
+    "status/user": () => ({ roles: { read: ["a"] } }),
+    notifications: () => [],
+    "status/limits": () => ({ usage: usage(20) }),
+    "status/rejections": () => [],
+  });
+  assert.equal(checkHealth(await loadHealth()).level, "warn");
+  assert.deepEqual(limitProblems(usage(15)), []);
+});
+
+test("a rejection counts while it is recent and loses samples", () => {
+  const counts = (reason, seconds) =>
+    rejectionProblems([{ reason, lastSeen: new Date(0).toISOString() }], seconds * 1000).length > 0;
+  assert.deepEqual([counts("series_limit", 500), counts("series_limit", 700)], [true, false]);
+  assert.deepEqual([counts("unavailable", 10), counts("unavailable", 100)], [true, false]);
+  assert.deepEqual([counts("interleaved", 0), counts("exemplar_labels", 0)], [false, false]);
+});
+
+test("a remote write queue that is behind is a problem", () => {
+  const line = (seconds) => `isobar_remote_queue_lag_seconds{remote_name="a",url="http://b/w"} ${seconds}\n`;
+  const levels = queueProblems(parseQueueLags([2, 40.5, 400].map(line).join(""))).map(({ level }) => level);
+  assert.deepEqual(levels, ["warn", "bad"]);
 });
