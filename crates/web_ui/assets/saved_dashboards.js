@@ -8,6 +8,20 @@ import { disabledWithout, loadUser } from "./user.js";
 const ROLE = "dashboards";
 
 /**
+ * Names the dashboard whose UID is taken. A copy of a dashboard keeps its UID, so it can be an unrelated one.
+ * @param {string} error The server's message, which quotes the UID with Rust's escapes.
+ */
+export async function describeConflict(error) {
+  const uid = (/uid "(.*)" exists/.exec(error)?.[1] ?? "").replace(/\\(?:u\{(\w+)\}|(.))/g, (_, code, sign) =>
+    code ? String.fromCodePoint(parseInt(code, 16)) : sign,
+  );
+  /** @type {{uid: string, title: string}[]} */
+  const dashboards = (await api("dashboards")).data;
+  const title = dashboards.find((dashboard) => dashboard.uid === uid)?.title;
+  return `${title ? `The dashboard “${title}”` : "A dashboard"} exists already with the UID “${uid}”.`;
+}
+
+/**
  * Saves a dashboard and opens it. If its UID is taken, `status` offers to replace that dashboard.
  * @param {string} name The UID and title of a dashboard that has none.
  * @param {BodyInit} body
@@ -28,7 +42,7 @@ async function saveAndOpen(name, body, status, overwrite = false) {
       { type: "button", class: "small", onclick: () => saveAndOpen(name, body, status, true) },
       "Replace",
     );
-    status.replaceChildren(note("warn", `The dashboard in “${name}” exists already. `, replace));
+    status.replaceChildren(note("warn", `${await describeConflict(error)} Replace it with “${name}”? `, replace));
   } catch (error) {
     status.replaceChildren(errorNote(error));
   }

@@ -177,7 +177,7 @@ fn dashboards_are_saved_from_the_query_page_and_from_a_file() -> Result<()> {
            input.files = files.files; input.dispatchEvent(new Event('change')); }}",
         json!(file.to_string())
     ))?;
-    browser.wait_for_text("exists already")?;
+    browser.wait_for_text("“My board” exists already")?;
     click(browser, "Replace")?;
     browser.wait_for_text("Uploaded text")?;
 
