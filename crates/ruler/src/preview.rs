@@ -25,6 +25,9 @@ const STEPS_PER_QUERY: usize = 2000;
 const MAX_EVALUATIONS: usize = 1_000_000;
 const MAX_SAMPLES: usize = 5_000_000;
 const MAX_ALERTS: usize = 10_000;
+/// How long before its range a preview looks for a time at which no alert was firing.
+const WARM_UP_HOURS: [i64; 7] = [0, 1, 2, 6, 24, 72, 168];
+const UNKNOWN_START: &str = "was active a week before the range; keep_firing_for may have kept earlier alerts firing, which are not listed";
 
 /// Alerting rules that are ready to be previewed.
 #[derive(Clone, Debug)]
@@ -121,18 +124,24 @@ impl Preview {
         environment: &PreviewEnvironment,
         range_query: impl Fn(String, StepGrid) -> F,
     ) -> Result<PreviewResult, Failure> {
-        let grids: Vec<StepGrid> = (self.rules.iter())
-            .map(|rule| self.evaluation_times(&rule.rule, start, end))
-            .collect();
-        if grids.iter().map(|grid| grid.count as u128).sum::<u128>() > MAX_EVALUATIONS as u128 {
-            return Err(limit_error(MAX_EVALUATIONS, "evaluations"));
-        }
         let query = |text: &String, mut times: StepGrid| {
             times.start -= self.group.query_offset;
             range_query(text.clone(), times)
         };
-
         let mut result = PreviewResult::default();
+        let mut grids = Vec::new();
+        for rule in &self.rules {
+            let (first, is_exact) = self.first_evaluation_time(rule, start, &query).await?;
+            grids.push(StepGrid::for_range_query(first, end, self.group.interval));
+            if !is_exact {
+                let name = &rule.rule.name;
+                (result.warnings).push(format!("{name:?} {UNKNOWN_START}"));
+            }
+        }
+        if grids.iter().map(|grid| grid.count as u128).sum::<u128>() > MAX_EVALUATIONS as u128 {
+            return Err(limit_error(MAX_EVALUATIONS, "evaluations"));
+        }
+
         let mut sample_count = 0;
         for (rule, grid) in self.rules.iter().zip(grids) {
             let mut replay = Replay::new(&self.group, rule, environment);
@@ -177,13 +186,44 @@ impl Preview {
         Ok(result)
     }
 
-    /// Returns the times at which `rule` is evaluated. They begin early enough for its alerts to
-    /// have the right state at `start`.
-    fn evaluation_times(&self, rule: &Rule, start: i64, end: i64) -> StepGrid {
-        let interval = self.group.interval;
-        let pending = self.group.firing_start_time(rule, 0);
-        let first = start - pending - rule.keep_firing_for() - interval;
-        StepGrid::for_range_query(self.group.eval_time_at_or_before(first), end, interval)
+    /// Returns an evaluation time of `rule` that is early enough for its alerts to have the right
+    /// state at `start`, or `false` with the earliest one that was tried.
+    async fn first_evaluation_time<F: Future<Output = Result<Vec<Series>, Failure>>>(
+        &self,
+        rule: &PreviewedRule,
+        start: i64,
+        query: &impl Fn(&String, StepGrid) -> F,
+    ) -> Result<(i64, bool), Failure> {
+        let (interval, keep_firing) = (self.group.interval, rule.rule.keep_firing_for());
+        let pending = self.group.firing_start_time(&rule.rule, 0);
+        let before = |ms: i64| self.group.eval_time_at_or_before(start - ms - interval);
+        if pending == 0 || keep_firing == 0 {
+            return Ok((before(pending + keep_firing), true));
+        }
+
+        // A condition that never lasts long enough to fire can keep an earlier alert firing for any
+        // time, so begin after a period in which all alerts have resolved.
+        let mut first = start;
+        for hours in WARM_UP_HOURS {
+            let lookback = pending + hours * 3_600_000;
+            first = before(lookback);
+            let times = StepGrid::for_range_query(
+                before(lookback + keep_firing + interval),
+                first,
+                interval,
+            );
+            let mut is_quiet = times.count <= MAX_EVALUATIONS;
+            for times in split_into_queries(times) {
+                if !is_quiet {
+                    break;
+                }
+                is_quiet = query(&rule.query, times).await?.is_empty();
+            }
+            if is_quiet {
+                return Ok((first, true));
+            }
+        }
+        Ok((first, false))
     }
 }
 

@@ -146,6 +146,21 @@ async fn preview_applies_the_query_offset_and_lists_alerts_that_were_pending_bef
 }
 
 #[tokio::test]
+async fn preview_lists_an_alert_that_flapping_has_kept_firing_since_before_its_range() {
+    let store = MemoryStore::default();
+    for minute in 0..120 {
+        let value = SampleValue::Float(f64::from(minute < 20 || minute % 4 < 2));
+        store.insert_sample(&parse_labels("depth"), START + minute * MINUTE, value);
+    }
+    let rule = json!({"alert": "A", "expr": "depth > 0", "for": "10m", "keep_firing_for": "5m"});
+    let preview = preview_of_group(&json!({"name": "g", "rules": [rule]})).unwrap();
+    let end = START + 2 * HOUR;
+    let previewed = store.previewed_periods(&preview, (end - HOUR, end)).await;
+    assert_eq!(previewed.len(), 1);
+    assert_eq!(previewed, store.evaluated_periods(&preview.group, end));
+}
+
+#[tokio::test]
 async fn preview_of_an_slo_equals_its_evaluation_through_errors_idle_time_and_an_outage() {
     let slow = r#"sum(rate(latency_count[W])) - sum(rate(latency_bucket{le="1"}[W]))"#;
     for (errors, total) in [(FAILED, TOTAL), (slow, "sum(rate(latency_count[W]))")] {
