@@ -345,6 +345,22 @@ impl Alerting {
         self.with_tenant_visible_config(|config| config.route.clone())
     }
 
+    /// Returns the root of the routing tree of `tenant`'s own configuration, if it has one and this
+    /// handle may see it.
+    pub fn root_route_of_tenant(&self, tenant: &TenantId) -> Option<crate::Route> {
+        let loaded = self.shared.loaded.lock();
+        let own = loaded.config.tenants.configs.get(tenant)?;
+        (self.tenant.as_ref().is_none_or(|own| own == tenant)).then(|| own.config.route.clone())
+    }
+
+    /// Returns whether the alerts of this handle's tenant follow the operator's routes, which the
+    /// tenant may not see.
+    pub fn follows_hidden_routes(&self) -> bool {
+        let config = &self.shared.loaded.lock().config;
+        let has_own = |tenant| config.tenants.configs.contains_key(tenant);
+        !config.receivers.is_empty() && self.tenant.as_ref().is_some_and(|tenant| !has_own(tenant))
+    }
+
     /// Returns the text of the configuration with secrets masked.
     pub fn masked_config_yaml(&self) -> String {
         self.with_tenant_visible_config(|config| config.masked_yaml.clone())

@@ -42,17 +42,20 @@ pub(crate) async fn get_routing_tree(
         pairs.ok_or_else(|| ApiError::invalid_parameter("label[]", "expected name=value"))?;
     let labels =
         Labels::from_pairs(pairs).map_err(|error| ApiError::invalid_parameter("label[]", error))?;
-    let root = super::tenant_alertmanager_if_enabled(&state, &params)
-        .map(|alerting| alerting.root_route());
-    let tree = root.map(|root| {
-        route_to_json(
-            &root,
-            &if labels.is_empty() {
-                Vec::new()
-            } else {
-                root.matching_routes(&labels)
-            },
-        )
+    let tree = super::tenant_alertmanager_if_enabled(&state, &params).map(|alerting| {
+        // A tenant's own configuration routes its alerts, also when the operator looks at them.
+        let tenant = params.tenant();
+        let is_owned = labels.get("tenant") == Some(tenant.as_str());
+        let own = is_owned.then(|| alerting.root_route_of_tenant(&tenant));
+        let root = own.flatten().unwrap_or_else(|| alerting.root_route());
+        let matched = if labels.is_empty() {
+            Vec::new()
+        } else {
+            root.matching_routes(&labels)
+        };
+        let mut tree = route_to_json(&root, &matched);
+        tree["isHidden"] = alerting.follows_hidden_routes().into();
+        tree
     });
     Ok(success_response(|out| {
         out.push_str(&json!(tree).to_string())
