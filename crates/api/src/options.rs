@@ -57,7 +57,9 @@ pub(crate) fn parse_evaluation_options(
     params: &Params,
 ) -> Result<Options, ApiError> {
     let mut options = parse_query_options(params)?;
-    options.uses_result_cache = !params.parse_bool_flag("nocache")?;
+    // The cache does not distinguish a query of this cluster from the same one of all regions.
+    options.uses_result_cache =
+        !params.parse_bool_flag("nocache")? && !params.parse_bool_flag("own")?;
     if state.frontend.config().has_cost_limits {
         let name = "max_query_duration";
         let duration_ns = params

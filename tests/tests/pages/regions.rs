@@ -90,3 +90,45 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
     )?;
     browser.wait_for_text("No effect in region eu")
 }
+
+#[test]
+fn own_restricts_queries_to_the_series_that_local_rules_read() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let start = |name: &str, settings: &str| {
+        let rules = format!(
+            "groups: [{{name: g, interval: 1s, rules: [{{record: in_{name}, expr: vector(1)}}]}}]"
+        );
+        std::fs::write(dir.path().join(format!("{name}-rules.yml")), rules)?;
+        let config = dir.path().join(format!("{name}.yml"));
+        std::fs::write(
+            &config,
+            format!("rule_files: [{name}-rules.yml]\n{settings}"),
+        )?;
+        let flags = [
+            format!("--config.file={}", config.display()),
+            format!("--region={name}"),
+        ];
+        Node::start(&dir.path().join(name), &[&flags[0], &flags[1]])
+    };
+    let us = start("us", "")?;
+    let regions = format!("[{{name: us, endpoints: ['http://{}']}}]", us.address);
+    let mut eu = start(
+        "eu",
+        &format!("isobar: {{federation: {{regions: {regions}}}}}"),
+    )?;
+
+    let selector = "%7B__name__%3D~%22in_.%2B%22%7D";
+    for path in [
+        format!("query?query={selector}"),
+        format!("series?match[]={selector}"),
+        "label/__name__/values?".to_owned(),
+    ] {
+        eu.poll_until_some(Duration::from_secs(60), &path, |node| {
+            let all = node.http_get(&format!("/api/v1/{path}"))?.1;
+            let own = node.http_get(&format!("/api/v1/{path}&own=true"))?.1;
+            let is_restricted = own.contains("in_eu") && !own.contains("in_us");
+            Ok((all.contains("in_us") && is_restricted).then_some(()))
+        })?;
+    }
+    Ok(())
+}

@@ -1,7 +1,9 @@
 //! Query and label endpoints: `query`, `query_range`, `series`, `labels`, label values, `metadata`,
 //! `format_query`, `parse_query`, and the table of active queries.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
@@ -9,7 +11,7 @@ use http::StatusCode;
 use model::seam::SeriesExemplars;
 use model::text::truncate_for_message;
 use model::{MetricMetadata, TimeRange, time};
-use query::{Annotation, AnnotationKind, MissingRegions, Options, QueryOutcome, Value};
+use query::{Annotation, AnnotationKind, Frontend, MissingRegions, Options, QueryOutcome, Value};
 
 use super::region::{
     partial_success_response, select_query_frontend_for_federated_request,
@@ -37,6 +39,21 @@ const TRUNCATED: &str = "results truncated due to limit";
 /// counted.
 const MAX_ANNOTATIONS: usize = 10;
 
+/// Returns the frontend for all regions or, with `own=true`, one that reads what this cluster's
+/// rules read.
+fn frontend_for_request<'a>(
+    state: &'a ApiState,
+    params: &Params,
+) -> Result<Cow<'a, Frontend>, ApiError> {
+    if !params.parse_bool_flag("own")? || state.federation.regions().is_empty() {
+        return Ok(Cow::Borrowed(&state.frontend));
+    }
+    let federation = Arc::clone(&state.federation);
+    Ok(Cow::Owned(
+        state.local_frontend.frontend_for_local_rules(federation),
+    ))
+}
+
 pub(crate) async fn serve_instant_query(
     State(state): SharedState,
     ReadParams(params): ReadParams,
@@ -46,8 +63,7 @@ pub(crate) async fn serve_instant_query(
     let options = parse_evaluation_options(&state, &params)?;
     let text = params.get("query");
     let timer = QueryTimer::start_timing_query(&state, &params, 0);
-    let outcome = state
-        .frontend
+    let outcome = frontend_for_request(&state, &params)?
         .instant_query(text, time_ms, &options)
         .await?;
     timer.record_query_success(outcome.stats.samples);
@@ -95,8 +111,7 @@ pub(crate) async fn serve_range_query(
     let options = parse_evaluation_options(&state, &params)?;
     let text = params.get("query");
     let timer = QueryTimer::start_timing_query(&state, &params, end.saturating_sub(start));
-    let outcome = state
-        .frontend
+    let outcome = frontend_for_request(&state, &params)?
         .range_query(text, start, end, (step_ns / 1_000_000).max(1), &options)
         .await?;
     timer.record_query_success(outcome.stats.samples);
@@ -256,8 +271,7 @@ pub(crate) async fn list_series(
     let range = params.parse_time_range()?;
     let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let series = state
-        .frontend
+    let series = frontend_for_request(&state, &params)?
         .lookup_series(
             selectors,
             range,
@@ -276,8 +290,7 @@ pub(crate) async fn list_label_names(
     let range = params.parse_time_range()?;
     let selectors = parse_selectors_with_error_style(&state, &params, true)?;
     let options = parse_query_options(&params)?;
-    let names = state
-        .frontend
+    let names = frontend_for_request(&state, &params)?
         .label_names(
             selectors,
             range,
@@ -301,8 +314,7 @@ pub(crate) async fn list_label_values(
     let range = params.parse_time_range()?;
     let selectors = parse_selectors_with_error_style(&state, &params, true)?;
     let options = parse_query_options(&params)?;
-    let values = state
-        .frontend
+    let values = frontend_for_request(&state, &params)?
         .label_values(
             &name,
             selectors,

@@ -13,6 +13,7 @@ pub(super) const INSTANT: &[Parameter] = &[
     optional_query_param("max_staleness", "30s"),
     optional_query_param("partial_response", "true"),
     optional_query_param("nocache", "1"),
+    optional_query_param("own", "true"),
 ];
 pub(super) const EXPLAIN: &[Parameter] = &[
     required_query_param("query", "up"),
@@ -37,6 +38,7 @@ pub(super) const RANGE: &[Parameter] = &[
     optional_query_param("max_staleness", "30s"),
     optional_query_param("partial_response", "true"),
     optional_query_param("nocache", "1"),
+    optional_query_param("own", "true"),
 ];
 pub(super) const EXPRESSION: &[Parameter] = &[required_query_param("query", "sum(up)")];
 pub(super) const EXEMPLARS: &[Parameter] = &[
@@ -52,6 +54,7 @@ pub(super) const SERIES: &[Parameter] = &[
     optional_query_param("end", "1700000000"),
     optional_query_param("limit", "10"),
     optional_query_param("partial_response", "true"),
+    optional_query_param("own", "true"),
 ];
 pub(super) const LABEL_NAMES: &[Parameter] = &[
     optional_query_param("match[]", "up"),
@@ -59,6 +62,7 @@ pub(super) const LABEL_NAMES: &[Parameter] = &[
     optional_query_param("end", "1700000000"),
     optional_query_param("limit", "10"),
     optional_query_param("partial_response", "true"),
+    optional_query_param("own", "true"),
 ];
 pub(super) const LABEL_VALUES: &[Parameter] = &[
     path_param("name", "job"),
@@ -67,6 +71,7 @@ pub(super) const LABEL_VALUES: &[Parameter] = &[
     optional_query_param("end", "1700000000"),
     optional_query_param("limit", "10"),
     optional_query_param("partial_response", "true"),
+    optional_query_param("own", "true"),
 ];
 pub(super) const METADATA: &[Parameter] = &[
     optional_query_param("metric", "up"),
