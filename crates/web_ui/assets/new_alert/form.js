@@ -184,10 +184,16 @@ export async function draftAlert(form, templateId, choices) {
     }),
     warnings: isUnreachable
       ? [`This alert can never fire: the histogram ends at ${lastBucket} s. Choose a lower threshold, or add buckets.`]
-      : [],
+      : errorCountWarnings(templateId === "error-rate" ? service : undefined),
     saveCard: () => storeCard(name, group),
   };
 }
+
+/**
+ * Why the errors of a service may be miscounted.
+ * @param {{errorsNote: string}} [service]
+ */
+const errorCountWarnings = (service) => (service?.errorsNote ? [service.errorsNote] : []);
 
 /**
  * What keeps an SLO's file from working as previewed.
@@ -241,7 +247,7 @@ export async function draftSlo(form, { services, intervalOf }) {
     presence: total,
     condition: { measure: le ? "Slow requests" : "Failed requests", unit: "%", comparison: ">", threshold: 100 - objective },
     rules: { slo: file.text },
-    warnings: sloWarnings(interval),
+    warnings: [...sloWarnings(interval), ...errorCountWarnings(le ? undefined : service)],
     saveCard: () => sloFileCard(file),
   };
 }
