@@ -227,3 +227,36 @@ fn grafana_and_terraform_find_mimirs_apis() -> Result<()> {
     get(&node, "/mimir/api/v1/alerts", 404)?;
     Ok(())
 }
+
+#[test]
+fn the_routing_tree_is_the_one_that_applies_to_the_tenant() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let write = |name: &str, text: &str| {
+        let file = dir.path().join(name);
+        std::fs::write(&file, text).map(|()| file.display().to_string())
+    };
+    write(
+        "am.yml",
+        "{route: {receiver: all}, receivers: [{name: all}]}",
+    )?;
+    let config = write("isobar.yml", "isobar: {alertmanager_file: am.yml}")?;
+    let config = format!("--config.file={config}");
+    let web = format!("--web.config.file={}", write("web.yml", WEB_CONFIG)?);
+    let flags = [&*config, &web, "--tenancy.enabled"];
+    let mut node = Node::start(&dir.path().join("data"), &flags)?;
+    let tree = |node: &Node, user| -> Result<Value> {
+        let line = "GET /api/v1/routes?label[]=tenant%3Dteam";
+        let body = expect_status(node, user, line, "", 200)?;
+        let tree = serde_json::from_str::<Value>(&body)?["data"].take();
+        Ok(json!([tree["receiver"], tree["isHidden"]]))
+    };
+
+    node.poll_until_some(Duration::from_secs(60), "hidden routes", |node| {
+        Ok((tree(node, "owner")? == json!(["", true])).then_some(()))
+    })?;
+    node.poll_until_some(Duration::from_secs(60), "the tenant's routes", |node| {
+        send_as(node, "owner", "POST /api/v1/alerts", ALERTMANAGER_CONFIG)?;
+        let own = json!(["nobody", false]);
+        Ok((tree(node, "owner")? == own && tree(node, "frontend")? == own).then_some(()))
+    })
+}
