@@ -113,10 +113,20 @@ function colorRange({ min, max, unit }, [least, most], { type, pluginVersion }) 
   return [min ?? (isNatural ? 0 : least), max ?? (isNatural ? FULL_PERCENT[unit] : most)];
 }
 
+/** Threshold steps with numeric limits. As in Grafana, null counts as zero, and no value gets past a step without a limit. */
+function reachableSteps(steps, interpolate) {
+  const limitOf = ({ value, valueExpr }) => [valueExpr && parseFloat(interpolate(valueExpr)), Number(value)].find(Number.isFinite);
+  const all = (steps || []).map((step) => ({ value: limitOf(step), color: step.color }));
+  const end = all.findIndex(({ value }, at) => at > 0 && value === undefined);
+  const reachable = end < 0 ? all : all.slice(0, end);
+  // Only limits from variables are put in order.
+  return (steps || []).some(({ valueExpr }) => valueExpr) ? [reachable[0], ...reachable.slice(1).sort((a, b) => a.value - b.value)] : reachable;
+}
+
 const shareOf = (value, min, max) => Math.max(0, Math.min(1, (value - min) / (max - min) || 0));
 
 /**
- * Adds to each field `config`, `nameAt(row)`, `min`, `max`, `thresholds`, `share(value)` and `display(value)`, which gives {text, color}.
+ * Adds to each field `config`, `nameAt(row)`, `min`, `max`, `steps`, `thresholds` (the steps in ascending order), `share(value)` and `display(value)`, which gives {text, color}.
  * `context.ignore` gets the options that have no effect.
  */
 export function configured(frames, panel, context) {
@@ -141,11 +151,11 @@ export function configured(frames, panel, context) {
     field.max = config.max ?? FULL_PERCENT[config.unit] ?? most;
     field.share = (value) => shareOf(value, field.min, field.max);
     const [low, high] = colorRange(config, [least, most], panel);
-    const { mode, steps = [] } = config.thresholds ?? DEFAULT_THRESHOLDS;
-    const limitOf = ({ value, valueExpr }) => [valueExpr && parseFloat(interpolate(valueExpr)), parseFloat(value)].find(Number.isFinite) ?? -Infinity;
+    const { mode, steps } = config.thresholds ?? DEFAULT_THRESHOLDS;
     // In an empty range, every value is at 0 %.
     const absolute = (value) => (mode !== "percentage" ? value : low === high && value > 0 ? Infinity : low + (value / 100) * (high - low));
-    field.thresholds = steps.map((step, at) => ({ value: at ? absolute(limitOf(step)) : -Infinity, color: cssColor(step.color) })).sort((a, b) => compare(a.value, b.value));
+    field.steps = reachableSteps(steps, interpolate).map(({ value, color }, at) => ({ value: at ? absolute(value) : -Infinity, color: cssColor(color) }));
+    field.thresholds = field.steps.toSorted((a, b) => compare(a.value, b.value));
     const colorMode = config.color?.mode ?? (["timeseries", "piechart"].includes(panel.type) ? "palette-classic" : "thresholds");
     field.display = (value) => display(field, value, colorOf(field, value, shareOf(value, low, high), colorMode, colors), ignore);
   }
@@ -164,8 +174,8 @@ function colorOf(field, value, share, mode, colors) {
   if (mode !== "thresholds") return colors.get(field.name);
   // No value must not look like a good one.
   if (!isPresent(value) || value === "") return undefined;
-  // A text has the base colour.
-  return (field.thresholds.findLast((step) => value >= step.value) ?? field.thresholds[0])?.color;
+  // As in Grafana, the first step that is not reached ends the search, even if a later one is lower. A text has the base colour.
+  return field.steps.find((_, at) => !(value >= field.steps[at + 1]?.value))?.color;
 }
 
 /** The colour that an override gives to the row `name` of a panel that shows all values. */

@@ -28,7 +28,7 @@ function graph(panel) {
   const { legend = {}, yaxes = panel.y_formats?.map((format) => ({ format })) ?? [] } = panel;
   // Grafana 7 gave the graph a field configuration besides its own options.
   const { defaults, overrides } = panel.fieldConfig ?? {};
-  const thresholds = Array.isArray(panel.thresholds) ? panel.thresholds : [];
+  const thresholds = Array.isArray(panel.thresholds) ? panel.thresholds.filter(({ value }) => numberOf(value) !== undefined) : [];
   const axis = ({ format, min, max, logBase, label } = {}) =>
     ({ unit: format, min: numberOf(min), max: numberOf(max), "custom.axisLabel": label, "custom.scaleDistribution": { type: logBase > 1 ? "log" : "linear" } });
   const styles = new Map(Object.entries({

@@ -178,7 +178,10 @@ export function unknownOptions(panel) {
     describe("panel option", [...unknownPaths(panel, KNOWN.panel), ...unknownPaths(options, KNOWN.options)]),
     describe("field option", unknownPaths(fieldConfig?.defaults, KNOWN.field)),
     properties.map(({ id, value }) => describe("field option", unknownPaths(value, KNOWN.field, id))),
-    active(targets).map((target) => describe("query option", unknownPaths(target, KNOWN.target))),
+    // Some generators repeat the expression as `query`.
+    active(targets).map(({ query, ...target }) =>
+      describe("query option", unknownPaths({ ...target, query: query !== target.expr && query }, KNOWN.target)),
+    ),
     active(transformations).map((step) =>
       describe(`${step.id} option`, unknownPaths(step.options, pathsOf(TRANSFORMATIONS[step.id] ?? {}))),
     ),

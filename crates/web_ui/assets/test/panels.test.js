@@ -341,3 +341,40 @@ test("a graph that is saved as a time series keeps its unit", () => {
   assert.equal(configurePanel(panel, series("a", [1])).fields[0].config.unit, "bytes");
   assert.deepEqual(unknownOptions(panel), []);
 });
+
+test("a threshold without a limit is never reached, and null counts as zero", () => {
+  const colors = (steps) => {
+    const [field] = configure({ defaults: { thresholds: { steps } } }, series("a", [-1, 5])).fields;
+    return field.values.map((value) => field.display(value).color);
+  };
+  const [blue, red] = ["blue", "red"].map(cssColor);
+  const base = { color: "blue", value: null };
+  assert.deepEqual(colors([base, { color: "red" }]), [blue, blue]);
+  assert.deepEqual(colors([base, { color: "red" }, { color: "green", value: 1 }]), [blue, blue]);
+  assert.deepEqual(colors([base, { color: "red", value: null }]), [blue, red]);
+  assert.deepEqual(colors([base, { color: "red", value: "2" }]), [blue, red]);
+  assert.deepEqual(colors(""), [undefined, undefined]);
+});
+
+test("the old graph skips a threshold without a limit", () => {
+  const thresholds = [{ value: null }, { value: 3, colorMode: "critical" }];
+  const [field] = configurePanel(currentPanel({ type: "graph", thresholds }), series("a", [1])).fields;
+  assert.deepEqual(
+    field.thresholds.map(({ value }) => value),
+    [-Infinity, 3],
+  );
+});
+
+test("a copy of the expression in `query` gives no notice", () => {
+  assert.deepEqual(unknownOptions({ targets: [{ expr: "up", query: "up" }] }), []);
+  assert.deepEqual(unknownOptions({ targets: [{ expr: "up", query: "down" }] }), ["the query option “query”"]);
+});
+
+test("thresholds apply in the order in which they are saved", () => {
+  const steps = [{ color: "green" }, { color: "orange", value: 80 }, { color: "red", value: 20 }];
+  const [field] = configure({ defaults: { thresholds: { steps } } }, series("a", [10, 50, 90])).fields;
+  assert.deepEqual(
+    field.values.map((value) => field.display(value).color),
+    ["green", "green", "red"].map(cssColor),
+  );
+});
