@@ -74,7 +74,9 @@ function graph(panel) {
 }
 
 function singlestat(panel) {
-  const { gauge, valueName = "avg", prefix, postfix } = panel;
+  const { gauge, valueName = "avg", prefix } = panel;
+  // Old versions of Grafana wrote “2 day”, to which dashboards add a plural ending. It would make “2 ds” of “2 d”.
+  const postfix = panel.postfix === "s" && /^(ns|µs|ms|s|m|h|d|dtdurations|dtdurationms)$/.test(panel.format) ? "" : panel.postfix;
   return {
     type: gauge?.show ? "gauge" : "stat",
     options: {

@@ -378,3 +378,10 @@ test("thresholds apply in the order in which they are saved", () => {
     ["green", "green", "red"].map(cssColor),
   );
 });
+
+test("a singlestat adds no plural ending to a unit of time", () => {
+  const postfix = (format, text) => currentPanel({ type: "singlestat", format, postfix: text }).options.postfix;
+  assert.equal(postfix("s", "s"), "");
+  assert.equal(postfix("s", " ago"), " ago");
+  assert.equal(postfix("none", "s"), "s");
+});
