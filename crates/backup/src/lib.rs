@@ -1,29 +1,25 @@
-//! Incremental backups to a directory or to S3-compatible object storage, and restores from them.
+//! Incremental backups to a directory or to object storage, and restores from them.
 //!
 //! A backup is a snapshot transfer of each Raft group into a [`Repository`]. Objects are
 //! content-addressed, so an existing object is not uploaded again. The manifest is written last,
 //! and a backup without one is incomplete.
 //!
-//! Reading order: `manifest` (the layout), `store`, `repository`, `catalog`, `marker`, `upload`,
-//! `verify`, `prune`, `download`, `s3`.
+//! Reading order: `manifest` (the layout), `repository`, `catalog`, `marker`, `upload`,
+//! `verify`, `prune`, `download`.
 //!
-//! `destination` defines where backups are stored, and `schedule` makes them at an interval. The
-//! `config` crate parses the configuration into their types.
+//! `schedule` makes backups at an interval, and the `bucket` crate stores their objects.
 //!
 //! Each backup and restore keeps a marker in the repository, and pruning spares the objects that
 //! they need. A marker expires only after two separate periods without renewal, so that a single
 //! clock jump cannot expire it.
 
 mod catalog;
-mod destination;
 mod download;
 mod manifest;
 mod marker;
 mod prune;
 mod repository;
-mod s3;
 mod schedule;
-mod store;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -31,10 +27,10 @@ mod verify;
 
 use std::fmt;
 
-pub use destination::{ChecksumAlgorithm, Destination, Encryption, S3Config};
+pub use bucket::Destination;
 pub use download::{RestoreOptions, restore_backup};
 pub use repository::Repository;
-pub use schedule::{BackupSchedule, BackupScheduler, LoadDestination};
+pub use schedule::{BackupSchedule, BackupScheduler};
 pub use upload::{CompleteBackup, create_backup};
 
 /// The maximum number of concurrent requests to the object storage.

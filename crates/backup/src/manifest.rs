@@ -11,11 +11,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use bucket::ObjectInfo;
 use serde::{Deserialize, Serialize};
 use storage::FileId;
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::store::ObjectInfo;
 
 pub(crate) const VERSION: u32 = 1;
 pub(crate) const BACKUPS: &str = "backups";

@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
+use bucket::ObjectInfo;
 use model::Failure;
 use tokio::task::JoinHandle;
 
 use crate::Repository;
 use crate::manifest::BACKUPS;
-use crate::store::ObjectInfo;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a marker may go without renewal before it looks expired and its process is suspected to

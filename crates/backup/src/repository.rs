@@ -1,20 +1,16 @@
 //! Access to the objects of a backup destination, with errors that include the destination's name.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bucket::{Destination, ObjectInfo, Store};
 use bytes::Bytes;
 use model::Failure;
 
 use crate::catalog::Catalog;
-use crate::destination::Destination;
 use crate::manifest::{
     Manifest, ManifestError, VERSION, backup_manifest_key, is_generated_backup_name,
 };
-use crate::s3::S3Store;
-use crate::store::{DirectoryStore, ObjectInfo, Store};
 
 /// A destination that holds the backups of one cluster.
 #[derive(Clone)]
@@ -38,31 +34,16 @@ pub(crate) enum StoredManifest {
 impl Repository {
     /// Opens a destination for writing backups. A local directory is created if necessary.
     pub fn open_or_create(destination: &Destination) -> Result<Self, Failure> {
-        if let Destination::Directory(dir) = destination {
-            if let Some(data_dir) = enclosing_data_dir(dir) {
-                return Err(Failure::invalid(format!(
-                    "{destination} is inside the data directory {}, and would be lost with it",
-                    data_dir.display()
-                )));
-            }
-            let created = std::fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(dir);
-            created.map_err(|error| {
-                Failure::internal(format!("failed to create {destination}: {error}"))
-            })?;
+        if let Some(reason) = destination.unfit_directory_reason() {
+            return Err(Failure::invalid(reason));
         }
+        destination.create_directory().map_err(Failure::internal)?;
         Self::open(destination)
     }
 
     /// Opens an existing destination, without sending any request.
     pub fn open(destination: &Destination) -> Result<Self, Failure> {
-        let failed = |error| Failure::internal(format!("failed to open {destination}: {error}"));
-        let store: Arc<dyn Store> = match destination {
-            Destination::Directory(dir) => Arc::new(DirectoryStore::open(dir).map_err(failed)?),
-            Destination::S3(config) => Arc::new(S3Store::open(config).map_err(failed)?),
-        };
+        let store = destination.open().map_err(Failure::internal)?;
         Ok(Self {
             store,
             name: destination.to_string(),
@@ -156,16 +137,4 @@ fn extract_cluster_id_from_corrupt_manifest(manifest: &str) -> Option<String> {
     id.bytes()
         .all(|byte| byte.is_ascii_hexdigit())
         .then(|| id.to_owned())
-}
-
-/// Returns the node data directory that contains `dir`, if any. `dir` need not exist yet.
-fn enclosing_data_dir(dir: &Path) -> Option<PathBuf> {
-    let existing = std::path::absolute(dir)
-        .ok()?
-        .ancestors()
-        .find_map(|path| path.canonicalize().ok())?;
-    let is_data_dir = |path: &&Path| {
-        std::fs::read(path.join("NODE")).is_ok_and(|text| text.starts_with(b"isobar-data"))
-    };
-    existing.ancestors().find(is_data_dir).map(Path::to_owned)
 }

@@ -2,10 +2,11 @@
 //! reports the last success.
 
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bucket::{Destination, LoadDestination};
 use model::Failure;
 use model::seam::Clock;
 use prometheus_client::metrics::counter::Counter;
@@ -15,7 +16,6 @@ use prometheus_client::registry::Registry;
 use replication::{BackupTrigger, Replication};
 
 use crate::BackupProgress;
-use crate::destination::Destination;
 use crate::repository::Repository;
 use crate::upload::create_backup;
 
@@ -40,11 +40,6 @@ pub struct BackupSchedule {
     /// The percentage of the stored objects that each backup reads back for verification.
     pub verify_percent: u8,
 }
-
-/// Builds a destination from a URL and an object storage configuration file. Also returns the keys
-/// of the file that have no effect.
-pub type LoadDestination =
-    fn(Option<&str>, Option<&Path>) -> Result<(Destination, Vec<String>), String>;
 
 #[derive(Default)]
 struct BackupMetrics {

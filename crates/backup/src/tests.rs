@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bucket::{ObjectInfo, Store};
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream};
@@ -18,7 +19,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::manifest::{BACKUPS, GROUPS, backup_manifest_key};
 use crate::marker::{Activity, GRACE_PERIOD, MARKER_EXPIRY, Marker};
 use crate::repository::StoredManifest;
-use crate::store::{ObjectInfo, Store};
 use crate::{CompleteBackup, Repository, create_backup};
 
 const YEAR_MS: i64 = 365 * 86_400_000;

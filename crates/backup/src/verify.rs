@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use bucket::ObjectInfo;
 use futures::{StreamExt as _, stream};
 use model::Failure;
 use storage::transfer::Piece;
@@ -9,7 +10,6 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::manifest::{BACKUPS, Content, GROUPS, backup_manifest_key, backup_name_from_key};
 use crate::repository::StoredManifest;
-use crate::store::ObjectInfo;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
 /// Verifies the backed-up day files and batches of database records whose hashes fall in a range.

@@ -2,10 +2,12 @@
 //! in the format of Thanos.
 
 mod objstore;
+mod objstore_cloud;
 
 use std::path::Path;
 
-use backup::{BackupSchedule, Destination};
+use backup::BackupSchedule;
+use bucket::Destination;
 use http_client::auth::environment::EnvLookup;
 
 use crate::section::Section;
@@ -86,7 +88,7 @@ fn load_backup_destination_with_env(
 
 #[cfg(test)]
 mod tests {
-    use backup::{Encryption, S3Config};
+    use bucket::{Encryption, S3Config};
     use http_client::Secret;
 
     use super::*;
@@ -203,10 +205,22 @@ mod tests {
                 "type: $(ISOBAR_UNSET)",
                 "line 1: the environment variable ISOBAR_UNSET is not set",
             ),
+            (None, "type: GCS", "bucket is missing"),
+            (None, "type: SWIFT", "expected S3, GCS, AZURE"),
             (
                 None,
-                "type: GCS",
-                "`type: S3` with `endpoint: storage.googleapis.com`",
+                "{type: AZURE, config: {container: c}}",
+                "storage_account is required",
+            ),
+            (
+                None,
+                "{type: AZURE, config: {container: c, storage_account: a, client_secret: hunter2}}",
+                "must be set together",
+            ),
+            (
+                None,
+                "{type: AZURE, config: {container: c, storage_connection_string: 'AccountName=a;Key=hunter2'}}",
+                "needs AccountKey",
             ),
             (
                 None,

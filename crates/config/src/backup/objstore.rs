@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use backup::{Destination, Encryption, S3Config};
-use http_client::Secret;
+use bucket::{Destination, Encryption, S3Config};
 use http_client::auth::environment::EnvLookup;
+use http_client::{HttpConfig, Secret};
 
+use super::objstore_cloud::{read_azure_config, read_gcs_config};
 use crate::section::{Reader, Section, parse_yaml};
 use crate::{ConfigError, read_text_file};
 
@@ -57,15 +58,14 @@ pub(super) fn load_objstore_file(
                 .resolve_path(&config.read_text_or("directory", ""))
                 .join(prefix.trim_start_matches('/')),
         ),
-        "GCS" => {
-            let message = "type \"GCS\" is not supported: write `type: S3` with `endpoint: storage.googleapis.com`, and an HMAC key \
-                           of the service account as `access_key` and `secret_key`";
-            return Err(ConfigError::without_line_position(&file, message));
-        }
+        "GCS" => Destination::Cloud(Box::new(read_gcs_config(&mut config, prefix))),
+        "AZURE" => Destination::Cloud(Box::new(read_azure_config(&mut config, prefix))),
         _ => {
             return Err(ConfigError::without_line_position(
                 &file,
-                format!("type {kind:?}: expected S3, or FILESYSTEM with config.directory"),
+                format!(
+                    "type {kind:?}: expected S3, GCS, AZURE, or FILESYSTEM with config.directory"
+                ),
             ));
         }
     };
@@ -110,7 +110,7 @@ fn expand_environment_variables(text: &str, env: EnvLookup<'_>) -> Result<String
     Ok(expanded)
 }
 
-fn mark_config_keys_as_ignored(section: &mut Section<'_>, keys: &[&str]) {
+pub(super) fn mark_config_keys_as_ignored(section: &mut Section<'_>, keys: &[&str]) {
     for key in keys {
         section.record_key_without_effect(key);
         section.consume_non_null_yaml_value(key);
@@ -213,13 +213,7 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
     s3.account.keys = access_key.map(Secret::new).zip(secret_key.map(Secret::new));
     mark_config_keys_as_ignored(config, &TUNING_KEYS);
 
-    if let Some(mut http) = config.subsection("http_config") {
-        s3.http.tls = crate::http::read_tls_config(&mut http);
-        s3.http.tls.insecure_skip_verify |= http.read_bool_or_false("insecure_skip_verify");
-        mark_config_keys_as_ignored(&mut http, &HTTP_TUNING_KEYS);
-        http.into_effective_config();
-    }
-
+    s3.http = read_http_config(config);
     if let Some(mut sse) = config.subsection("sse_config") {
         s3.kms_key_id = sse.read_raw_text("kms_key_id").filter(|id| !id.is_empty());
         s3.kms_context = sse.read_text_map("kms_encryption_context");
@@ -227,6 +221,17 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         sse.into_effective_config();
     }
     s3
+}
+
+pub(super) fn read_http_config(config: &mut Section<'_>) -> HttpConfig {
+    let mut settings = HttpConfig::default();
+    if let Some(mut http) = config.subsection("http_config") {
+        settings.tls = crate::http::read_tls_config(&mut http);
+        settings.tls.insecure_skip_verify |= http.read_bool_or_false("insecure_skip_verify");
+        mark_config_keys_as_ignored(&mut http, &HTTP_TUNING_KEYS);
+        http.into_effective_config();
+    }
+    settings
 }
 
 fn read_server_side_encryption(sse: &mut Section<'_>) -> Option<Encryption> {

@@ -1,4 +1,4 @@
-//! The four S3 operations that backups need. `http_client` provides credentials, request signing
+//! The S3 operations of a store. `http_client` provides credentials, request signing
 //! and connections.
 
 mod checksum;
@@ -9,6 +9,7 @@ mod headers;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
@@ -17,8 +18,10 @@ use http_client::xml;
 use serde_json::Value;
 
 use crate::destination::{ChecksumAlgorithm, S3Config};
-use crate::store::{ObjectInfo, Store};
+use crate::store::{ObjectInfo, Store, slice_within};
 use client::{S3Client, S3Request};
+
+pub(crate) use client::{DEFAULT_RETRIES, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT};
 
 pub(crate) struct S3Store {
     client: S3Client,
@@ -127,6 +130,26 @@ impl Store for S3Store {
             ..self.build_object_request(Method::GET, key)
         };
         self.client.send_with_retries(&request).await
+    }
+
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, String> {
+        let mut headers = self.get_headers.clone();
+        let value = format!("bytes={}-{}", range.start, range.end - 1);
+        headers::insert_sensitive_header(&mut headers, "range", &value)?;
+        let request = S3Request {
+            headers,
+            ..self.build_object_request(Method::GET, key)
+        };
+        let body = self.client.send_with_retries(&request).await?;
+        // A server may ignore the range, and send the whole object.
+        let is_whole = |body: &Bytes| body.len() as u64 > range.end - range.start;
+        Ok(body.map(|body| {
+            if is_whole(&body) {
+                slice_within(&body, range.clone())
+            } else {
+                body
+            }
+        }))
     }
 
     async fn put(&self, key: &str, body: Bytes) -> Result<(), String> {

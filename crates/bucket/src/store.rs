@@ -1,6 +1,7 @@
-//! The storage interface of a repository, and its implementation for a local directory.
+//! The interface of object storage, and its implementation with the `object_store` library.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -9,51 +10,79 @@ use object_store::{ObjectStore, ObjectStoreExt};
 
 /// The size and modification time of a listed object.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ObjectInfo {
-    pub(crate) size: u64,
+pub struct ObjectInfo {
+    /// The size in bytes.
+    pub size: u64,
     /// The modification time in milliseconds, according to the storage's clock.
-    pub(crate) modified_ms: i64,
+    pub modified_ms: i64,
 }
 
 /// An object store. Writes are atomic, durable and visible to later listings.
 #[async_trait::async_trait]
-pub(crate) trait Store: Send + Sync {
+pub trait Store: Send + Sync {
     /// Lists all objects below `directory`.
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String>;
 
     /// Reads an object. Returns `None` if it does not exist.
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String>;
 
+    /// Reads the non-empty `range` of an object, or less if the object ends before. Returns `None`
+    /// if it does not exist.
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, String> {
+        Ok(self
+            .get(key)
+            .await?
+            .map(|bytes| slice_within(&bytes, range)))
+    }
+
+    /// Writes an object.
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String>;
 
     /// Deletes an object. Also succeeds if it does not exist.
     async fn delete(&self, key: &str) -> Result<(), String>;
 }
 
-pub(crate) struct DirectoryStore(LocalFileSystem);
+pub(crate) fn slice_within(bytes: &Bytes, range: Range<u64>) -> Bytes {
+    let clamp = |offset: u64| offset.min(bytes.len() as u64) as usize;
+    bytes.slice(clamp(range.start)..clamp(range.end))
+}
 
-impl DirectoryStore {
-    pub(crate) fn open(dir: &std::path::Path) -> Result<Self, String> {
+pub(crate) struct LibraryStore(pub(crate) Box<dyn ObjectStore>);
+
+impl LibraryStore {
+    pub(crate) fn open_directory(dir: &std::path::Path) -> Result<Self, String> {
         let files = LocalFileSystem::new_with_prefix(dir).map_err(|error| error.to_string())?;
-        Ok(Self(files.with_fsync(true)))
+        Ok(Self(Box::new(files.with_fsync(true))))
     }
+}
+
+/// Formats an error without the query strings of its URLs, which may have a signature.
+pub(crate) fn describe_error(error: &object_store::Error) -> String {
+    let text = error.to_string();
+    let words = text
+        .split_whitespace()
+        .map(|word| match word.split_once('?') {
+            Some((url, _)) if url.contains("://") => url,
+            _ => word,
+        });
+    model::text::first_chars(&Vec::from_iter(words).join(" "), 500).to_owned()
 }
 
 fn none_if_not_found<T>(result: object_store::Result<T>) -> Result<Option<T>, String> {
     match result {
         Err(object_store::Error::NotFound { .. }) => Ok(None),
-        result => result.map(Some).map_err(|error| error.to_string()),
+        result => result.map(Some).map_err(|error| describe_error(&error)),
     }
 }
 
 /// Parses a key as a path. Unlike `Path::from`, this does not escape the key, so a listed key
 /// refers to the same object.
-fn parse_object_key_as_path(key: &str) -> Result<object_store::path::Path, String> {
+pub(crate) fn parse_object_key_as_path(key: &str) -> Result<object_store::path::Path, String> {
     object_store::path::Path::parse(key).map_err(|error| error.to_string())
 }
 
 #[async_trait::async_trait]
-impl Store for DirectoryStore {
+impl Store for LibraryStore {
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
         let objects = self
             .0
@@ -68,7 +97,7 @@ impl Store for DirectoryStore {
         objects
             .try_collect()
             .await
-            .map_err(|error| error.to_string())
+            .map_err(|error| describe_error(&error))
     }
 
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
@@ -79,12 +108,20 @@ impl Store for DirectoryStore {
         none_if_not_found(object.bytes().await)
     }
 
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, String> {
+        none_if_not_found(
+            self.0
+                .get_range(&parse_object_key_as_path(key)?, range)
+                .await,
+        )
+    }
+
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
         self.0
             .put(&parse_object_key_as_path(key)?, bytes.into())
             .await
             .map(drop)
-            .map_err(|error| error.to_string())
+            .map_err(|error| describe_error(&error))
     }
 
     async fn delete(&self, key: &str) -> Result<(), String> {

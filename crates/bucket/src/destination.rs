@@ -1,22 +1,31 @@
-//! Backup destinations, and the settings of the S3 client.
+//! The places where objects are stored, and the settings of the S3 client.
 
 mod environment;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use http_client::auth::aws::Account;
 use http_client::auth::environment::EnvLookup;
 use http_client::{HttpConfig, Secret};
 
-/// Where backups are stored.
+use crate::CloudConfig;
+
+/// Builds a destination from a URL and an object storage configuration file. Also returns the keys
+/// of the file that have no effect.
+pub type LoadDestination =
+    fn(Option<&str>, Option<&Path>) -> Result<(Destination, Vec<String>), String>;
+
+/// Where objects are stored.
 #[derive(Clone, Debug)]
 pub enum Destination {
     /// A local or mounted directory.
     Directory(PathBuf),
     /// S3-compatible object storage.
     S3(Box<S3Config>),
+    /// Google Cloud Storage or Azure Blob Storage.
+    Cloud(Box<CloudConfig>),
 }
 
 /// An S3 location and its client settings. Unset values come from the `AWS_*` environment
@@ -103,6 +112,7 @@ impl fmt::Display for Destination {
         match self {
             Self::Directory(dir) => write!(f, "{}", dir.display()),
             Self::S3(s3) => write!(f, "s3://{}/{}", s3.bucket, s3.prefix),
+            Self::Cloud(cloud) => cloud.fmt(f),
         }
     }
 }
@@ -115,8 +125,18 @@ impl Destination {
                 "{self} at {}",
                 s3.endpoint.as_deref().unwrap_or("the default endpoint")
             ),
-            Self::Directory(_) => self.to_string(),
+            Self::Directory(_) | Self::Cloud(_) => self.to_string(),
         }
+    }
+
+    /// Makes a failed request be retried at most `max` times.
+    pub fn limit_retries(&mut self, max: u64) {
+        let retries = match self {
+            Self::Directory(_) => return,
+            Self::S3(s3) => &mut s3.max_retries,
+            Self::Cloud(cloud) => &mut cloud.max_retries,
+        };
+        *retries = Some(retries.map_or(max, |configured| configured.min(max)));
     }
 
     /// Combines a URL, the destination from a configuration file, and the `AWS_*` variables in
@@ -161,6 +181,9 @@ impl Destination {
                 return Err("the name of the bucket is missing or invalid".to_owned());
             }
             s3.read_aws_env_variables(env)?;
+        }
+        if let Self::Cloud(cloud) = &mut destination {
+            cloud.read_env_variables(env);
         }
         Ok(destination)
     }

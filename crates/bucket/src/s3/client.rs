@@ -18,12 +18,12 @@ use crate::destination::S3Config;
 
 /// The timeout of each attempt at an S3 request, long enough to transfer four day file parts
 /// concurrently at 2 Mbit/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// The size limit of an S3 response, far above the size of a day file part or of any cluster's
 /// manifest.
-const MAX_RESPONSE_BYTES: usize = 1 << 30;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// The default number of retries. With the backoff, it covers an outage of more than a minute.
-const DEFAULT_RETRIES: u64 = 10;
+pub(crate) const DEFAULT_RETRIES: u64 = 10;
 /// The number of retries for credential errors, which are rarely transient.
 const CREDENTIAL_RETRIES: u64 = 3;
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
@@ -152,6 +152,8 @@ impl S3Client {
         );
         let retries = match (response.status, code.as_str()) {
             (404, "" | "NoSuchKey") => return Ok(None),
+            // The object ends before the requested range.
+            (416, _) => return Ok(Some(Bytes::new())),
             (408 | 429 | 500 | 502..=504, _)
             | (_, "RequestTimeout" | "SlowDown" | "OperationAborted" | "BadDigest") => {
                 self.max_retries
