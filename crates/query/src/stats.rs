@@ -39,6 +39,8 @@ pub struct QueryStats {
     pub samples: u64,
     /// The peak memory usage of the query in bytes.
     pub peak_bytes: u64,
+    /// The number of requests to cold storage, and the bytes that they returned.
+    pub cold_reads: (u64, u64),
     /// The number of shards that the query read.
     pub shards: u64,
     /// The network traffic that the query caused between nodes.
@@ -60,6 +62,7 @@ impl QueryStats {
         self.timings.queue += later.timings.queue;
         self.samples = later.samples;
         self.peak_bytes = later.peak_bytes;
+        self.cold_reads = later.cold_reads;
         self.shards = later.shards;
         self.network.nodes = later.network.nodes;
         self.network.was_reevaluated |= later.network.was_reevaluated;

@@ -12,21 +12,24 @@
 //! | `boundaries.rs` | the samples of a rising chunk that a rate needs |
 //! | `write.rs` | series → a file, in bounded memory |
 //! | `read.rs` | a file → the samples of a series; all series in order |
+//! | `skeleton.rs`, `fetch.rs` | files whose samples are in cold storage |
 //! | `cache.rs` | the node's caches of indexes and blocks |
 //! | `salvage.rs` | rewrites a corrupt file with what is intact |
 
 mod boundaries;
 mod cache;
+mod fetch;
 pub(crate) mod fuzz;
 mod layout;
 mod read;
 pub(crate) mod salvage;
 mod samples;
+mod skeleton;
 #[cfg(test)]
 mod tests;
 mod write;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,16 +43,21 @@ use crate::StorageError;
 use crate::codec::{
     DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_varint,
 };
+use crate::cold::ColdAccess;
 use crate::head::DAY_MS;
 use crate::kv::Files;
+use skeleton::ColdRecord;
 
 pub(crate) use cache::{DayCache, LoadedIndex};
+pub(crate) use fetch::FetchPlan;
 pub(crate) use read::{DayReader, SeriesScan};
 pub(crate) use write::DayWriter;
 
 /// The file name suffix of a complete day file.
 pub(crate) const SUFFIX: &str = ".day";
 const VERSION: u8 = 1;
+/// The version of the file record of a skeleton, which exists from data format 4 on.
+const COLD_RECORD_VERSION: u8 = 2;
 
 /// Locates a series within a shard: the id of its source (usually a scrape target), its slot
 /// (position) among that source's series, and its series ref.
@@ -89,10 +97,13 @@ impl FileId {
 /// The record that RocksDB holds for a day file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileRecord {
+    /// The hash and size of the local file, which may be a skeleton.
     pub(crate) id: FileId,
     /// The Raft log index up to which deletions are already applied to the day file. Later
     /// deletions apply to all of its samples.
     pub(crate) sequence: u64,
+    /// Set if the local file is a skeleton.
+    pub(crate) cold: Option<ColdRecord>,
 }
 
 impl FileRecord {
@@ -100,14 +111,27 @@ impl FileRecord {
         let mut out = Vec::new();
         self.id.encode_into(&mut out);
         put_varint(&mut out, self.sequence);
-        encode_checksummed_record(VERSION, &out)
+        let Some(cold) = self.cold else {
+            return encode_checksummed_record(VERSION, &out);
+        };
+        cold.encode_into(&mut out);
+        encode_checksummed_record(COLD_RECORD_VERSION, &out)
     }
 
     pub(crate) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(decode_checksummed_record(VERSION, record)?);
+        let is_cold = record.first() == Some(&COLD_RECORD_VERSION);
+        let version = if is_cold {
+            COLD_RECORD_VERSION
+        } else {
+            VERSION
+        };
+        let mut reader = Reader::new(decode_checksummed_record(version, record)?);
         Ok(Self {
             id: FileId::decode_from(&mut reader)?,
             sequence: reader.read_varint()?,
+            cold: is_cold
+                .then(|| ColdRecord::decode_from(&mut reader))
+                .transpose()?,
         })
     }
 }
@@ -125,6 +149,12 @@ pub(crate) fn shard_file_name_prefix(shard: ShardId) -> String {
     format!("{shard}_")
 }
 
+/// Returns the name under which a shard writes a skeleton or a download. It lacks the shard's
+/// prefix, because maintenance removes unknown files with that prefix at any time.
+pub(crate) fn cold_temp_file_name(shard: ShardId) -> String {
+    format!("cold_{shard}.tmp")
+}
+
 pub(crate) fn day_file_name(shard: ShardId, day: i64, id: FileId) -> String {
     format!(
         "{}{}_{:032x}{SUFFIX}",
@@ -140,6 +170,9 @@ pub(crate) struct ShardFiles {
     pub(crate) shard: ShardId,
     pub(crate) files: Arc<dyn Files>,
     pub(crate) cache: Arc<DayCache>,
+    pub(crate) cold: Arc<ColdAccess>,
+    /// The day and hash of each skeleton whose file must be downloaded to be rewritten.
+    pub(crate) wanted_whole: Mutex<BTreeSet<(i64, u128)>>,
     corruptions: Counter,
     /// The first corruption that was found in the replica outside its day files.
     pub(crate) corruption: Mutex<Option<String>>,
@@ -155,12 +188,15 @@ impl ShardFiles {
         shard: ShardId,
         files: Arc<dyn Files>,
         cache: Arc<DayCache>,
+        cold: Arc<ColdAccess>,
         corruptions: Counter,
     ) -> Arc<Self> {
         Arc::new(Self {
             shard,
             files,
             cache,
+            cold,
+            wanted_whole: Mutex::default(),
             corruptions,
             corruption: Mutex::default(),
             corrupt_files: Mutex::default(),
@@ -213,7 +249,12 @@ impl DayFile {
         error
     }
 
-    /// Reads `len` bytes at `offset` without verifying checksums.
+    /// Converts an offset in the whole file to one in the local file.
+    fn local_offset(&self, offset: u64) -> u64 {
+        (self.record.cold).map_or(offset, |cold| cold.local_offset(offset))
+    }
+
+    /// Reads `len` bytes at `offset` of the local file without verifying checksums.
     pub(crate) fn read_at(
         &self,
         offset: u64,

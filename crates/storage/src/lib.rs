@@ -60,6 +60,7 @@
 mod batch_split;
 mod blocks;
 mod codec;
+pub mod cold;
 mod day_file;
 pub mod entry;
 pub mod error;
@@ -88,7 +89,7 @@ pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::{
-    CheckedUpTo, CleanupStats, CorruptDayFile, Digest, DigestBuilder, FlushStats,
+    CheckedUpTo, CleanupStats, CorruptDayFile, DayFileHandle, Digest, DigestBuilder, FlushStats,
     MaintenanceProgress, Plan, PlannedBatch, Shard,
 };
 pub use status::StatusSum;

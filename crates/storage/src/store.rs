@@ -13,6 +13,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
+use crate::cold::ColdAccess;
 use crate::day_file::DayCache;
 use crate::head::exemplars::ExemplarBudget;
 use crate::kv::{Kv, RocksConfig, RocksKv};
@@ -133,6 +134,7 @@ pub(crate) struct SharedResources {
     pub(crate) exemplars: Arc<ExemplarBudget>,
     pub(crate) page_cache: Arc<PageCache>,
     pub(crate) day_cache: Arc<DayCache>,
+    pub(crate) cold: Arc<ColdAccess>,
     pub(crate) out_of_order: Arc<OutOfOrderPolicy>,
     pub(crate) compaction: Arc<SharedCompaction>,
 }
@@ -183,6 +185,7 @@ impl Store {
         let shared = SharedResources {
             page_cache: PageCache::new(config.cache_bytes / 2),
             day_cache: DayCache::new(config.index_cache_bytes, config.cache_bytes / 2, &metrics),
+            cold: Arc::default(),
             exemplars: ExemplarBudget::new(config.max_exemplars),
             out_of_order: Arc::new(OutOfOrderPolicy::new(&config, metrics.clone())),
             compaction: Arc::default(),
@@ -219,6 +222,11 @@ impl Store {
             .compaction
             .writes_day_files
             .store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the bucket and the cache from which cold day files are read.
+    pub fn cold_access(&self) -> &Arc<ColdAccess> {
+        &self.shared.cold
     }
 
     /// Sets how much disk space may be used for writing day files. Normal writes may use

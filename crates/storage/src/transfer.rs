@@ -29,7 +29,8 @@ use crate::codec::{
 use crate::day_file::{DayFile, FileId};
 use crate::kv::{Batch, Family, Kv};
 
-pub(crate) use files::send_day_file;
+pub use files::ACCEPTS_SKELETONS;
+pub(crate) use files::{record_for_receiver, send_day_file, send_day_file_of_snapshot};
 pub use piece::{Piece, partially_received_file_hash};
 
 /// The format version of snapshot pieces and of the file that records their order.
@@ -171,7 +172,8 @@ impl<'a> Packer<'a> {
     /// Sends a day file (a file with samples of one day) that was written after the snapshot
     /// transfer first sent the day files.
     pub(crate) fn send_day_file(&mut self, file: &DayFile) -> Result<(), StorageError> {
-        self.wants_more = self.wants_more && send_day_file(file, self.known_hashes, self.sink)?;
+        self.wants_more =
+            self.wants_more && send_day_file_of_snapshot(file, self.known_hashes, self.sink)?;
         Ok(())
     }
 

@@ -246,6 +246,13 @@ fn push_query_stats_json(out: &mut String, stats: &QueryStats) {
     out.push_str(r#","peakBytes":"#);
     push_unsigned(out, stats.peak_bytes);
     push_network_stats(out, &stats.network);
+    if let (requests @ 1.., bytes) = stats.cold_reads {
+        out.push_str(r#","coldStorage":{"requests":"#);
+        push_unsigned(out, requests);
+        out.push_str(r#","bytes":"#);
+        push_unsigned(out, bytes);
+        out.push('}');
+    }
     if let Some(cache) = stats.cache {
         out.push_str(r#","cache":"#);
         out.push_str(&cache.to_json().to_string());

@@ -56,6 +56,9 @@ const COUNT_SERIES_BIT: u64 = 1 << 62;
 /// Earlier versions treat it like [`RULE_BIT`], and send none.
 const VERSIONS_BIT: u64 = 1 << 61;
 
+/// The first byte of a response that begins with its requests to cold storage. It is no version.
+pub(super) const COLD_READS_TAG: u8 = 0xc0;
+
 /// The request that asks one node to evaluate the pushed-down subexpressions of a query over its
 /// shards.
 #[derive(Clone, Debug, PartialEq)]
@@ -130,6 +133,20 @@ impl Fragment {
             }
         }
         writer.bytes
+    }
+
+    /// Like [`Self::encode_response`], but begins with the requests to cold storage, if there were
+    /// any. Only the members of a cluster with cold storage are known to understand that.
+    pub fn encode_response_for_member(&self, result: &Partial, budget: &QueryBudget) -> Vec<u8> {
+        let response = self.encode_response(result, budget);
+        let (requests @ 1.., bytes) = budget.cold_reads() else {
+            return response;
+        };
+        let mut writer = Writer::default();
+        writer.write_u8(COLD_READS_TAG);
+        writer.write_varint(requests);
+        writer.write_varint(bytes);
+        [writer.bytes, response].concat()
     }
 
     /// Encodes the fragment in the format described in the module documentation.

@@ -351,6 +351,10 @@ impl Partial {
         budget: &Arc<QueryBudget>,
     ) -> Result<Self, Failure> {
         let mut reader = Reader::new(bytes);
+        if bytes.first() == Some(&super::fragment::COLD_READS_TAG) {
+            reader.read_u8()?;
+            budget.count_cold_reads(reader.read_varint()?, reader.read_varint()?);
+        }
         let partial = Self::decode_results(&mut reader, parts, budget)?;
         if reader.remaining_len() > 0 && budget.limits().counts_series() {
             budget.count_series(reader.read_varint()?);

@@ -110,6 +110,8 @@ pub struct QueryBudget {
     samples: AtomicU64,
     series: AtomicU64,
     received_bytes: AtomicU64,
+    cold_requests: AtomicU64,
+    cold_bytes: AtomicU64,
     read_versions: Mutex<ReadVersions>,
     /// The work, measured in samples read, that the query may still do on the shared thread in
     /// [`QueryBudget::try_run_on_shared_thread`]; [`NOT_INLINE`] outside that call.
@@ -141,6 +143,8 @@ impl QueryBudget {
             samples: AtomicU64::new(0),
             series: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
+            cold_requests: AtomicU64::new(0),
+            cold_bytes: AtomicU64::new(0),
             read_versions: Mutex::default(),
             inline_allowance: AtomicU64::new(NOT_INLINE),
         })
@@ -334,6 +338,18 @@ impl QueryBudget {
     /// Returns the number of bytes received from other nodes so far.
     pub fn received_bytes(&self) -> u64 {
         self.received_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Counts `requests` to cold storage that returned `bytes`, for the query's statistics.
+    pub fn count_cold_reads(&self, requests: u64, bytes: u64) {
+        self.cold_requests.fetch_add(requests, Ordering::Relaxed);
+        self.cold_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the number of requests to cold storage so far, and the bytes that they returned.
+    pub fn cold_reads(&self) -> (u64, u64) {
+        let requests = self.cold_requests.load(Ordering::Relaxed);
+        (requests, self.cold_bytes.load(Ordering::Relaxed))
     }
 
     /// Locks the versions of the shards that the query has read.

@@ -135,7 +135,7 @@ fn evaluate_fragment(
     let partial = evaluate_pushed_down_subexpressions(&fragment.parts, &source, &context, order)?;
     context.budget.check_read_limits()?;
     account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
-    Ok(fragment.encode_response(&partial, &context.budget))
+    Ok(fragment.encode_response_for_member(&partial, &context.budget))
 }
 
 /// Charges an encoded partial result to the `budget` of its batch. If it does not fit, the budget

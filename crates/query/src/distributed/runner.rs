@@ -94,7 +94,7 @@ impl Leaf {
                         None,
                     )?;
                     account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
-                    Ok(fragment.encode_response(&partial, &context.budget))
+                    Ok(fragment.encode_response_for_member(&partial, &context.budget))
                 };
                 frontend
                     .query_fragment_permit_pool()

@@ -153,6 +153,7 @@ impl Frontend {
             },
             samples: call.budget.samples_read(),
             peak_bytes: call.budget.peak_bytes(),
+            cold_reads: call.budget.cold_reads(),
             shards,
             network,
             steps: sample_counts_per_query_step(steps.as_deref()),

@@ -7,6 +7,7 @@ use model::TimeRange;
 use model::seam::{SeriesData, Windows};
 use roaring::RoaringBitmap;
 
+use super::fetch::{ColdBlockReader, FetchPlan};
 use super::layout::{self, FileDirectory, PAGE_SERIES, RecordBlock, TRAILER_BYTES, TableEntry};
 use super::samples::{ChunkScratch, Timeline};
 use super::{DayFile, LoadedIndex, SeriesIdentity, SeriesLocation, VERSION};
@@ -22,15 +23,20 @@ const MAX_READAHEAD_BLOCKS: usize = 16;
 
 impl DayFile {
     fn read_block_directory(&self) -> Result<FileDirectory, StorageError> {
-        let end = self.record.id.size.saturating_sub(TRAILER_BYTES as u64);
-        let offset = layout::decode_day_file_trailer(&self.read_at(end, TRAILER_BYTES, 0)?)
+        let end = self.whole_id().size.saturating_sub(TRAILER_BYTES as u64);
+        let trailer = self.read_at(self.local_offset(end), TRAILER_BYTES, 0)?;
+        let offset = layout::decode_day_file_trailer(&trailer)
             .map_err(|error| self.report_corruption(&error))?;
-        let block = self.read_at(offset, end.saturating_sub(offset) as usize, 0)?;
+        let block = self.read_at(
+            self.local_offset(offset),
+            end.saturating_sub(offset) as usize,
+            0,
+        )?;
         FileDirectory::decode(&block, offset)
             .map_err(|error| self.report_corruption(&format!("directory: {error}")))
     }
 
-    fn get_or_load_block_directory(&self) -> Result<Arc<FileDirectory>, StorageError> {
+    pub(super) fn get_or_load_block_directory(&self) -> Result<Arc<FileDirectory>, StorageError> {
         self.shard
             .cache
             .indexes
@@ -44,7 +50,7 @@ impl DayFile {
             })
     }
 
-    fn locate_block(
+    pub(super) fn locate_block(
         &self,
         directory: &FileDirectory,
         block: usize,
@@ -66,7 +72,11 @@ impl DayFile {
             .record_and_byte_ranges_of_block(block_index + readahead_blocks)
             .map_or(0, |(_, bytes)| bytes.end - end);
         RecordBlock::decode(
-            &self.read_at(start, (end - start) as usize, readahead_bytes)?,
+            &self.read_at(
+                self.local_offset(start),
+                (end - start) as usize,
+                readahead_bytes,
+            )?,
             records,
         )
         .map_err(|error| self.report_corruption(&format!("block at offset {start}: {error}")))
@@ -128,8 +138,8 @@ impl DayFile {
             .map(Some)
     }
 
-    /// Reads up to `len` bytes at `offset`, verifying the checksums of all blocks that they
-    /// overlap.
+    /// Reads up to `len` bytes at `offset` of the local file, verifying the checksums of all blocks
+    /// that they overlap.
     pub(crate) fn read_checksum_verified_bytes(
         &self,
         offset: u64,
@@ -139,19 +149,19 @@ impl DayFile {
         let size = self.record.id.size;
         let (offset, until) = (offset.min(size), offset.saturating_add(len).min(size));
 
-        let first_block = directory
-            .block_ends
-            .partition_point(|(_, end)| *end <= offset);
-        let start = first_block
+        let first_block =
+            (directory.block_ends).partition_point(|(_, end)| self.local_offset(*end) <= offset);
+        let whole_start = first_block
             .checked_sub(1)
             .map_or(0, |before| directory.block_ends[before].1);
+        let start = self.local_offset(whole_start);
         let mut bounds = vec![start];
-        for end in directory.block_ends[first_block..]
-            .iter()
-            .map(|(_, end)| *end)
-            .chain([size - TRAILER_BYTES as u64, size])
-        {
-            bounds.push(end);
+        // A skeleton has one more block at its end, and the blocks that it lacks are empty.
+        let ends = directory.block_ends_after(whole_start, self.whole_id().size);
+        for end in ends.map(|end| self.local_offset(end)).chain([size]) {
+            if bounds.last() != Some(&end) {
+                bounds.push(end);
+            }
             if end >= until {
                 break;
             }
@@ -188,13 +198,14 @@ struct BlockCursor {
     /// The index of the first block that has not been requested from the disk yet, by a read or by
     /// readahead.
     requested_until: usize,
+    cold: ColdBlockReader,
 }
 
 impl BlockCursor {
     fn read_day_file_record(
         &mut self,
-        file: &DayFile,
-        directory: &FileDirectory,
+        file: &Arc<DayFile>,
+        directory: &Arc<FileDirectory>,
         record: u32,
     ) -> Result<&[u8], StorageError> {
         if self
@@ -208,10 +219,8 @@ impl BlockCursor {
             }
             self.sequential_run.end = block_index + 1;
 
-            let key = (
-                file.record.id.hash,
-                file.locate_block(directory, block_index)?.0.start.into(),
-            );
+            let (records, bytes) = file.locate_block(directory, block_index)?;
+            let key = (file.record.id.hash, records.start.into());
             self.block = Some(file.shard.cache.blocks.get_or_load(key, || {
                 // Read ahead at most half as many blocks as were read sequentially, which bounds
                 // the wasted I/O.
@@ -221,7 +230,11 @@ impl BlockCursor {
                     ((block_index - self.sequential_run.start) / 2).min(MAX_READAHEAD_BLOCKS)
                 };
                 self.requested_until = self.requested_until.max(block_index + readahead_blocks + 1);
-                let block = file.read_block(directory, block_index, readahead_blocks)?;
+                let block = if file.record.cold.is_some_and(|cold| cold.lacks(bytes.start)) {
+                    self.cold.read_block(file, directory, block_index)?
+                } else {
+                    file.read_block(directory, block_index, readahead_blocks)?
+                };
                 let bytes = block.memory_bytes();
                 Ok((block, bytes))
             })?);
@@ -270,6 +283,26 @@ impl DayReader {
             timeline: None,
             scratch: ChunkScratch::default(),
         })
+    }
+
+    /// Returns the settings for reading the samples of a cold file.
+    pub(crate) fn cold_block_reader(&mut self) -> &mut ColdBlockReader {
+        &mut self.series_cursor.cold
+    }
+
+    /// Adds the blocks with the samples of the series at `locations` to `plan`.
+    pub(crate) fn plan_fetch(
+        &mut self,
+        locations: impl IntoIterator<Item = SeriesLocation>,
+        plan: &mut FetchPlan,
+    ) -> Result<(), StorageError> {
+        let mut blocks = Vec::new();
+        for location in locations {
+            let record = self.find_series_record_number(location)?;
+            blocks.extend(record.map(|record| self.directory.block_index_of(record)));
+        }
+        plan.add_blocks(&self.file, &self.directory, blocks);
+        Ok(())
     }
 
     pub(crate) fn series_count(&self) -> u32 {

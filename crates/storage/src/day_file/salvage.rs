@@ -7,6 +7,7 @@ use std::sync::Arc;
 use model::ShardId;
 use model::seam::SeriesData;
 
+use super::skeleton::ColdRecord;
 use super::{DayCache, DayFile, DayWriter, FileId, FileRecord, SUFFIX, SeriesScan, ShardFiles};
 use crate::StorageError;
 use crate::kv::{Batch, Family, Kv};
@@ -24,7 +25,13 @@ fn open_day_file(kv: &dyn Kv, (shard, day, record): RecordedFile) -> Arc<DayFile
     let metrics = Metrics::default();
     let cache = DayCache::new(CACHE_BYTES, CACHE_BYTES, &metrics);
     DayFile::new(
-        &ShardFiles::new(shard, kv.day_files(), cache, metrics.corruptions),
+        &ShardFiles::new(
+            shard,
+            kv.day_files(),
+            cache,
+            Arc::default(),
+            metrics.corruptions,
+        ),
         day,
         record,
     )
@@ -47,6 +54,11 @@ pub(crate) fn verify_and_salvage_day_file(
         verified => return verified.map(|()| None),
     };
 
+    // Its samples are intact in the bucket, and rewriting the skeleton would lose them.
+    let repair = repair && file.record.cold.is_none();
+    if file.record.cold.is_some() {
+        reason += "; the running node downloads it from cold storage";
+    }
     if repair {
         let (id, lost) = copy_intact_series_to_new_day_file(&file)?;
         reason += &lost.map_or("; all its series are lost".to_owned(), |lost| {
@@ -140,7 +152,16 @@ pub(crate) fn find_day_files_missing_from_database(
                 hash,
                 size: kv.day_files().file_size(&name).map_err(list_error)?,
             };
-            found.push((shard, day, FileRecord { id, sequence: 0 }));
+            let cold = ColdRecord::read_from_skeleton(&*kv.day_files(), &name, id.size);
+            found.push((
+                shard,
+                day,
+                FileRecord {
+                    id,
+                    sequence: 0,
+                    cold,
+                },
+            ));
         }
     }
     Ok(found)

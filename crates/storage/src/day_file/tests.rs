@@ -186,6 +186,7 @@ fn format_md_example_matches_writer_and_reader() {
         ShardId(3),
         Arc::new(MemoryFiles::default()),
         DayCache::new(0, 0, &metrics),
+        Arc::default(),
         metrics.corruptions,
     );
     let series = SeriesIdentity {
@@ -207,6 +208,7 @@ fn format_md_example_matches_writer_and_reader() {
         FileRecord {
             id: writer.finish_day_file().unwrap().unwrap(),
             sequence: 0,
+            cold: None,
         },
     );
     let bytes = file.read_checksum_verified_bytes(0, u64::MAX).unwrap();

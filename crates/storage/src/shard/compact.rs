@@ -1,6 +1,7 @@
 //! Background work on stored data: compaction, day files, retention, removal of deleted samples,
 //! eviction of inactive series, and checks for corruption.
 
+pub(super) mod cold_files;
 mod day_files;
 pub(super) mod merge;
 pub(super) mod purge_deleted;

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use model::{ShardId, TimeRange};
 use parking_lot::{Mutex, RwLock};
@@ -46,12 +47,14 @@ pub(super) struct Day {
 }
 
 /// The days for which a shard has data on disk, with the storage state of each.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Days {
     pub(super) stored: RwLock<BTreeMap<i64, Day>>,
     /// Day files that were replaced or dropped, kept until their readers are done.
     replaced: Mutex<Vec<Arc<DayFile>>>,
     last_changes: Mutex<LastChanges>,
+    /// The newest day with a cold file, or `i64::MIN`. Every write reads it.
+    newest_cold_day: AtomicI64,
 }
 
 /// The index of the last log entry that changed each day's readable data, as far as this process
@@ -125,10 +128,14 @@ impl Days {
             cursor.check_iteration_error()?;
         }
 
-        Ok(Self {
+        let days = Self {
             stored: RwLock::new(stored),
-            ..Self::default()
-        })
+            replaced: Mutex::default(),
+            last_changes: Mutex::default(),
+            newest_cold_day: AtomicI64::default(),
+        };
+        days.update_newest_cold_day(&days.stored.read());
+        Ok(days)
     }
 
     pub(super) fn get(&self, day: i64) -> Day {
@@ -150,6 +157,7 @@ impl Days {
                 .lock()
                 .extend(std::mem::replace(&mut day_state.file, file))
         });
+        self.update_newest_cold_day(&self.stored.read());
     }
 
     /// Records that the pages of a day and their index were deleted.
@@ -173,12 +181,40 @@ impl Days {
         }
     }
 
-    /// Stops tracking the replaced day files that no reader holds any more. Returns their hashes,
-    /// and the names of the replaced day files that are still held.
-    pub(super) fn take_unreferenced_day_files(&self) -> (Vec<u128>, Vec<String>) {
+    pub(super) fn newest_cold_day(&self) -> Option<i64> {
+        Some(self.newest_cold_day.load(Ordering::Relaxed)).filter(|day| *day != i64::MIN)
+    }
+
+    fn update_newest_cold_day(&self, stored: &BTreeMap<i64, Day>) {
+        let files = stored.values().filter_map(|day| day.file.as_ref());
+        let newest = files.rev().find(|file| file.record.cold.is_some());
+        (self.newest_cold_day).store(newest.map_or(i64::MIN, |file| file.day), Ordering::Relaxed);
+    }
+
+    /// Returns the current day files, and the replaced ones that are not released yet.
+    pub(super) fn current_and_replaced_day_files(&self) -> Vec<Arc<DayFile>> {
+        // A file moves from the first list to the second, so this order misses none.
+        let mut files = self.day_files();
+        files.extend(self.replaced.lock().iter().cloned());
+        files
+    }
+
+    pub(super) fn has_unreferenced_skeleton(&self) -> bool {
+        (self.replaced.lock().iter())
+            .any(|file| file.record.cold.is_some() && Arc::strong_count(file) == 1)
+    }
+
+    /// Stops tracking the replaced day files that no reader holds any more, and the skeletons among
+    /// them only `with_skeletons`. Returns their hashes, and the names of the remaining ones.
+    pub(super) fn take_unreferenced_day_files(
+        &self,
+        with_skeletons: bool,
+    ) -> (Vec<u128>, Vec<String>) {
         let mut replaced = self.replaced.lock();
         let released = replaced
-            .extract_if(.., |file| Arc::strong_count(file) == 1)
+            .extract_if(.., |file| {
+                Arc::strong_count(file) == 1 && (with_skeletons || file.record.cold.is_none())
+            })
             .map(|file| file.record.id.hash)
             .collect();
         (
@@ -289,10 +325,12 @@ impl Days {
 
     /// Replaces all stored days with those of `other`.
     pub(super) fn replace_all_day_partitions(&self, other: Self) {
-        let old = std::mem::replace(&mut *self.stored.write(), other.stored.into_inner());
+        let mut stored = self.stored.write();
+        let old = std::mem::replace(&mut *stored, other.stored.into_inner());
         self.replaced
             .lock()
             .extend(old.into_values().filter_map(|day| day.file));
+        self.update_newest_cold_day(&stored);
     }
 
     pub(super) fn remove(&self, day: i64) {

@@ -52,6 +52,7 @@ use write::lookup::SampleLookup;
 use write::outcome::{ApplyError, ApplyScratch};
 use write::planner::Planner;
 
+pub use compact::cold_files::DayFileHandle;
 pub use compact::scrub::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
 pub(crate) use keys::{
@@ -131,6 +132,8 @@ pub struct CleanupStats {
     /// The number of pages that may still hold deleted samples, for example because they are
     /// corrupt.
     pub skipped_pages: u64,
+    /// The number of cold day files with deleted samples, which must be downloaded first.
+    pub cold_files: u64,
 }
 
 /// One shard on this node.
@@ -234,10 +237,17 @@ impl Shard {
             exemplars,
             page_cache,
             day_cache,
+            cold,
             out_of_order,
             compaction,
         } = shared;
-        let files = ShardFiles::new(id, kv.day_files(), day_cache, metrics.corruptions.clone());
+        let files = ShardFiles::new(
+            id,
+            kv.day_files(),
+            day_cache,
+            cold,
+            metrics.corruptions.clone(),
+        );
         let (head, mark) = load::load_head(&*kv, id, replica, &exemplars).inspect_err(|e| {
             if matches!(e, StorageError::Corrupt { .. }) {
                 metrics.corruptions.inc();

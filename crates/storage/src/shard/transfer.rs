@@ -10,10 +10,13 @@ use super::keys::{self, StateKind};
 use super::{Shard, State, load, persist};
 use crate::StorageError;
 use crate::codec::{Reader, decode_checksummed_record, encode_checksummed_record, put_varint};
-use crate::day_file::{FileRecord, day_file_name, shard_file_name_prefix};
+use crate::day_file::{
+    DayFile, FileRecord, cold_temp_file_name, day_file_name, shard_file_name_prefix,
+};
 use crate::kv::{Batch, Family, Kv, key_prefix_exclusive_upper_bound};
 use crate::transfer::{
-    IncomingState, Packer, PieceSink, Subject, send_day_file, write_snapshot_records,
+    IncomingState, Packer, PieceSink, Subject, record_for_receiver, send_day_file,
+    send_day_file_of_snapshot, write_snapshot_records,
 };
 
 /// The column families in which a shard has records.
@@ -30,16 +33,17 @@ impl Shard {
     ) -> Result<(), StorageError> {
         // Send the large day files first and only then capture the rest of the shard's state, so
         // that the snapshot's Raft log index is still recent when the transfer ends.
+        let record_of = |file: &DayFile| record_for_receiver(file, known_hashes);
         let mut sent = HashSet::new();
         for file in self
             .stored_days()
             .into_iter()
             .filter_map(|day| self.days.get(day).file)
         {
-            if !send_day_file(&file, known_hashes, sink)? {
+            if !send_day_file_of_snapshot(&file, known_hashes, sink)? {
                 return Ok(());
             }
-            sent.insert(file.record.id);
+            sent.insert(record_of(&file).id);
         }
 
         // Block flushes and compaction while the cursors are created, so that all of them see the
@@ -82,7 +86,7 @@ impl Shard {
         files.iter().for_each(|file| {
             packer.add_key_value_to_snapshot(
                 &keys::day_file_key(file.day, self.id),
-                &file.record.encode(),
+                &record_of(file).encode(),
             )
         });
 
@@ -103,9 +107,14 @@ impl Shard {
 
         files
             .iter()
-            .filter(|file| !sent.contains(&file.record.id))
+            .filter(|file| !sent.contains(&record_of(file).id))
             .try_for_each(|file| packer.send_day_file(file))?;
-        packer.send_day_file_list(&files.iter().map(|file| file.record.id).collect::<Vec<_>>());
+        packer.send_day_file_list(
+            &files
+                .iter()
+                .map(|file| record_of(file).id)
+                .collect::<Vec<_>>(),
+        );
         packer.finish_snapshot();
         Ok(())
     }
@@ -288,7 +297,8 @@ pub(crate) fn remove_shard_data(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i
     let files = kv.day_files();
     let removed = files
         .list_file_names(&shard_file_name_prefix(shard))
-        .and_then(|names| names.iter().try_for_each(|name| files.remove(name)));
+        .and_then(|names| names.iter().try_for_each(|name| files.remove(name)))
+        .and_then(|()| files.remove(&cold_temp_file_name(shard)));
     removed.map_err(|error| {
         StorageError::from_io_error(format!("remove the day files of shard {shard}"), &error)
     })?;

@@ -22,4 +22,5 @@ mod plan_ha_pairs;
 pub(super) mod plan_order;
 mod plan_zeros;
 pub(super) mod planner;
+mod prefetch;
 pub(super) mod seal;

@@ -11,12 +11,91 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{FILE, IncomingState, PIECE_BYTES, PieceSink, VERSION, partially_received_file_hash};
 use crate::StorageError;
 use crate::codec::{encode_checksummed_record, put_varint};
-use crate::day_file::{DayFile, FileId, SUFFIX};
+use crate::cold::PART_BYTES;
+use crate::day_file::{DayFile, FileId, FileRecord, SUFFIX};
 use crate::kv::Files;
 
 const PARTIAL_SUFFIX: &str = ".part";
+/// Among the hashes that a receiver knows, this one requests skeletons for cold days. Any other
+/// receiver, such as a backup, gets whole files. Earlier versions ignore it.
+pub const ACCEPTS_SKELETONS: u128 = u128::from_le_bytes(*b"isobar skeletons");
 
-/// Sends the bytes of a day file that the receiver lacks. Returns false if the receiver accepts no
+/// Returns the offset from which the receiver lacks the file `id`, or `None` if it has all of it.
+fn first_missing_offset(id: FileId, known_hashes: &HashSet<u128>) -> Option<u64> {
+    let is_known =
+        |offset: &u64| known_hashes.contains(&partially_received_file_hash(id.hash, *offset));
+    (!known_hashes.contains(&id.hash)).then(|| {
+        (0..id.size)
+            .step_by(PIECE_BYTES)
+            .find(is_known)
+            .unwrap_or(0)
+    })
+}
+
+fn encode_file_piece(id: FileId, offset: u64, bytes: &[u8]) -> Vec<u8> {
+    let mut body = vec![FILE];
+    id.encode_into(&mut body);
+    put_varint(&mut body, offset);
+    body.extend_from_slice(bytes);
+    encode_checksummed_record(VERSION, &body)
+}
+
+/// Returns the record of `file` as a receiver with `known_hashes` gets it.
+pub(crate) fn record_for_receiver(file: &DayFile, known_hashes: &HashSet<u128>) -> FileRecord {
+    if known_hashes.contains(&ACCEPTS_SKELETONS) {
+        return file.record;
+    }
+    FileRecord {
+        id: file.whole_id(),
+        cold: None,
+        ..file.record
+    }
+}
+
+/// Sends the file that [`record_for_receiver`] names. Returns false if the receiver accepts no more
+/// data.
+pub(crate) fn send_day_file_of_snapshot(
+    file: &DayFile,
+    known_hashes: &HashSet<u128>,
+    sink: &mut PieceSink<'_>,
+) -> Result<bool, StorageError> {
+    let needs_whole = !known_hashes.contains(&ACCEPTS_SKELETONS);
+    let Some(object) = file.cold_object().filter(|_| needs_whole) else {
+        return send_day_file(file, known_hashes, sink);
+    };
+    let Some(mut offset) = first_missing_offset(object.file, known_hashes) else {
+        return Ok(true);
+    };
+
+    let mut unsent = Vec::new();
+    for part in 0..object.file.size.div_ceil(PART_BYTES) {
+        let range = file.part_range(part)?;
+        if range.end <= offset {
+            continue;
+        }
+        let bytes = file.download_verified_part(&object, part);
+        let bytes =
+            bytes.map_err(|error| error.into_failure(object.shard, (file.day, file.day)))?;
+        unsent.extend_from_slice(&bytes[offset.saturating_sub(range.start) as usize..]);
+
+        let is_last = range.end == object.file.size;
+        let rest = if is_last {
+            0
+        } else {
+            unsent.len() % PIECE_BYTES
+        };
+        let rest = unsent.split_off(unsent.len() - rest);
+        for piece in std::mem::replace(&mut unsent, rest).chunks(PIECE_BYTES) {
+            if !sink(encode_file_piece(object.file, offset, piece)) {
+                return Ok(false);
+            }
+            offset += piece.len() as u64;
+        }
+    }
+    Ok(true)
+}
+
+/// Sends the bytes of a local day file that the receiver lacks. Returns false if the receiver accepts no
 /// more data.
 pub(crate) fn send_day_file(
     file: &DayFile,
@@ -24,19 +103,10 @@ pub(crate) fn send_day_file(
     sink: &mut PieceSink<'_>,
 ) -> Result<bool, StorageError> {
     let id = file.record.id;
-    if known_hashes.contains(&id.hash) {
-        return Ok(true);
-    }
-
-    let resume_offset = (0..id.size)
-        .step_by(PIECE_BYTES)
-        .find(|offset| known_hashes.contains(&partially_received_file_hash(id.hash, *offset)));
-    for offset in (resume_offset.unwrap_or(0)..id.size).step_by(PIECE_BYTES) {
-        let mut body = vec![FILE];
-        id.encode_into(&mut body);
-        put_varint(&mut body, offset);
-        body.extend(file.read_checksum_verified_bytes(offset, PIECE_BYTES as u64)?);
-        if !sink(encode_checksummed_record(VERSION, &body)) {
+    let resume_offset = first_missing_offset(id, known_hashes).unwrap_or(id.size);
+    for offset in (resume_offset..id.size).step_by(PIECE_BYTES) {
+        let bytes = file.read_checksum_verified_bytes(offset, PIECE_BYTES as u64)?;
+        if !sink(encode_file_piece(id, offset, &bytes)) {
             return Ok(false);
         }
     }

@@ -50,6 +50,11 @@ impl FileWork {
         self.rewrite = None;
     }
 
+    /// Makes the next maintenance step look for day files that no record references.
+    pub(super) fn look_for_unused_files(&mut self) {
+        self.is_dir_reconciled = false;
+    }
+
     pub(super) fn clear_day_file_progress(&mut self, day: i64) {
         self.rewrite.take_if(|rewrite| rewrite.day == day);
         self.postponed.remove(&day);
@@ -148,7 +153,7 @@ impl Shard {
         }
     }
 
-    fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
+    pub(super) fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
         let pending = file.record.sequence + 1..=self.durable.lock().0;
         let mut tombstones = Vec::clone(&self.state.read().head.tombstones);
         tombstones.retain(|t| {
@@ -170,7 +175,7 @@ impl Shard {
         Ok(false)
     }
 
-    fn has_expired_series(&self, file: &DayFile) -> Result<bool, StorageError> {
+    pub(super) fn has_expired_series(&self, file: &DayFile) -> Result<bool, StorageError> {
         let floors = Arc::clone(&self.state.read().head.series_floors);
         Ok(!expired_series_in_day_file(file, &self.tenants(), &floors)?.is_empty())
     }
@@ -178,7 +183,15 @@ impl Shard {
     /// Deletes the day files that no database record references and no reader holds, and reports
     /// referenced files that are missing. Must not be called while a day file is being written.
     pub(super) fn remove_unused_day_files(&self, work: &mut FileWork) -> Result<(), StorageError> {
-        let (released, held) = self.days.take_unreferenced_day_files();
+        // Once a skeleton is released, its object may be deleted. Flush first, so that a crash
+        // cannot bring back its record.
+        let is_flushed = self.days.has_unreferenced_skeleton()
+            && (self.kv.flush())
+                .inspect_err(
+                    |error| tracing::warn!(%error, "failed to flush; keeping a replaced skeleton"),
+                )
+                .is_ok();
+        let (released, held) = self.days.take_unreferenced_day_files(is_flushed);
         work.is_dir_reconciled &= released.is_empty();
         if work.is_dir_reconciled {
             return Ok(());
@@ -187,6 +200,7 @@ impl Shard {
         self.files
             .cache
             .evict_cached_day_files_and_indexes(&released);
+        self.files.cold.cache.remove_ranges_of_files(&released);
         let io_error = |error| {
             StorageError::from_io_error(
                 format!("remove unused day files of shard {}", self.id),

@@ -25,8 +25,8 @@ pub(in crate::shard) type EvictedRefs = HashMap<(u32, u32), u64>;
 impl Shard {
     /// Rewrites the pages and day files that hold samples covered by durable tombstones, then drops
     /// those tombstones. Deleted samples that are still in memory need a flush and another call. A
-    /// corrupt page is left unchanged, and the tombstones are then kept. Runs exclusively with
-    /// other cleanups and with compaction.
+    /// corrupt page or a cold file is left unchanged, and the tombstones are then kept. Runs
+    /// exclusively with other cleanups and with compaction.
     pub fn purge_deleted_samples(&self) -> Result<CleanupStats, StorageError> {
         let mut maintenance = self.maintenance.lock();
         let mut stats = CleanupStats::default();
@@ -97,7 +97,7 @@ impl Shard {
             self.uncompacted_days.lock().remove(&day);
         }
 
-        if stats.skipped_pages == 0 {
+        if stats.skipped_pages == 0 && stats.cold_files == 0 {
             self.drop_tombstones(&tombstones)?;
             stats.deletions = tombstones.len() as u64;
         }
@@ -110,6 +110,8 @@ impl Shard {
         stats: &mut CleanupStats,
     ) -> Result<(), StorageError> {
         let Some(rewrite) = self.begin_day_file_rewrite_if_samples_removed(file)? else {
+            let is_waiting = file.record.cold.is_some() && self.has_deleted_series(file)?;
+            stats.cold_files += u64::from(is_waiting);
             return Ok(());
         };
         rewrite.continue_day_file_rewrite(self, u64::MAX)?;

@@ -66,8 +66,9 @@ pub(super) struct DayRewrite {
 impl Shard {
     /// Starts writing the file with the samples of `day`, including its pages in the database if
     /// `with_pages` is set. Returns `None` if that is set and samples of the day are still in
-    /// memory, or if other shards have reserved the needed disk space. Until the file is finished,
-    /// no series may be removed from memory and no page of the day may be rewritten.
+    /// memory, if other shards have reserved the needed disk space, or if the day's file must first
+    /// be downloaded. Until the file is finished, no series may be removed from memory and no page
+    /// of the day may be rewritten.
     pub(super) fn begin_day_file_rewrite(
         &self,
         day: i64,
@@ -76,6 +77,10 @@ impl Shard {
         let state = self.state.read();
         let head = &state.head;
         if with_pages && head_has_unflushed_samples_of_day(head, day) {
+            return Ok(None);
+        }
+        if let Some(file) = self.days.get(day).file.filter(|f| f.record.cold.is_some()) {
+            (self.files.wanted_whole.lock()).insert((day, file.record.id.hash));
             return Ok(None);
         }
         let changed_at = with_pages.then(|| self.days.log_index_of_last_day_change(day));
@@ -339,9 +344,11 @@ impl DayRewrite {
             expired_samples,
             ..
         } = self;
-        let record = writer
-            .finish_day_file()?
-            .map(|id| FileRecord { id, sequence });
+        let record = writer.finish_day_file()?.map(|id| FileRecord {
+            id,
+            sequence,
+            cold: None,
+        });
         let key = day_file_key(day, shard.id);
         let mut batch = Batch::default();
         match record {

@@ -14,9 +14,9 @@ use model::{Failure, Histogram, LogIndex, TimeRange, is_stale};
 
 use super::page_cache::StoredPages;
 use super::selection::{
-    SampleLocation, clip_time_range_to_retention, ranges_overlap, time_range_of_day,
+    SampleLocation, SelectedSeries, clip_time_range_to_retention, ranges_overlap, time_range_of_day,
 };
-use crate::day_file::{DayFile, DayReader};
+use crate::day_file::{DayFile, DayReader, FetchPlan};
 use crate::head::Tombstone;
 use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
@@ -205,7 +205,11 @@ impl LazyFile {
                     charge.bytes,
                     DayReader::MEMORY.min(self.file.record.id.size),
                 )?;
-                Ok(unopened.insert(DayReader::new(&self.file)?))
+                let reader = unopened.insert(DayReader::new(&self.file)?);
+                if self.file.record.cold.is_some() {
+                    reader.cold_block_reader().budget = Some(Arc::clone(&charge.budget));
+                }
+                Ok(reader)
             }
         }
     }
@@ -372,6 +376,45 @@ impl Shard {
 impl SampleReader<'_> {
     pub(super) fn has_day_files(&self) -> bool {
         !self.files.is_empty()
+    }
+
+    /// Caches the cold blocks of a prefix of `series`, and returns its length. It is the longest
+    /// that takes at most a quarter of the cache, which other queries use too.
+    pub(super) fn prefetch_cold_blocks(
+        &mut self,
+        mut series: &[SelectedSeries],
+        windows: Option<&Windows>,
+    ) -> Result<usize, Failure> {
+        if self
+            .files
+            .iter()
+            .all(|lazy| lazy.file.record.cold.is_none())
+        {
+            return Ok(usize::MAX);
+        }
+        let max_bytes = self.shard.files.cold.cache.capacity() / 4;
+        loop {
+            let mut plan = FetchPlan::default();
+            for file in (self.files.iter_mut()).filter(|lazy| lazy.file.record.cold.is_some()) {
+                self.charge.budget.check_cancellation_and_limits()?;
+                let locations: Vec<_> = (series.iter())
+                    .filter(|s| s.newest.is_none() && file.is_needed_by_query(s.floor, windows))
+                    .flat_map(SelectedSeries::all_sample_locations)
+                    .map(|location| location.to_source_slot_ref_tuple())
+                    .collect();
+                if !locations.is_empty() {
+                    file.get_or_open_day_file_reader(&mut self.charge)?
+                        .plan_fetch(locations, &mut plan)?;
+                }
+            }
+            if plan.bytes <= max_bytes {
+                plan.fetch(Some(&self.charge.budget))?;
+            } else if series.len() > 1 {
+                series = &series[..series.len() / 2];
+                continue;
+            }
+            return Ok(series.len());
+        }
     }
 
     /// Leaves the day files `skipped`, which must be sorted by day, out of all later reads.

@@ -65,6 +65,8 @@ impl SeriesSource for Reader {
             shard: &self.0,
             samples,
             selected: selected.into_iter(),
+            prefetched: 0,
+            max_prefetch: usize::MAX,
             windows: projection.windows,
             charge,
         }))
@@ -205,14 +207,35 @@ struct SelectedSeriesIter<'a> {
     /// series, which was already taken from memory when the series were selected.
     samples: Option<SampleReader<'a>>,
     selected: std::vec::IntoIter<SelectedSeries>,
+    /// The number of remaining series whose cold blocks were fetched.
+    prefetched: usize,
+    /// The number of series that the next prefetch tries, which bounds its planning.
+    max_prefetch: usize,
     windows: Option<Windows>,
     /// Keeps the list of selected series charged to the query's memory budget.
     charge: MemoryCharge,
 }
 
+impl SelectedSeriesIter<'_> {
+    fn prefetch_cold_blocks(&mut self) -> Result<(), Failure> {
+        let remaining = self.selected.as_slice();
+        let next = &remaining[..remaining.len().min(self.max_prefetch)];
+        self.prefetched = match &mut self.samples {
+            Some(samples) => samples.prefetch_cold_blocks(next, self.windows.as_ref())?,
+            None => usize::MAX,
+        };
+        self.max_prefetch = self.prefetched.saturating_mul(2);
+        Ok(())
+    }
+}
+
 impl SeriesIter for SelectedSeriesIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         out.clear();
+        if self.prefetched == 0 {
+            self.prefetch_cold_blocks()?;
+        }
+        self.prefetched = self.prefetched.saturating_sub(1);
         let Some(series) = self.selected.next() else {
             // Fail if the shard became unreadable during the select, because the data already
             // returned may be wrong.
@@ -236,7 +259,7 @@ impl SeriesIter for SelectedSeriesIter<'_> {
         if windows.is_some() && !out.histograms.is_empty() {
             // A histogram's counter reset hint depends on the sample before it, which a read
             // restricted to the query's windows may have skipped, so read all samples instead.
-            self.windows = None;
+            (self.windows, self.prefetched) = (None, 0);
             out.clear();
             samples.read_samples(series.location, series.floor, None, out)?;
         }

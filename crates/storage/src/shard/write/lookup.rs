@@ -331,10 +331,12 @@ impl<'a> SampleLookup<'a> {
             .get(&day)
             .is_none_or(|open| !Arc::ptr_eq(&open.reader.file, &file))
         {
+            let mut reader = DayReader::new(&file).ok()?;
+            reader.cold_block_reader().is_cache_only = true;
             self.files.insert(
                 day,
                 FileSeries {
-                    reader: DayReader::new(&file).ok()?,
+                    reader,
                     loaded: None,
                     data: SeriesData::default(),
                 },
