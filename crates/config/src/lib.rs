@@ -15,6 +15,7 @@ mod alerting_and_remote_read;
 pub mod alertmanager;
 pub mod backup;
 mod cloud_auth;
+mod cold_storage;
 mod effective;
 mod engine;
 pub mod features;

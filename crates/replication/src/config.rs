@@ -11,6 +11,8 @@ use storage::{SelectorTable, StoreConfig};
 /// The newest version of the on-disk data format. It adds day files, the retirement of sources (the
 /// series of one target) and retention rules to version 2.
 pub const DATA_FORMAT: u32 = 3;
+/// The format with skeletons of day files. A cluster switches to it only when it uses cold storage.
+pub const COLD_DATA_FORMAT: u32 = 4;
 
 /// The source of the shared secret with which nodes prove that they belong to the cluster.
 #[derive(Clone, Default)]
@@ -152,8 +154,12 @@ pub struct ReplicationConfig {
     /// Whether the WAL size limit `log_bytes` is lowered to 5 % of the file system, though not
     /// below its default value. Default false.
     pub log_follows_disk: bool,
-    /// `--storage.format`: the newest data format that this node accepts. Default [`DATA_FORMAT`].
+    /// `--storage.format`: the newest data format that this node accepts. Default
+    /// [`COLD_DATA_FORMAT`].
     pub format: u32,
+    /// Whether cold storage is enabled at the start, so that `retention-size` deletes nothing.
+    /// Default false.
+    pub uses_cold_storage: bool,
     /// The per-selector retention rules (`isobar.retention`), with times in ms. Reloadable with
     /// `Replication::publish_requested_cluster_settings`.
     pub retention_rules: SelectorTable,
@@ -207,7 +213,8 @@ impl Default for ReplicationConfig {
             flush_bytes: 64 << 20,
             log_bytes: 512 << 20,
             log_follows_disk: false,
-            format: DATA_FORMAT,
+            format: COLD_DATA_FORMAT,
+            uses_cold_storage: false,
             retention_rules: SelectorTable::default(),
             settings: BTreeMap::new(),
             idle_series_ms: 3 * 3_600_000,

@@ -126,10 +126,10 @@ pub use context::ConfigMismatches;
 pub use data_dir::DataDir;
 pub use error::ReplicationError;
 pub use maintenance::retention_rules::new_minimum_retention_rule;
-pub use meta::settings::RestoreMode;
+pub use meta::settings::{RestoreMode, SizeLimit};
 pub use node::{
-    BackupTrigger, Operator, Progress, RecoveryOptions, Replication, RestoreDir, RestorePart,
-    SalvageLine,
+    BackupTrigger, ColdUsage, DiskRoom, Operator, Progress, RecoveryOptions, Replication,
+    RestoreDir, RestorePart, SalvageLine,
 };
 pub use shard::admission::{Exclusions, RejectedSeries, SeriesAdmission};
 pub use storage::scheduling::request_short_time_slices;

@@ -1,13 +1,14 @@
-//! Upgrades of the cluster's on-disk data format. The meta group records the newest format once all
-//! members accept it, and never downgrades. Until then no node writes anything that the previous
-//! version cannot read.
+//! Upgrades of the cluster's on-disk data format. The meta group records a format once all members
+//! accept it, and never downgrades. Until then no node writes anything that the previous version
+//! cannot read. Format 3 is recorded automatically, and format 4 once cold storage needs it.
 
 use model::Failure;
 use storage::MetaWrite;
 
 use super::Context;
-use crate::config::DATA_FORMAT;
-use crate::meta::members::node_accepts_newest_data_format;
+use crate::config::{COLD_DATA_FORMAT, DATA_FORMAT};
+use crate::error::RETRY_AFTER;
+use crate::meta::members::node_accepts_data_format;
 use crate::raft::command::Command;
 
 /// The key under which the meta group's key-value table stores the version of the on-disk data
@@ -15,21 +16,26 @@ use crate::raft::command::Command;
 const FORMAT_KEY: &[u8] = b"format";
 
 impl Context {
-    /// Returns whether the cluster writes the newest format, according to the local meta state.
-    pub(crate) fn uses_newest_data_format(&self) -> bool {
-        matches!(self.store.meta_table().get(FORMAT_KEY), Ok(Some(_)))
+    /// Returns the cluster's data format according to the local meta state, or `None` before 3.
+    pub(crate) fn recorded_data_format(&self) -> Option<u32> {
+        let recorded = self.store.meta_table().get(FORMAT_KEY).ok()??;
+        str::from_utf8(&recorded).ok()?.parse().ok()
     }
 
-    /// Returns the names of the members that do not accept the newest data format, and so keep the
-    /// cluster on the previous one.
-    pub(crate) fn members_on_old_data_format(&self) -> Vec<String> {
+    /// Returns whether the cluster writes day files, according to the local meta state.
+    pub(crate) fn uses_newest_data_format(&self) -> bool {
+        self.recorded_data_format().is_some()
+    }
+
+    /// Returns the names of the members that do not accept the data format `format`.
+    pub(crate) fn members_rejecting_data_format(&self, format: u32) -> Vec<String> {
         let Some(cluster) = self.cluster.load_full() else {
             return Vec::new();
         };
         cluster
             .members
             .values()
-            .filter(|member| !node_accepts_newest_data_format(&member.node_config))
+            .filter(|member| !node_accepts_data_format(&member.node_config, format))
             .map(|member| member.name.clone())
             .collect()
     }
@@ -42,8 +48,10 @@ impl Context {
     ) -> Result<(), Failure> {
         // Check the local configuration too, because this node's member record may date from its
         // previous run.
-        let is_agreed =
-            || self.config.format >= DATA_FORMAT && self.members_on_old_data_format().is_empty();
+        let is_agreed = || {
+            self.config.format >= DATA_FORMAT
+                && self.members_rejecting_data_format(DATA_FORMAT).is_empty()
+        };
         if !self.uses_newest_data_format()
             && self.meta_group()?.leader_term().is_some()
             && is_agreed()
@@ -66,10 +74,49 @@ impl Context {
             }
         }
 
-        if self.uses_newest_data_format() {
-            self.data_dir.upgrade_format()?;
+        if let Some(format) = self.recorded_data_format() {
+            self.data_dir.upgrade_format(format)?;
             self.store.enable_day_files();
         }
         Ok(())
+    }
+
+    /// Switches the cluster and this node's directory to the format of cold storage. Fails, with
+    /// the reason, until that is possible.
+    pub(crate) async fn upgrade_to_cold_data_format(&self) -> Result<(), Failure> {
+        let not_yet = |reason: String| Err(Failure::unavailable(reason, RETRY_AFTER));
+        if self.config.format < COLD_DATA_FORMAT {
+            let format = self.config.format;
+            return not_yet(format!("this node runs with --storage.format={format}"));
+        }
+        if self.recorded_data_format() < Some(COLD_DATA_FORMAT) {
+            self.cluster_state()?;
+            let outdated = self.members_rejecting_data_format(COLD_DATA_FORMAT);
+            if !outdated.is_empty() {
+                return not_yet(format!(
+                    "these nodes must first run this version without --storage.format: {}",
+                    outdated.join(", ")
+                ));
+            }
+            let command = Command {
+                conditions: vec![(
+                    FORMAT_KEY.to_vec(),
+                    self.store.meta_table().get(FORMAT_KEY)?,
+                )],
+                writes: vec![MetaWrite::Put {
+                    key: FORMAT_KEY.to_vec(),
+                    value: COLD_DATA_FORMAT.to_string().into_bytes(),
+                }],
+            };
+            if self.commit_meta_command(&command).await? {
+                tracing::info!(
+                    format = COLD_DATA_FORMAT,
+                    "switched to the data format of cold storage"
+                );
+            } else if self.recorded_data_format() < Some(COLD_DATA_FORMAT) {
+                return not_yet("the data format is being changed".to_owned());
+            }
+        }
+        Ok(self.data_dir.upgrade_format(COLD_DATA_FORMAT)?)
     }
 }

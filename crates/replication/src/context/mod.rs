@@ -101,6 +101,7 @@ pub(crate) struct Context {
     pub(crate) retention_rules: Mutex<storage::SelectorTable>,
     /// The warnings of the last retention check.
     pub(crate) retention_warnings: Mutex<Vec<String>>,
+    pub(crate) cold: crate::node::cold::ColdState,
     pub(crate) config_mismatches: Mutex<ConfigMismatches>,
     /// Messages that other components add to the cluster status, by topic.
     pub(crate) notes: Mutex<BTreeMap<&'static str, String>>,
@@ -187,6 +188,7 @@ impl Context {
             peers: Arc::clone(&raft.peers),
             disk_guard: DiskGuard::new(&config, Arc::clone(&raft.metrics)),
             retention_warnings: Mutex::default(),
+            cold: crate::node::cold::ColdState::new(config.uses_cold_storage),
             retention_rules: Mutex::new(config.retention_rules.clone()),
             config,
             data_dir,

@@ -295,9 +295,10 @@ impl DataDir {
         self.node_file.lock().2
     }
 
-    /// Durably marks the directory with the newest data format, which earlier versions reject.
-    pub(crate) fn upgrade_format(&self) -> Result<(), ReplicationError> {
-        self.update_node_file(|contents| contents.2 = crate::config::DATA_FORMAT)
+    /// Durably marks the directory with at least the data format `format`, which earlier versions
+    /// reject.
+    pub(crate) fn upgrade_format(&self, format: u32) -> Result<(), ReplicationError> {
+        self.update_node_file(|contents| contents.2 = contents.2.max(format))
     }
 
     fn update_node_file(

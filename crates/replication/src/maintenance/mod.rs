@@ -32,7 +32,7 @@ pub(crate) mod retention_rules;
 pub(crate) mod retention_state;
 pub(crate) mod retention_watermarks;
 pub(crate) mod scrub;
-mod size_limit;
+pub(crate) mod size_limit;
 mod size_plan;
 pub(crate) mod throttle;
 

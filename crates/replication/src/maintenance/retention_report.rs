@@ -114,6 +114,7 @@ pub(super) fn publish_retention_status(
     }
     warnings.extend(size_warning);
     *context.retention_warnings.lock() = warnings;
+    *context.cold.size_limit.lock() = size.limit;
 
     metrics.used_bytes.set(size.used.cast_signed());
     metrics
@@ -146,7 +147,9 @@ pub(crate) fn retention_status_messages(local: &LocalShards) -> Vec<String> {
         .collect();
     notes.extend(retention_size_status_message(&cluster.settings, &state));
 
-    let outdated_nodes = context.members_on_old_data_format().join(", ");
+    let outdated_nodes = context
+        .members_rejecting_data_format(crate::config::DATA_FORMAT)
+        .join(", ");
     if !context.uses_newest_data_format() && !outdated_nodes.is_empty() {
         notes.push(format!("day files and isobar.retention are inactive until these nodes run this version without --storage.format=2: {outdated_nodes}"));
     }

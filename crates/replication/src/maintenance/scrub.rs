@@ -193,6 +193,9 @@ async fn scrub_shard_data_or_wal(
         // Reuse the cached digest of the day's samples: they are all in a file that is unchanged
         // and has valid checksums.
         local.digests.set_day_digest(id, day, Some(digest));
+    } else if shard.is_day_cold(day) {
+        // A digest would download the day, whose object is verified against its hash instead.
+        local.digests.set_day_digest(id, day, None);
     } else if shard.is_day_over(day) {
         let digest = day_digests::compute_day_digest(context, shard, day, |bytes| {
             throttle_scrub_reads(context, bytes)

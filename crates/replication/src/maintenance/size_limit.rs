@@ -58,6 +58,11 @@ impl SizeLimiter {
             days_until_full: None,
         };
 
+        // Cold storage frees the space instead, and days that wait for the bucket must be kept.
+        if crate::node::cold::is_size_limit_left_to_cold_storage(local) {
+            return status;
+        }
+
         let daily = days
             .range(day_number(state.now) - 1..)
             .map(|(_, bytes)| *bytes)
@@ -187,7 +192,7 @@ impl SizeLimiter {
 
 /// Estimates the bytes that this node stores for each day from day `first` on. Also returns the
 /// total, which includes the data that belongs to no day.
-pub(super) fn estimate_day_sizes(local: &LocalShards, first: i64) -> (BTreeMap<i64, u64>, u64) {
+pub(crate) fn estimate_day_sizes(local: &LocalShards, first: i64) -> (BTreeMap<i64, u64>, u64) {
     let mut days = BTreeMap::new();
     let mut used = 0;
     for (_, handle) in local.ready_shards() {

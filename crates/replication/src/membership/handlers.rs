@@ -149,10 +149,9 @@ pub(crate) async fn handle_cluster_join_request(
     if let Some(rejection) = reject_invalid_node_identity(from, candidate) {
         return Ok(rejection);
     }
-    if context.uses_newest_data_format()
-        && !meta::members::node_accepts_newest_data_format(&candidate.node_config)
+    if let Some(format) = context.recorded_data_format()
+        && !meta::members::node_accepts_data_format(&candidate.node_config, format)
     {
-        let format = crate::config::DATA_FORMAT;
         return Ok(Response::Rejected(format!(
             "the cluster uses data format {format}; upgrade this node, and start it without --storage.format"
         )));

@@ -10,7 +10,6 @@ use model::NodeId;
 use storage::SelectorTable;
 
 use crate::ReplicationConfig;
-use crate::config::DATA_FORMAT;
 
 /// The runtime information that a node publishes in addition to its flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,12 +54,15 @@ pub(crate) fn retention_rules_fingerprint_setting(
     })
 }
 
-/// Whether a node with this published configuration accepts the newest data format.
-pub(crate) fn node_accepts_newest_data_format(node_config: &BTreeMap<String, String>) -> bool {
+/// Whether a node with this published configuration accepts the data format `format`.
+pub(crate) fn node_accepts_data_format(
+    node_config: &BTreeMap<String, String>,
+    format: u32,
+) -> bool {
     node_config
         .get(FORMAT_KEY)
         .and_then(|format| format.parse().ok())
-        >= Some(DATA_FORMAT)
+        >= Some(format)
 }
 
 /// Returns the configuration that a node publishes: the settings that its flags request, its role

@@ -48,6 +48,7 @@ use crate::timeouts::Timeouts;
 use crate::{ReplicationError, coordination};
 
 mod backup;
+pub(crate) mod cold;
 mod connectivity;
 mod handlers;
 mod health;
@@ -71,6 +72,7 @@ mod snapshot;
 mod status;
 
 pub use backup::BackupTrigger;
+pub use cold::{ColdUsage, DiskRoom};
 pub use new_cluster::RestorePart;
 pub use operator::Operator;
 pub use recover_online::RecoveryOptions;
@@ -475,6 +477,7 @@ impl Replication {
         let local = Arc::clone(&self.parts.local);
         let cleaned = tokio::task::spawn_blocking(move || {
             local.flush_all_shards()?;
+            let mut cold_files = 0;
             for (id, handle) in local.ready_shards() {
                 let outcome = handle.shard.purge_deleted_samples().map_err(|error| {
                     local.context.replace_with_fatal_storage_error(error.into())
@@ -486,6 +489,16 @@ impl Replication {
                     );
                     return Err(Failure::internal(message));
                 }
+                cold_files += outcome.cold_files;
+            }
+            if cold_files > 0 {
+                let message = format!(
+                    "{cold_files} day files in cold storage still hold deleted samples, and are being rewritten; try again later"
+                );
+                return Err(Failure::unavailable(
+                    message,
+                    crate::error::RETRY_AFTER * 10,
+                ));
             }
             Ok(())
         });

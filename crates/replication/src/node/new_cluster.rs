@@ -152,6 +152,7 @@ impl NewNode<'_> {
             shards.push(shard);
         }
         store.flush(&shards)?;
+        super::cold::write_pinned_objects(dir, &shards)?;
         drop((shards, store));
 
         create_wal(dir, &logs)?;

@@ -70,9 +70,13 @@ impl Replication {
             .any(|(_, handle)| handle.shard.tenants().contains(tenant))
     }
 
-    /// Returns a sentence for each pending, expected or recent deletion by retention.
+    /// Returns a sentence for each pending, expected or recent deletion by retention, and for each
+    /// problem of cold storage.
     pub fn retention_warnings(&self) -> Vec<String> {
-        self.parts.context.retention_warnings.lock().clone()
+        let context = &self.parts.context;
+        let mut warnings = context.retention_warnings.lock().clone();
+        warnings.extend(context.cold.warnings.lock().iter().cloned());
+        warnings
     }
 
     /// Returns the reason to reject an import of `bytes` if `retention-size` would then delete

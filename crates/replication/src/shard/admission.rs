@@ -56,6 +56,16 @@ impl LocalShards {
         handle: &ShardHandle,
         mut batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
+        if handle.shard.may_write_to_cold_days(&batch) {
+            let (shard, batch) = (Arc::clone(&handle.shard), Arc::clone(&batch));
+            let fetch = move || shard.fetch_cold_blocks_for_write(&batch);
+            // The wait for the bucket must not take one of the few threads that apply entries.
+            let fetched = tokio::task::spawn_blocking(fetch).await;
+            fetched
+                .unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
+                .map_err(ShardWriteError::Failed)?;
+        }
+
         let has_new_series_or_metadata = !batch.metadata.is_empty()
             || batch
                 .series

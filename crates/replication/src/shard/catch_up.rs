@@ -258,11 +258,13 @@ async fn download_raft_snapshot(
 
     let mut piece_count = 0_u64;
     let mut bytes = 0_u64;
+    let mut known_hashes = incoming.hashes_of_received_snapshot_data();
+    known_hashes.push(storage::transfer::ACCEPTS_SKELETONS);
     let mut parts = context
         .peers
         .fetch_snapshot(
             from,
-            encode_snapshot_request(subject, &incoming.hashes_of_received_snapshot_data()),
+            encode_snapshot_request(subject, &known_hashes),
             PIECE_TIMEOUT,
         )
         .await?;
@@ -301,7 +303,9 @@ async fn download_raft_snapshot(
     // A snapshot with day files needs the new data directory format, and the local meta state may
     // not reflect the format upgrade yet.
     if incoming.has_day_files() {
-        context.data_dir.upgrade_format()?;
+        context
+            .data_dir
+            .upgrade_format(crate::config::DATA_FORMAT)?;
     }
 
     let seconds = context

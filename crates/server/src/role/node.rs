@@ -15,6 +15,7 @@ use api::{Notifications, Readiness, ReadyState, RuntimeInfo, Settings};
 use arc_swap::ArcSwap;
 use backup::BackupScheduler;
 use cardinality::Limiter;
+use cold_storage::ColdStorage;
 use config::flags::{ClusterFlags, Millis, ServeFlags};
 use config::{LoadedConfig, features};
 use drift::ConfigComparison;
@@ -71,6 +72,7 @@ struct RunningNode {
     operator: Operator,
     statefulset: Option<StatefulSet>,
     backups: BackupScheduler,
+    cold_storage: Arc<ColdStorage>,
     replication: Arc<Replication>,
     restore_guard: Arc<RestoreGuard>,
     reload_state: Arc<ReloadState>,
@@ -289,6 +291,12 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     let node = Arc::new(RunningNode {
         flags: flags.clone(),
         roles,
+        cold_storage: ColdStorage::new(
+            Arc::clone(&replication),
+            loaded.isobar.cold_storage.clone().filter(|_| roles.store),
+            config::backup::load_backup_destination,
+            &mut registry,
+        ),
         current: ArcSwap::from_pointee(loaded),
         apply_lock: tokio::sync::Mutex::default(),
         ingest: Arc::clone(&ingest),
@@ -442,7 +450,8 @@ async fn serve_until_exit(
             return error;
         }
         let backups = Box::pin(node.backups.run_scheduled_backup_loop(backup_schedule));
-        let (never, _) = tokio::join!(node.run_background_tasks(), backups);
+        let cold_storage = Box::pin(node.cold_storage.run());
+        let (never, ..) = tokio::join!(node.run_background_tasks(), backups, cold_storage);
         match never {}
     };
     let resized = OptionFuture::from(
@@ -740,6 +749,8 @@ fn replication_config(
         settings: retention::requested_retention_settings(flags, loaded),
         retention_rules: retention::retention_rules_with_slo_minimum(loaded, default_tenant),
         format: flags.storage_format,
+        uses_cold_storage: (loaded.isobar.cold_storage.as_ref())
+            .is_some_and(|cold| cold.is_enabled),
         flush_bytes: sizes.flush_size,
         log_bytes: sizes.wal_size,
         log_follows_disk: flags.sizes.wal_size.is_none(),

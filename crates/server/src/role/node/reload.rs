@@ -84,6 +84,8 @@ impl RunningNode {
             }
         }
 
+        let cold_storage = (loaded.isobar.cold_storage.clone()).filter(|_| self.roles.store);
+        self.cold_storage.check_settings(cold_storage.as_ref())?;
         let rules = self.rules.load_rule_and_alerting_config(&loaded)?;
         let endpoints = self
             .remote_write
@@ -141,6 +143,7 @@ impl RunningNode {
             .set_max_exemplars(loaded.storage.max_exemplars);
         self.replication
             .set_out_of_order_window(loaded.storage.out_of_order_window_ms);
+        self.cold_storage.apply_settings(cold_storage);
         self.ingest.set_ha_config(&loaded.isobar.ha);
         self.ingest.set_tenant_limits(&loaded.isobar.limits);
         self.limiter.set_limits(&loaded.isobar.limits);

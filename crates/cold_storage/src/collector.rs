@@ -1,0 +1,225 @@
+//! Deletes the objects that no node needs. The holder of a lease does this, but safety does not
+//! depend on the lease; see the crate's documentation.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use model::Failure;
+use model::seam::BoxFuture;
+use replication::ColdUsage;
+use replication::coordination::Responder;
+
+use crate::catalog::{Catalog, Entry, State};
+use crate::client::BucketClient;
+use crate::{Activity, CHECK_INTERVAL, ColdStorage, marker, run_blocking, unavailable};
+
+const LEASE: &str = "cold-storage";
+const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(3600);
+/// The number of rounds within `deletion_delay`, at least.
+const ROUNDS_PER_DELAY: u64 = 4;
+
+struct SurveyResponder(Weak<ColdStorage>);
+
+/// The response is the placement and the installs of a [`ColdUsage`], then its hashes.
+impl Responder for SurveyResponder {
+    fn respond(&self, _request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async {
+            let cold = self
+                .0
+                .upgrade()
+                .ok_or_else(|| unavailable("it is stopping"))?;
+            // An announcement ends only after the skeleton is recorded, so this order misses neither.
+            let announced = cold.announced.lock().clone();
+            let mut usage = run_blocking(move || cold.replication.cold_files_in_use()).await??;
+            usage.hashes.extend(announced);
+
+            let header = u128::from(usage.placement) << 64 | u128::from(usage.installs);
+            let numbers = [header].into_iter().chain(usage.hashes);
+            Ok(numbers.flat_map(u128::to_le_bytes).collect())
+        })
+    }
+}
+
+fn decode_usage(response: &[u8]) -> Option<ColdUsage> {
+    let (numbers, []) = response.as_chunks::<16>() else {
+        return None;
+    };
+    let mut numbers = numbers.iter().copied().map(u128::from_le_bytes);
+    let header = numbers.next()?;
+    Some(ColdUsage {
+        placement: (header >> 64) as u64,
+        installs: header as u64,
+        hashes: numbers.collect(),
+    })
+}
+
+pub(crate) fn respond_to_surveys(cold: &Arc<ColdStorage>) {
+    let responder = Arc::new(SurveyResponder(Arc::downgrade(cold)));
+    (cold.replication.coordinator()).register_peer_request_handler(LEASE, responder);
+}
+
+async fn query_all_nodes(cold: &ColdStorage) -> Result<Vec<ColdUsage>, Failure> {
+    let coordinator = cold.replication.coordinator();
+    let query = async |(node, name)| {
+        let response = coordinator
+            .send_request_to_node(node, LEASE, Vec::new())
+            .await;
+        let usage = response
+            .and_then(|bytes| decode_usage(&bytes).ok_or_else(|| unavailable("invalid response")));
+        usage.map_err(|failure| unavailable(format!("node {name}: {}", failure.message)))
+    };
+    try_join_all(Vec::from_iter(
+        cold.replication.storage_members()?.into_iter().map(query),
+    ))
+    .await
+}
+
+/// Returns the hashes that any node needs, given two consecutive responses of every node. A transfer
+/// could carry a skeleton from a node that has not responded yet to one that has, so none may have
+/// happened in between.
+fn needed_hashes(first: &[ColdUsage], second: &[ColdUsage]) -> Option<BTreeSet<u128>> {
+    let placement = first.first()?.placement;
+    let is_unchanged = |(a, b): (&ColdUsage, &ColdUsage)| {
+        (a.placement, b.placement, a.installs) == (placement, placement, b.installs)
+    };
+    let hashes = first.iter().chain(second).flat_map(|usage| &usage.hashes);
+    (first.len() == second.len() && first.iter().zip(second).all(is_unchanged))
+        .then(|| hashes.copied().collect())
+}
+
+/// Returns the next state of an object, which was in `state` before the survey.
+fn next_state(state: State, is_needed: bool, now: i64, delay_ms: i64) -> State {
+    match state {
+        State::Stored if !is_needed => State::Released { since: now },
+        State::Released { .. } if is_needed => State::Stored,
+        State::Released { since } | State::Uploading { since, .. }
+            if !is_needed && now - since >= delay_ms =>
+        {
+            State::Deleting
+        }
+        unchanged => unchanged,
+    }
+}
+
+async fn collect(cold: &ColdStorage, client: &BucketClient, delay_ms: i64) -> Result<(), Failure> {
+    let catalog = Catalog::open(&cold.replication).await?;
+    let entries = catalog.list()?;
+    if entries.is_empty() {
+        return Ok(());
+    }
+    marker::check_sole_ownership(&catalog, client).await?;
+
+    let (first, second) = (query_all_nodes(cold).await?, query_all_nodes(cold).await?);
+    let needed =
+        needed_hashes(&first, &second).ok_or_else(|| unavailable("replicas are moving"))?;
+    let now = cold.now_ms();
+    for Entry { object, state } in entries {
+        let next = next_state(state, needed.contains(&object.file.hash), now, delay_ms);
+        if next != state
+            && !catalog
+                .change_state(object, Some(state), Some(next))
+                .await?
+        {
+            continue;
+        }
+        if next == State::Deleting {
+            for key in object.part_keys() {
+                client.delete(&key).await?;
+            }
+            if catalog.change_state(object, Some(next), None).await? {
+                cold.metrics.deleted_objects.inc();
+                let key = object.part_keys().next();
+                tracing::info!(
+                    key,
+                    bytes = object.file.size,
+                    "deleted an unneeded day file from cold storage"
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
+    let coordinator = cold.replication.coordinator();
+    let mut offer = None;
+    let mut waited = Duration::ZERO;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        waited += CHECK_INTERVAL;
+        let active = cold.active_settings();
+        if active.is_some() {
+            offer.get_or_insert_with(|| coordinator.offer_to_hold_lease(LEASE));
+        } else if offer.take().is_some()
+            && let Err(failure) = coordinator.withdraw_lease_offer(LEASE).await
+        {
+            tracing::warn!(error = %failure, "failed to release the lease of cold storage");
+        }
+        let holds_lease = offer.as_ref().is_some_and(|lease| lease.borrow().is_some());
+        let Some((settings, client)) = active.filter(|_| holds_lease) else {
+            cold.set_problem(Activity::Collection, None);
+            continue;
+        };
+
+        let delay_ms = settings.deletion_delay_ms;
+        let interval = Duration::from_millis(delay_ms.unsigned_abs() / ROUNDS_PER_DELAY);
+        if waited >= interval.min(MAX_ROUND_INTERVAL) {
+            waited = Duration::ZERO;
+            let failure = collect(cold, &client, delay_ms).await.err();
+            let problem =
+                failure.map(|failure| format!("unneeded objects are kept: {}", failure.message));
+            cold.set_problem(Activity::Collection, problem);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_survey_counts_only_if_no_replica_has_moved_or_been_replaced() {
+        let usage = |placement, installs, hash| ColdUsage {
+            placement,
+            installs,
+            hashes: [hash].into(),
+        };
+        let first = [usage(1, 5, 10), usage(1, 6, 11)];
+        let second = [usage(1, 5, 10), usage(1, 6, 12)];
+        assert_eq!(needed_hashes(&first, &second), Some([10, 11, 12].into()));
+        assert_eq!(
+            needed_hashes(&first, &[usage(1, 5, 10), usage(1, 7, 11)]),
+            None
+        );
+        assert_eq!(
+            needed_hashes(&first, &[usage(1, 5, 10), usage(2, 6, 11)]),
+            None
+        );
+        assert_eq!(needed_hashes(&first, &first[..1]), None);
+        assert_eq!(needed_hashes(&[], &[]), None);
+    }
+
+    #[test]
+    fn an_object_is_deleted_only_after_two_surveys_and_the_delay() {
+        let released = next_state(State::Stored, false, 1000, 0);
+        assert_eq!(released, State::Released { since: 1000 });
+        assert_eq!(next_state(released, false, 1099, 100), released);
+        assert_eq!(next_state(released, true, 1100, 100), State::Stored);
+        assert_eq!(next_state(released, false, 1100, 100), State::Deleting);
+
+        // An incomplete upload never becomes stored through a survey.
+        let uploading = State::Uploading {
+            node: 1,
+            since: 1000,
+        };
+        assert_eq!(next_state(uploading, true, 1100, 100), uploading);
+        assert_eq!(next_state(uploading, false, 1100, 100), State::Deleting);
+        assert_eq!(
+            next_state(State::Deleting, true, 1100, 100),
+            State::Deleting
+        );
+    }
+}

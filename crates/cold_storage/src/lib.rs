@@ -1,0 +1,283 @@
+//! Cold storage: one copy of each old day file in a bucket, in place of one on every replica.
+//!
+//! `storage::cold` reads objects and swaps files for their skeletons. This crate decides when, and
+//! uploads and deletes objects.
+//!
+//! | module | content |
+//! |---|---|
+//! | `client` | requests to the bucket, with limits and fast failures during an outage |
+//! | `catalog` | the cluster's objects and their states, in the coordination store |
+//! | `marker` | detects a wrong bucket, and a copy of the cluster that uses the same one |
+//! | `policy` | which file a replica moves next, and where |
+//! | `mover` | uploads files, and brings them back |
+//! | `collector` | deletes the objects that no node needs |
+//!
+//! **No needed object is deleted.** A replica announces a file to surveys, then confirms through the
+//! meta group that its object is stored, and only then drops its samples. The collector marks an
+//! object as released, then surveys all nodes, and deletes it only if none needs it and the mark is
+//! unchanged. So either the survey sees the replica, or the replica's confirmation removes the mark.
+//! Keys are never reused, so a delayed deletion is harmless.
+
+mod catalog;
+mod client;
+mod collector;
+mod marker;
+mod metrics;
+mod mover;
+mod policy;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bucket::LoadDestination;
+use model::Failure;
+use parking_lot::Mutex;
+use prometheus_client::registry::Registry;
+use replication::{Replication, RestoreMode, SizeLimit};
+
+use client::BucketClient;
+use metrics::Metrics;
+
+/// The smallest `cache_size`. A query uses a quarter of it, and one request may return 8 MiB.
+pub const MIN_CACHE_BYTES: u64 = 64 << 20;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The section `isobar.cold_storage`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ColdSettings {
+    /// The object storage configuration file. It is read again when it changes, so that credentials
+    /// can be rotated.
+    pub objstore_config_file: PathBuf,
+    /// Whether days move to the bucket. If not, they are brought back.
+    pub is_enabled: bool,
+    /// How long after its end a day moves to the bucket, in ms.
+    pub after_ms: i64,
+    /// The size of the disk cache.
+    pub cache_size: SizeLimit,
+    /// How long an object is kept after no node needs it any more, in ms.
+    pub deletion_delay_ms: i64,
+}
+
+/// The cold storage of a storage node.
+pub struct ColdStorage {
+    replication: Arc<Replication>,
+    load_destination: LoadDestination,
+    settings: Mutex<Option<ColdSettings>>,
+    /// The client, with the contents of the file that it was built from.
+    client: Mutex<Option<(Vec<u8>, Arc<BucketClient>)>>,
+    /// The hashes of the files that this node is uploading or about to replace by skeletons.
+    announced: Mutex<BTreeSet<u128>>,
+    /// The current problem of each activity.
+    problems: Mutex<BTreeMap<Activity, String>>,
+    metrics: Metrics,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    Configuration,
+    Bucket,
+    Moving,
+    Space,
+    Collection,
+    Verification,
+}
+
+impl Activity {
+    const ALL: [Self; 6] = [
+        Self::Configuration,
+        Self::Bucket,
+        Self::Moving,
+        Self::Space,
+        Self::Collection,
+        Self::Verification,
+    ];
+
+    fn as_label(self) -> &'static str {
+        match self {
+            Self::Configuration => "configuration",
+            Self::Bucket => "bucket",
+            Self::Moving => "moving",
+            Self::Space => "space",
+            Self::Collection => "collection",
+            Self::Verification => "verification",
+        }
+    }
+}
+
+/// Runs blocking storage work.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let joined = tokio::task::spawn_blocking(work).await;
+    joined.map_err(|error| Failure::internal(error.to_string()))
+}
+
+fn unavailable(message: impl Into<String>) -> Failure {
+    Failure::unavailable(message, CHECK_INTERVAL)
+}
+
+impl ColdStorage {
+    /// Makes cold days readable, and registers the metrics. Sends no request. Must be called in a
+    /// Tokio runtime.
+    pub fn new(
+        replication: Arc<Replication>,
+        settings: Option<ColdSettings>,
+        load_destination: LoadDestination,
+        registry: &mut Registry,
+    ) -> Arc<Self> {
+        let cold = Arc::new(Self {
+            metrics: Metrics::new(registry, replication.cold_access()),
+            replication,
+            load_destination,
+            settings: Mutex::new(settings),
+            client: Mutex::default(),
+            announced: Mutex::default(),
+            problems: Mutex::default(),
+        });
+        collector::respond_to_surveys(&cold);
+        cold.refresh_client_and_cache();
+        cold
+    }
+
+    /// Fails if `settings` would take the bucket away from cold days.
+    pub fn check_settings(&self, settings: Option<&ColdSettings>) -> Result<(), String> {
+        if settings.is_some() || self.settings.lock().is_none() {
+            return Ok(());
+        }
+        match self.count_cold_files() {
+            (0, _) if self.announced.lock().is_empty() => Ok(()),
+            (files, _) => Err(format!(
+                "isobar.cold_storage cannot be removed while {files} day files of this node are in the bucket; set `enabled: false`, and wait until isobar_cold_storage_files is 0"
+            )),
+        }
+    }
+
+    /// Applies the settings of a reloaded configuration.
+    pub fn apply_settings(&self, settings: Option<ColdSettings>) {
+        let is_enabled = settings
+            .as_ref()
+            .is_some_and(|settings| settings.is_enabled);
+        self.replication.set_cold_storage_enabled(is_enabled);
+        *self.settings.lock() = settings;
+    }
+
+    /// Moves days, deletes unneeded objects and updates the metrics, forever.
+    pub async fn run(self: &Arc<Self>) -> Infallible {
+        let monitor = async {
+            loop {
+                let cold = Arc::clone(self);
+                if let Err(failure) = run_blocking(move || cold.refresh_client_and_cache()).await {
+                    self.set_problem(Activity::Configuration, Some(failure.message));
+                }
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            never = monitor => never,
+            never = Box::pin(mover::move_files_periodically(self)) => never,
+            never = Box::pin(mover::verify_objects_periodically(self)) => never,
+            never = Box::pin(collector::collect_periodically(self)) => never,
+        }
+    }
+
+    /// Returns the settings and the client, unless this node must not change anything.
+    fn active_settings(&self) -> Option<(ColdSettings, Arc<BucketClient>)> {
+        let settings = self.settings.lock().clone()?;
+        let client = Arc::clone(&self.client.lock().as_ref()?.1);
+        let is_drill = self.replication.restore_mode() == Some(RestoreMode::Drill);
+        (!is_drill).then_some((settings, client))
+    }
+
+    fn now_ms(&self) -> i64 {
+        self.replication.cluster_wall_clock().now_ms()
+    }
+
+    /// Returns the number of this node's cold files, and their size with samples.
+    fn count_cold_files(&self) -> (u64, u64) {
+        let shards = self.replication.ready_shard_storage();
+        let with_cold_days = shards.iter().filter(|(shard, _)| shard.has_cold_days());
+        let files = with_cold_days.flat_map(|(shard, _)| shard.day_file_handles());
+        let objects = files.filter_map(|file| file.cold_object());
+        objects.fold((0, 0), |(count, bytes), object| {
+            (count + 1, bytes + object.file.size)
+        })
+    }
+
+    /// Follows changes of the bucket's file and of the free space. Blocks.
+    fn refresh_client_and_cache(&self) {
+        let access = self.replication.cold_access();
+        let (files, bytes) = self.count_cold_files();
+        self.metrics.files.set(files.cast_signed());
+        self.metrics.file_bytes.set(bytes.cast_signed());
+
+        let settings = self.settings.lock().clone();
+        let problem = match &settings {
+            Some(settings) => self.open_bucket_and_cache(settings).err(),
+            None => {
+                *self.client.lock() = None;
+                access.set_bucket(None);
+                access.cache.set_capacity(0);
+                (files > 0).then(|| {
+                    format!(
+                        "{files} day files cannot be read, because isobar.cold_storage is missing"
+                    )
+                })
+            }
+        };
+        self.set_problem(Activity::Configuration, problem);
+        let client = self.client.lock().clone();
+        self.set_problem(
+            Activity::Bucket,
+            client.and_then(|(_, client)| client.outage()),
+        );
+        (self.metrics.cache_bytes).set(access.cache.used_bytes().cast_signed());
+    }
+
+    fn open_bucket_and_cache(&self, settings: &ColdSettings) -> Result<(), String> {
+        let access = self.replication.cold_access();
+        let dir = self.replication.cold_cache_dir();
+        let opened = access.cache.open(&dir);
+        // The cache gives way to data: it takes at most half of the space that is left.
+        let (total, usable) = self.replication.disk_size_and_usable_bytes();
+        let wanted = settings.cache_size.to_bytes(total).unwrap_or(0);
+        (access.cache).set_capacity(wanted.min((usable + access.cache.used_bytes()) / 2));
+
+        let file = &settings.objstore_config_file;
+        let text = std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))?;
+        let is_current = |(used, _): &(Vec<u8>, _)| *used == text;
+        if !self.client.lock().as_ref().is_some_and(is_current) {
+            let (destination, _) = (self.load_destination)(None, Some(file))?;
+            let client = BucketClient::open(destination, self.metrics.clone())?;
+            access.set_bucket(Some(Arc::new(client::Reader(Arc::clone(&client)))));
+            *self.client.lock() = Some((text, client));
+        }
+        opened.map_err(|error| format!("failed to open the cache {}: {error}", dir.display()))
+    }
+
+    /// Logs, counts and shows the problem of an activity until it is `None` again.
+    fn set_problem(&self, activity: Activity, problem: Option<String>) {
+        let mut problems = self.problems.lock();
+        if problems.get(&activity) == problem.as_ref() {
+            return;
+        }
+        self.metrics.set_problem(activity, problem.is_some());
+        let label = activity.as_label();
+        match problem {
+            Some(problem) => {
+                tracing::warn!(activity = label, problem, "cold storage has a problem");
+                problems.insert(activity, problem);
+            }
+            None => {
+                tracing::info!(activity = label, "a problem of cold storage has ended");
+                problems.remove(&activity);
+            }
+        }
+        let warnings = problems
+            .values()
+            .map(|text| format!("Cold storage: {text}"));
+        (self.replication).set_cold_storage_warnings(warnings.collect());
+    }
+}

@@ -1,0 +1,96 @@
+//! Two small objects beside the day files of a cluster protect them from operators' mistakes.
+//!
+//! `marker` exists from the first upload on, so a bucket without it is the wrong one. The collector
+//! writes a new random token to it in each round. A token that it did not write comes from another
+//! cluster with the same id, such as one that was started from copies of the disks. It then writes
+//! `conflict`, which keeps both from deleting anything. Several rounds pass between the release of an
+//! object and its deletion, so the original notices a copy before that can delete what it needs.
+
+use model::Failure;
+use storage::cold::ColdObject;
+
+use crate::catalog::{Catalog, State, random_number};
+use crate::client::BucketClient;
+use crate::unavailable;
+
+const MARKER: &str = "marker";
+const CONFLICT: &str = "conflict";
+/// The number of tokens that count as the cluster's own. A write may fail, or arrive late.
+const KEPT_TOKENS: usize = 16;
+
+/// Returns the key of the marker of the cluster that owns the part `key`.
+pub(crate) fn marker_key_beside(key: &str) -> String {
+    let prefix = key.split_inclusive('/').take(2);
+    prefix.chain([MARKER]).collect()
+}
+
+/// Returns the token in the marker. Creates the marker, unless the cluster has objects that the
+/// bucket should have too.
+pub(crate) async fn read_or_create_marker(
+    catalog: &Catalog,
+    client: &BucketClient,
+) -> Result<String, Failure> {
+    let key = ColdObject::key_prefix(catalog.owner) + MARKER;
+    // The catalog is read first, because an object is stored only after the marker.
+    let is_complete = |state| matches!(state, State::Stored | State::Released { .. });
+    let has_objects = catalog.list()?.iter().any(|entry| is_complete(entry.state));
+    if let Some(token) = client.get_marker(&key).await? {
+        return Ok(String::from_utf8_lossy(&token).into_owned());
+    }
+    if has_objects {
+        return Err(unavailable(format!(
+            "{} lacks {key}, so it is not the bucket with this cluster's days; nothing is moved or deleted",
+            client.name()
+        )));
+    }
+    client.put_marker(&key, String::new()).await?;
+    Ok(String::new())
+}
+
+/// Renews the token, and fails unless this cluster alone uses its objects.
+pub(crate) async fn check_sole_ownership(
+    catalog: &Catalog,
+    client: &BucketClient,
+) -> Result<(), Failure> {
+    let prefix = ColdObject::key_prefix(catalog.owner);
+    let tokens_key = format!("cold/{:016x}/tokens", catalog.owner).into_bytes();
+    let found = read_or_create_marker(catalog, client).await?;
+    let stored = catalog.store.get(&tokens_key)?;
+    let known = String::from_utf8_lossy(stored.as_deref().unwrap_or_default()).into_owned();
+    let is_own = found.is_empty() || known.split(' ').any(|token| token == found);
+
+    // The token that was found stays known, however many writes of newer ones fail.
+    let token = format!("{:016x}", random_number());
+    let mut tokens = vec![&*token];
+    tokens.extend(is_own.then_some(&*found));
+    tokens.extend(
+        known
+            .split(' ')
+            .filter(|token| *token != found)
+            .take(KEPT_TOKENS),
+    );
+    let writes = vec![(tokens_key.clone(), Some(tokens.join(" ").into_bytes()))];
+    if !catalog
+        .store
+        .compare_and_set(vec![(tokens_key, stored)], writes)
+        .await?
+    {
+        return Err(unavailable("another node is collecting too"));
+    }
+
+    let conflict = format!("{prefix}{CONFLICT}");
+    if !is_own {
+        let text = "Two clusters with the same id have used this prefix. Neither deletes anything while this object exists.\n";
+        client.put_marker(&conflict, text.to_owned()).await?;
+    }
+    client
+        .put_marker(&format!("{prefix}{MARKER}"), token)
+        .await?;
+    match client.get_marker(&conflict).await? {
+        None => Ok(()),
+        Some(_) => Err(unavailable(format!(
+            "a copy of this cluster has used {}, so nothing is deleted there; once only one of them runs, delete {conflict}",
+            client.name()
+        ))),
+    }
+}

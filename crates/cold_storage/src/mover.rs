@@ -1,0 +1,368 @@
+//! Uploads day files and replaces them by skeletons, brings them back, and verifies their objects.
+//!
+//! Every replica moves its own files. The first that finds no object for its file's hash uploads it,
+//! and the others wait for that. Replicas whose files differ therefore never share an object.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use model::Failure;
+use storage::cold::{ColdError, ColdObject};
+use storage::{DayFileHandle, Shard};
+
+use crate::catalog::{Catalog, Entry, State, random_number};
+use crate::client::BucketClient;
+use crate::policy::{FileFacts, Move, plan_moves};
+use crate::{
+    Activity, CHECK_INTERVAL, ColdSettings, ColdStorage, marker, run_blocking, unavailable,
+};
+
+const DAY_MS: i64 = 86_400_000;
+/// The number of shards whose files move at the same time, and of parts of one file.
+const CONCURRENT_SHARDS: usize = 4;
+const CONCURRENT_PARTS: usize = 2;
+/// The number of a shard's files that move before the plan is made again.
+const MOVES_PER_PASS: usize = 16;
+/// How long another node's upload may take before this node repeats it.
+const TAKEOVER_AFTER_MS: i64 = 600_000;
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Each object is verified in one of this many hours: once a week.
+const VERIFICATION_HOURS: u64 = 168;
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn to_failure(error: ColdError) -> Failure {
+    match error {
+        ColdError::Other(failure) => failure,
+        error => unavailable(error.to_string()),
+    }
+}
+
+/// Makes surveys report a file as needed, until it is dropped.
+struct Announcement<'a>(&'a ColdStorage, u128);
+
+impl<'a> Announcement<'a> {
+    fn new(cold: &'a ColdStorage, hash: u128) -> Self {
+        cold.announced.lock().insert(hash);
+        Self(cold, hash)
+    }
+}
+
+impl Drop for Announcement<'_> {
+    fn drop(&mut self) {
+        self.0.announced.lock().remove(&self.1);
+    }
+}
+
+pub(crate) async fn move_files_periodically(cold: &Arc<ColdStorage>) -> Infallible {
+    loop {
+        let moved = match cold.active_settings() {
+            Some((settings, client)) => move_files(cold, &settings, &client).await,
+            None => {
+                cold.metrics.waiting_files.set(0);
+                cold.set_problem(Activity::Space, None);
+                Ok(0)
+            }
+        };
+        let problem = moved.as_ref().err();
+        cold.set_problem(
+            Activity::Moving,
+            problem.map(|failure| format!("days cannot move: {}", failure.message)),
+        );
+        tokio::time::sleep(match moved {
+            Ok(0) => IDLE_INTERVAL,
+            Ok(_) => CHECK_INTERVAL / 100,
+            Err(_) => RETRY_DELAY,
+        })
+        .await;
+    }
+}
+
+/// Plans the moves of this node's files and makes some of them. Returns how many.
+async fn move_files(
+    cold: &Arc<ColdStorage>,
+    settings: &ColdSettings,
+    client: &BucketClient,
+) -> Result<usize, Failure> {
+    let replication = Arc::clone(&cold.replication);
+    // A node that has just started is not in the cluster yet, which is no problem of cold storage.
+    let shards = replication.ready_shard_storage();
+    if shards.is_empty() || !replication.is_caught_up() {
+        return Ok(0);
+    }
+    let catalog = Catalog::open(&replication).await?;
+    let room = run_blocking(move || replication.measure_disk_room()).await?;
+
+    let files = (shards.iter()).flat_map(|(shard, _)| {
+        shard
+            .day_file_handles()
+            .into_iter()
+            .map(move |file| (shard, file))
+    });
+    let files = Vec::from_iter(files);
+    let facts = files.iter().map(|(shard, file)| FileFacts {
+        shard: shard.id().0,
+        day: file.day(),
+        bytes: file.whole_id().size,
+        is_cold: file.cold_object().is_some(),
+        needs_download: (file.cold_object())
+            .is_some_and(|object| object.owner != catalog.owner || shard.needs_whole_file(file)),
+    });
+    let first_local_day = (cold.now_ms() - settings.after_ms).div_euclid(DAY_MS);
+    let mut moves = plan_moves(
+        &Vec::from_iter(facts),
+        settings.is_enabled.then_some(first_local_day),
+        room,
+    );
+
+    cold.metrics.waiting_files.set(moves.len() as i64);
+    let blocked = moves.iter().filter(|(_, step)| *step == Move::LacksSpace);
+    let is_full = settings.is_enabled && room.limit.is_some_and(|limit| room.used > limit);
+    cold.set_problem(
+        Activity::Space,
+        match blocked.count() {
+            0 => is_full.then(|| "this node exceeds retention-size, which deletes nothing while cold storage is on".to_owned()),
+            _ => Some("this node lacks the space to download day files; add disk space or nodes, or raise retention-size".to_owned()),
+        },
+    );
+
+    moves.retain(|(_, step)| matches!(step, Move::ToBucket | Move::ToDisk));
+    moves.sort_by_key(|(position, _)| files[*position].0.id());
+    let by_shard = moves.chunk_by(|a, b| files[a.0].0.id() == files[b.0].0.id());
+    // Only the planned files stay referenced, because a handle keeps a replaced file on disk.
+    let work = Vec::from_iter(by_shard.map(|moves| {
+        let planned = moves
+            .iter()
+            .map(|(position, step)| (files[*position].1.clone(), *step));
+        (Arc::clone(files[moves[0].0].0), Vec::from_iter(planned))
+    }));
+    drop(files);
+
+    let mover = Mover {
+        cold,
+        catalog,
+        client,
+        preparation: tokio::sync::OnceCell::new(),
+    };
+    let runs = Vec::from_iter(
+        work.into_iter()
+            .map(|(shard, moves)| mover.move_files_of_shard(shard, moves)),
+    );
+    let results: Vec<_> = futures::stream::iter(runs)
+        .buffer_unordered(CONCURRENT_SHARDS)
+        .collect()
+        .await;
+    results.into_iter().sum()
+}
+
+struct Mover<'a> {
+    cold: &'a ColdStorage,
+    catalog: Catalog,
+    client: &'a BucketClient,
+    preparation: tokio::sync::OnceCell<Result<(), Failure>>,
+}
+
+impl Mover<'_> {
+    /// Returns the number of moved files, or the first error. One file that cannot move does not
+    /// hold up the others.
+    async fn move_files_of_shard(
+        &self,
+        shard: Arc<Shard>,
+        moves: Vec<(DayFileHandle, Move)>,
+    ) -> Result<usize, Failure> {
+        let (mut moved, mut failures) = (0, Vec::new());
+        for (file, step) in moves {
+            if moved + failures.len() == MOVES_PER_PASS {
+                break;
+            }
+            let result = match step {
+                Move::ToBucket => self.move_to_bucket(&shard, &file).await,
+                _ => self.move_to_disk(&shard, &file).await,
+            };
+            match result {
+                Ok(has_moved) => moved += usize::from(has_moved),
+                Err(failure) if matches!(self.preparation.get(), Some(Err(_))) => {
+                    return Err(failure);
+                }
+                Err(failure) => failures.push(unavailable(format!(
+                    "shard {}, {}: {}",
+                    shard.id(),
+                    file.date(),
+                    failure.message
+                ))),
+            }
+        }
+        failures.into_iter().next().map_or(Ok(moved), Err)
+    }
+
+    /// Checks the data format and the bucket, once per pass.
+    async fn prepare_for_uploads(&self) -> Result<(), Failure> {
+        let prepare = || async {
+            self.cold.replication.upgrade_to_cold_data_format().await?;
+            marker::read_or_create_marker(&self.catalog, self.client)
+                .await
+                .map(drop)
+        };
+        self.preparation.get_or_init(prepare).await.clone()
+    }
+
+    async fn move_to_disk(
+        &self,
+        shard: &Arc<Shard>,
+        file: &DayFileHandle,
+    ) -> Result<bool, Failure> {
+        let (task_shard, task_file) = (Arc::clone(shard), file.clone());
+        let swapped = run_blocking(move || task_shard.replace_skeleton_by_file(&task_file));
+        let has_moved = swapped.await?.map_err(to_failure)?;
+        if has_moved {
+            let bytes = file.whole_id().size;
+            tracing::info!(shard = %shard.id(), day = file.date(), bytes, "downloaded a day file from cold storage");
+        }
+        Ok(has_moved)
+    }
+
+    /// Returns false if the file has to wait for a rewrite or for another node.
+    async fn move_to_bucket(
+        &self,
+        shard: &Arc<Shard>,
+        file: &DayFileHandle,
+    ) -> Result<bool, Failure> {
+        let (task_shard, task_file) = (Arc::clone(shard), file.clone());
+        if !run_blocking(move || task_shard.is_day_file_final(&task_file)).await?? {
+            return Ok(false);
+        }
+
+        let _announcement = Announcement::new(self.cold, file.whole_id().hash);
+        let Some(object) = self.claim_or_upload_object(shard, file).await? else {
+            return Ok(false);
+        };
+        let swap = || {
+            let (shard, file) = (Arc::clone(shard), file.clone());
+            run_blocking(move || shard.replace_file_by_skeleton(&file, &object))
+        };
+        let mut swapped = swap().await?;
+        if let Err(error @ ColdError::BadObject { .. }) = &swapped {
+            tracing::warn!(%error, "uploading a day file again");
+            self.upload(file, object).await?;
+            swapped = swap().await?;
+        }
+        let has_moved = swapped.map_err(to_failure)?;
+        if has_moved {
+            let bytes = object.file.size;
+            tracing::info!(shard = %shard.id(), day = file.date(), bytes, "moved a day file to cold storage");
+        }
+        Ok(has_moved)
+    }
+
+    /// Returns the file's object once the meta group has confirmed that it is stored. The file must
+    /// be announced.
+    async fn claim_or_upload_object(
+        &self,
+        shard: &Shard,
+        file: &DayFileHandle,
+    ) -> Result<Option<ColdObject>, Failure> {
+        let (own_node, now) = (self.cold.replication.node_id().0, self.cold.now_ms());
+        let entry = self.catalog.get(shard.id(), file.day(), file.whole_id())?;
+        let mut state = entry.as_ref().map(|entry| entry.state);
+        let needs_upload = match state {
+            Some(State::Deleting) => return Ok(None),
+            Some(State::Uploading { node, since })
+                if node != own_node && (now - since).abs() < TAKEOVER_AFTER_MS =>
+            {
+                return Ok(None);
+            }
+            Some(State::Uploading { .. }) | None => true,
+            Some(State::Stored | State::Released { .. }) => false,
+        };
+        self.prepare_for_uploads().await?;
+
+        let object = entry.map_or_else(
+            || ColdObject {
+                owner: self.catalog.owner,
+                shard: shard.id(),
+                day: file.day(),
+                file: file.whole_id(),
+                nonce: random_number(),
+            },
+            |Entry { object, .. }| object,
+        );
+        if needs_upload {
+            let uploading = Some(State::Uploading {
+                node: own_node,
+                since: now,
+            });
+            if !self.catalog.change_state(object, state, uploading).await? {
+                return Ok(None);
+            }
+            self.upload(file, object).await?;
+            // Another node may have taken the upload over, or completed it.
+            let current = self.catalog.get(shard.id(), file.day(), file.whole_id())?;
+            let current =
+                current.filter(|entry| entry.object == object && entry.state != State::Deleting);
+            let is_newer =
+                |state: &State| !matches!(state, State::Uploading { since, .. } if *since < now);
+            state = current
+                .map(|entry| entry.state)
+                .filter(is_newer)
+                .or(uploading);
+        }
+        let is_stored = self
+            .catalog
+            .change_state(object, state, Some(State::Stored));
+        Ok(is_stored.await?.then_some(object))
+    }
+
+    /// Uploads all parts of a file, and reads them back.
+    async fn upload(&self, file: &DayFileHandle, object: ColdObject) -> Result<(), Failure> {
+        let upload_part = async |part: u64, key: String| {
+            let file = file.clone();
+            let bytes = run_blocking(move || file.read_part(part)).await??;
+            self.client.put_part(&key, bytes).await
+        };
+        let uploads = Vec::from_iter(
+            (0..)
+                .zip(object.part_keys())
+                .map(|(part, key)| upload_part(part, key)),
+        );
+        let uploads = futures::stream::iter(uploads).buffer_unordered(CONCURRENT_PARTS);
+        uploads.try_collect::<()>().await?;
+
+        let file = file.clone();
+        (run_blocking(move || file.verify_object(&object)).await?).map_err(to_failure)
+    }
+}
+
+/// Probes the objects of the shards that this node leads, each once a week, and the bad ones hourly.
+pub(crate) async fn verify_objects_periodically(cold: &ColdStorage) -> Infallible {
+    let mut bad_objects = Vec::new();
+    loop {
+        tokio::time::sleep(HOUR).await;
+        let hour = cold.now_ms().unsigned_abs() / HOUR.as_millis() as u64 % VERIFICATION_HOURS;
+        let earlier = std::mem::take(&mut bad_objects);
+        let mut problem = None;
+        let shards = cold.replication.ready_shard_storage().into_iter();
+        let files = shards
+            .filter(|(_, leads)| *leads)
+            .flat_map(|(shard, _)| shard.day_file_handles());
+        let is_due = |object: &ColdObject| {
+            object.nonce % VERIFICATION_HOURS == hour || earlier.contains(object)
+        };
+        let due = Vec::from_iter(
+            files.filter_map(|file| Some((file.cold_object().filter(is_due)?, file))),
+        );
+        for (object, file) in due {
+            let probed = run_blocking(move || file.probe_object(&object).map_err(to_failure));
+            if let Err(failure) = probed.await.flatten() {
+                bad_objects.push(object);
+                let count = bad_objects.len();
+                problem = Some(format!(
+                    "{count} day files failed their verification: {}",
+                    failure.message
+                ));
+            }
+        }
+        cold.set_problem(Activity::Verification, problem);
+    }
+}

@@ -1,0 +1,229 @@
+//! What the `cold_storage` crate needs to know about this node and its cluster.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use model::{Failure, NodeId};
+use parking_lot::Mutex;
+use storage::Shard;
+use storage::cold::ColdAccess;
+
+use super::Replication;
+use super::backup::get_or_create_cluster_id_for_backups;
+use crate::ReplicationError;
+use crate::error::RETRY_AFTER;
+use crate::maintenance::size_limit::estimate_day_sizes;
+use crate::shard::LocalShards;
+
+/// The file in a snapshot that lists the hashes of its cold day files, one per line.
+const PINS_FILE: &str = "COLD_FILES";
+
+/// The state that cold storage shares with retention.
+#[derive(Debug, Default)]
+pub(crate) struct ColdState {
+    is_enabled: AtomicBool,
+    pub(crate) warnings: Mutex<Vec<String>>,
+    /// This node's `retention-size` in bytes.
+    pub(crate) size_limit: Mutex<Option<u64>>,
+}
+
+impl ColdState {
+    pub(crate) fn new(is_enabled: bool) -> Self {
+        Self {
+            is_enabled: is_enabled.into(),
+            ..Self::default()
+        }
+    }
+}
+
+/// The space of a node, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskRoom {
+    /// The free space above `--storage.min-free`.
+    pub usable: u64,
+    /// The data that counts for `retention-size`.
+    pub used: u64,
+    /// The value of `retention-size`.
+    pub limit: Option<u64>,
+}
+
+/// The cold day files that a node needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ColdUsage {
+    /// The hashes of the whole files that its replicas, their readers and its snapshots refer to.
+    pub hashes: BTreeSet<u128>,
+    /// A hash of the members and the placement of replicas, as the node knows them.
+    pub placement: u64,
+    /// Changes whenever the node installs another node's state, which may refer to other files.
+    pub installs: u64,
+}
+
+/// Returns whether this node frees space by moving days to cold storage, and so deletes nothing for
+/// `retention-size`. Deleting a cold day would free almost nothing.
+pub(crate) fn is_size_limit_left_to_cold_storage(local: &LocalShards) -> bool {
+    local.context.cold.is_enabled.load(Ordering::Relaxed)
+        || (local.ready_shards().iter()).any(|(_, handle)| handle.shard.has_cold_days())
+}
+
+/// Lists the cold day files of `shards` in the new data directory `dir`. Their objects are kept
+/// while it is among the snapshots of a node.
+pub(super) fn write_pinned_objects(
+    dir: &Path,
+    shards: &[Arc<Shard>],
+) -> Result<(), ReplicationError> {
+    let objects = shards.iter().flat_map(|shard| shard.cold_objects_in_use());
+    let lines = Vec::from_iter(objects.map(|object| format!("{:032x}\n", object.file.hash)));
+    if lines.is_empty() {
+        return Ok(());
+    }
+    let path = dir.join(PINS_FILE);
+    std::fs::File::create(&path)
+        .and_then(|mut file| {
+            file.write_all(lines.concat().as_bytes())
+                .and_then(|()| file.sync_all())
+        })
+        .map_err(ReplicationError::io(path.display().to_string(), "write"))
+}
+
+fn read_pinned_objects(snapshots: &Path, hashes: &mut BTreeSet<u128>) -> io::Result<()> {
+    let is_absent = |error: &io::Error| {
+        matches!(
+            error.kind(),
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+        )
+    };
+    let entries = match std::fs::read_dir(snapshots) {
+        Err(error) if is_absent(&error) => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let text = match std::fs::read_to_string(entry?.path().join(PINS_FILE)) {
+            Err(error) if is_absent(&error) => continue,
+            text => text?,
+        };
+        for line in text.lines() {
+            hashes.insert(u128::from_str_radix(line, 16).map_err(io::Error::other)?);
+        }
+    }
+    Ok(())
+}
+
+impl Replication {
+    /// Returns the bucket and the cache from which this node reads cold day files.
+    pub fn cold_access(&self) -> &Arc<ColdAccess> {
+        self.parts.context.store.cold_access()
+    }
+
+    /// Returns the directory for the cache of cold day files.
+    pub fn cold_cache_dir(&self) -> PathBuf {
+        self.parts.context.data_dir.dir().join("cold-cache")
+    }
+
+    /// Records whether this node moves days to cold storage.
+    pub fn set_cold_storage_enabled(&self, is_enabled: bool) {
+        (self.parts.context.cold.is_enabled).store(is_enabled, Ordering::Relaxed);
+    }
+
+    /// Sets the problems of cold storage that the status shows.
+    pub fn set_cold_storage_warnings(&self, warnings: Vec<String>) {
+        *self.parts.context.cold.warnings.lock() = warnings;
+    }
+
+    /// Switches to the data format of cold storage. Fails, with the reason, until all members accept
+    /// it.
+    pub async fn upgrade_to_cold_data_format(&self) -> Result<(), Failure> {
+        self.parts.context.upgrade_to_cold_data_format().await
+    }
+
+    /// Returns the id under which this cluster stores objects. A restored cluster has a new one.
+    pub async fn cold_storage_owner(&self) -> Result<u64, Failure> {
+        let context = &self.parts.context;
+        let id = get_or_create_cluster_id_for_backups(context, context.cluster_state()?.id).await?;
+        u64::from_str_radix(&id, 16).map_err(|error| Failure::internal(format!("{id:?}: {error}")))
+    }
+
+    /// Returns the storage of this node's ready replicas, each with whether it is the leader.
+    pub fn ready_shard_storage(&self) -> Vec<(Arc<Shard>, bool)> {
+        let ready = self.parts.local.ready_shards().into_iter();
+        ready
+            .map(|(_, handle)| {
+                (
+                    Arc::clone(&handle.shard),
+                    handle.group.leader_term().is_some(),
+                )
+            })
+            .collect()
+    }
+
+    /// Returns the ids and names of the members that store data.
+    pub fn storage_members(&self) -> Result<Vec<(NodeId, String)>, Failure> {
+        let cluster = self.parts.context.cluster_state()?;
+        let members = cluster.storage_members();
+        Ok(members
+            .map(|(node, member)| (node, member.name.clone()))
+            .collect())
+    }
+
+    /// Returns the size of the file system, and its free space above `--storage.min-free`.
+    pub fn disk_size_and_usable_bytes(&self) -> (u64, u64) {
+        let guard = &self.parts.context.disk_guard;
+        (guard.total_bytes(), guard.usable_bytes())
+    }
+
+    /// Measures this node's space. Blocks.
+    pub fn measure_disk_room(&self) -> DiskRoom {
+        let context = &self.parts.context;
+        let limit = *context.cold.size_limit.lock();
+        DiskRoom {
+            usable: context.disk_guard.usable_bytes(),
+            used: limit.map_or(0, |_| estimate_day_sizes(&self.parts.local, i64::MIN).1),
+            limit,
+        }
+    }
+
+    /// Returns the cold day files that this node needs. Fails while they are not all known, because
+    /// a replica is not ready or state is being transferred. Blocks.
+    pub fn cold_files_in_use(&self) -> Result<ColdUsage, Failure> {
+        let (context, local) = (&self.parts.context, &self.parts.local);
+        let cluster = context.cluster_state()?;
+        let busy = |reason: String| Failure::unavailable(reason, RETRY_AFTER);
+        let installs =
+            (context.incarnation).wrapping_add(context.metrics.installed_snapshots.get());
+        if self.parts.snapshot_lock.try_lock().is_err() {
+            return Err(busy("it is taking a snapshot".to_owned()));
+        }
+        for (shard, replica, _) in cluster.replicas_on(context.node) {
+            let is_idle = local.ready_replica(shard).is_some_and(|handle| {
+                handle.group.id.0 == replica.0 && handle.group.catch_up_lock().try_lock().is_ok()
+            });
+            if !is_idle {
+                return Err(busy(format!("its replica of shard {shard} is not ready")));
+            }
+        }
+
+        let mut hashes = BTreeSet::new();
+        for (_, handle) in local.ready_shards() {
+            let objects = handle.shard.cold_objects_in_use();
+            hashes.extend(objects.iter().map(|object| object.file.hash));
+        }
+        let snapshots = context.data_dir.snapshots_dir();
+        read_pinned_objects(&snapshots, &mut hashes).map_err(ReplicationError::io(
+            snapshots.display().to_string(),
+            "read",
+        ))?;
+
+        let mut placement = xxhash_rust::xxh3::Xxh3::new();
+        let replicas = cluster.replicas.values().flat_map(|placed| placed.keys());
+        for id in (cluster.members.keys().map(|node| node.0)).chain(replicas.map(|id| id.0)) {
+            placement.update(&id.to_le_bytes());
+        }
+        Ok(ColdUsage {
+            hashes,
+            placement: placement.digest(),
+            installs,
+        })
+    }
+}
