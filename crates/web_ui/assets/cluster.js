@@ -1,6 +1,7 @@
 // The page at `cluster`: nodes, shards, where the copies are and how far behind; drawn again while it is looked at.
 
 import { api, el } from "./base.js";
+import { coldStorageCard, coldStorageProblems } from "./cold_storage.js";
 import { live } from "./live.js";
 import { cell, code, number, pairs, pill, size, table } from "./parts.js";
 import { formatDuration, formatTime, zoneName } from "./time.js";
@@ -25,7 +26,7 @@ function troubles(cluster, names) {
     if (node.diskFull) notes.push(["bad", `The disk of node ${node.name} is full: it leads no shards until there is space.`]);
     for (const { setting, node: own, cluster: common } of node.drift) notes.push(["warn", `Drift: node ${node.name} has ${setting} = ${own}; the cluster has ${common}.`]);
   }
-  for (const text of cluster.notes) notes.push(["warn", text]);
+  for (const text of [...coldStorageProblems(cluster.members), ...cluster.notes]) notes.push(["warn", text]);
   const short = shards((shard) => shard.missing > 0);
   if (short) notes.push(["warn", `Under-replicated shards: ${short}.`]);
   const behind = cluster.shards.flatMap((shard) => shard.replicas.filter((replica) => replica.state === "catching up").map((replica) => names.get(replica.node)));
@@ -80,6 +81,7 @@ function draw(cluster, usage) {
       el("h2", {}, `Cluster ${cluster.name}: ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}, ${shards.length} shards`, " ", notes.length ? null : pill("good", "healthy")),
       table(["Node", "State", "Meta group", "#Replicas", "#Leaders", "Zone", "Peer address"], nodeRows)),
     usage,
+    coldStorageCard(nodes),
     cluster.moves.length ? underWay(cluster.moves) : null,
     el("div", { class: "card shards" }, el("h2", {}, "Shard replicas by node"), table(["Shard", ...storing.map((node) => node.name)], shardRows)),
     el("div", { class: "card" }, el("h2", {}, `Cluster settings, version ${cluster.settingsVersion}`), pairs(cluster.settings)),

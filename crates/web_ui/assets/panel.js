@@ -7,6 +7,7 @@ import { editor, remember } from "./editor.js";
 import { explanation } from "./explain.js";
 import { areBuckets, classicHeatMap, heatMaps } from "./heat.js";
 import { stepOf } from "./link.js";
+import { counted, size } from "./parts.js";
 import { numberOf } from "./series.js";
 import { formatDuration } from "./time.js";
 import { only, tableOf } from "./values.js";
@@ -200,6 +201,8 @@ export function panel(options, page) {
       if (options.tab === "graph") words.push(`step ${formatDuration(stepOf(options))}`);
       if (stats) words.push(`${stats.samples.totalQueryableSamples.toLocaleString()} samples`);
       if (stats?.isobar.cache?.reusedSteps) words.push(`${stats.isobar.cache.reusedSteps.toLocaleString()} steps from the cache`);
+      const cold = stats?.isobar.coldStorage;
+      if (cold) words.push(`${size(cold.bytes)} from cold storage in ${counted(cold.requests, "request")}`);
       figures.textContent = result ? words.join(" · ") : "";
       isEmpty = result?.length === 0;
       drawn = () => [...(answer.warnings ?? []).map((text) => note("warn", text)), ...(answer.infos ?? []).map((text) => note("info", text)), show()];

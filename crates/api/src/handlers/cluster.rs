@@ -46,6 +46,16 @@ fn push_member_status_json(out: &mut String, member: &MemberStatus) {
     push_json_bool_field(out, "stores", member.is_storage_node);
     push_json_bool_field(out, "drained", member.drained);
     push_json_bool_field(out, "diskFull", member.disk_full);
+    if let Some(cold) = &member.cold_storage {
+        out.push_str(",\"coldStorage\":{\"files\":");
+        push_unsigned(out, cold.files);
+        push_json_number_field(out, "bytes", cold.bytes);
+        push_json_number_field(out, "waitingFiles", cold.waiting_files);
+        push_json_number_field(out, "cacheBytes", cold.cache_bytes);
+        out.push_str(",\"problems\":");
+        push_json_strings(out, &cold.problems);
+        out.push('}');
+    }
 
     out.push_str(",\"drift\":");
     push_json_array(

@@ -479,6 +479,11 @@ async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
         data["members"][0]["drift"][0],
         json!({"setting": "retention", "node": "30d", "cluster": "15d"})
     );
+    assert_eq!(
+        data["members"][0]["coldStorage"],
+        json!({"files": 4, "bytes": 900, "waitingFiles": 2, "cacheBytes": 70, "problems": ["no response"]})
+    );
+    assert_eq!(data["members"][1].get("coldStorage"), None);
     assert_eq!(data["shards"][0]["leader"], "0000000000000001");
     assert_eq!(data["shards"][0]["replicas"][0]["state"], "leader");
     assert_eq!(data["shards"][0]["replicas"][1]["state"], "unknown");

@@ -350,6 +350,13 @@ impl ClusterView for Cluster {
             drained: n == 2,
             disk_full: n == 1,
             drift: vec![("retention".into(), "30d".into(), "15d".into())],
+            cold_storage: (n == 1).then(|| model::seam::ColdStorageStatus {
+                files: 4,
+                bytes: 900,
+                waiting_files: 2,
+                cache_bytes: 70,
+                problems: vec!["no response".into()],
+            }),
         };
 
         let view = ReplicaView {

@@ -130,6 +130,32 @@ fn build_replica_move_table_row(replica_move: &Value) -> Vec<String> {
     ]
 }
 
+/// Renders the cold storage of the members that use it, with their problems.
+fn render_cold_storage(members: &[Value]) -> String {
+    let (mut rows, mut problems) = (Vec::new(), String::new());
+    for member in members {
+        let Some(cold) = member.get("coldStorage") else {
+            continue;
+        };
+        let name = json_str_field(member, "name");
+        rows.push(vec![
+            name.to_owned(),
+            json_u64_field(cold, "files").to_string(),
+            format_bytes(json_u64_field(cold, "bytes")),
+            json_u64_field(cold, "waitingFiles").to_string(),
+            format_bytes(json_u64_field(cold, "cacheBytes")),
+        ]);
+        for problem in json_array_field(cold, "problems") {
+            problems += &format!("PROBLEM on {name}: {}\n", problem.as_str().unwrap_or(""));
+        }
+    }
+    if rows.is_empty() {
+        return String::new();
+    }
+    let header = ["COLD STORAGE", "DAY FILES", "SIZE", "WAITING", "CACHE"];
+    render_table(&header, &rows) + &problems + "\n"
+}
+
 /// Renders the output of `isobar cluster status`.
 pub(super) fn render_cluster_status(status: &Value) -> String {
     let waiting_reason = json_str_field(status, "waitsFor");
@@ -236,6 +262,7 @@ pub(super) fn render_cluster_status(status: &Value) -> String {
         out.push('\n');
     }
 
+    out += &render_cold_storage(members);
     out += &format!(
         "settings version {}:",
         json_u64_field(status, "settingsVersion")
@@ -319,5 +346,20 @@ NOTE: a certificate runs out
 
         let waiting = json!({"node": "0a", "waitsFor": "1 of 3 nodes to form a cluster are here"});
         assert!(render_cluster_status(&waiting).contains("not in its cluster: 1 of 3"));
+    }
+
+    #[test]
+    fn cluster_status_shows_the_cold_storage_of_the_nodes_that_use_it() {
+        let cold = json!({"files": 40, "bytes": 20 << 20, "waitingFiles": 2, "cacheBytes": 0,
+                          "problems": ["days cannot move"]});
+        let response = json!({"members": [{"name": "a"}, {"name": "b", "coldStorage": cold}]});
+        let expected = "
+COLD STORAGE  DAY FILES  SIZE    WAITING  CACHE
+b             40         20 MiB  2        0 B
+PROBLEM on b: days cannot move
+
+settings";
+        let rendered = render_cluster_status(&response);
+        assert!(rendered.contains(expected), "{rendered}");
     }
 }

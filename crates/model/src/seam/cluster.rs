@@ -58,6 +58,23 @@ pub struct MemberStatus {
     /// The settings in which the node's flags differ from the cluster's, as (key, node value,
     /// cluster value).
     pub drift: Vec<(String, String, String)>,
+    /// The node's cold storage; `None` if it uses none or is unreachable.
+    pub cold_storage: Option<ColdStorageStatus>,
+}
+
+/// The state of cold storage on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ColdStorageStatus {
+    /// The number of the node's day files whose samples are in the bucket.
+    pub files: u64,
+    /// The size of those files in the bucket.
+    pub bytes: u64,
+    /// The number of day files that are due to move to or from the bucket.
+    pub waiting_files: u64,
+    /// The size of the disk cache.
+    pub cache_bytes: u64,
+    /// A sentence for each current problem.
+    pub problems: Vec<String>,
 }
 
 /// A replica of a shard.

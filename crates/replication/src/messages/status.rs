@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::seam::ReplicaView;
+use model::seam::{ColdStorageStatus, ReplicaView};
 use model::{NodeId, ShardId};
 
 use crate::codec::{Reader, Writer};
@@ -26,6 +26,10 @@ const DISK: u8 = SNAPSHOT_PROGRESS | 2;
 /// The flag bits of a row in an encoded node status message that reports a corrupt replica. The
 /// row's three fields are 0, the shard id and 0.
 const CORRUPT: u8 = SNAPSHOT_PROGRESS | 3;
+/// The flag bits of the rows that report the state of cold storage. The first field of each is 0,
+/// and the others hold the next bytes of the encoded state.
+const COLD_STORAGE: u8 = SNAPSHOT_PROGRESS | 8;
+const COLD_BYTES_PER_ROW: usize = 16;
 
 /// The size and free space of a data directory's file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +55,37 @@ pub(crate) struct NodeStatus {
     pub(crate) disk: Option<DiskSpace>,
     /// The shards whose replica on this node has corrupt data.
     pub(crate) corrupt_shards: BTreeSet<ShardId>,
+    /// The node's cold storage. `None` if it uses none.
+    pub(crate) cold_storage: Option<ColdStorageStatus>,
+}
+
+/// Encodes the state of cold storage, padded to whole rows.
+fn encode_cold_storage(status: &ColdStorageStatus) -> Vec<u8> {
+    let mut out = Writer(Vec::new());
+    out.write_u64(status.files);
+    out.write_u64(status.bytes);
+    out.write_u64(status.waiting_files);
+    out.write_u64(status.cache_bytes);
+    out.write_u64(status.problems.len() as u64);
+    for problem in &status.problems {
+        out.write_bytes(problem.as_bytes());
+    }
+    let padded_len = out.0.len().next_multiple_of(COLD_BYTES_PER_ROW);
+    out.0.resize(padded_len, 0);
+    out.0
+}
+
+fn decode_cold_storage(bytes: &[u8]) -> Option<ColdStorageStatus> {
+    let mut input = Reader(bytes);
+    Some(ColdStorageStatus {
+        files: input.read_u64()?,
+        bytes: input.read_u64()?,
+        waiting_files: input.read_u64()?,
+        cache_bytes: input.read_u64()?,
+        problems: (0..input.read_u64()?)
+            .map(|_| Some(String::from_utf8_lossy(input.read_bytes()?).into_owned()))
+            .collect::<Option<_>>()?,
+    })
 }
 
 impl NodeStatus {
@@ -83,6 +118,13 @@ impl NodeStatus {
         for (numbers, flags) in corrupt.chain(disk) {
             numbers.into_iter().for_each(|number| out.write_u64(number));
             out.write_u8(flags);
+        }
+
+        let cold_storage = self.cold_storage.as_ref().map(encode_cold_storage);
+        for row in cold_storage.unwrap_or_default().chunks(COLD_BYTES_PER_ROW) {
+            out.write_u64(0);
+            out.0.extend_from_slice(row);
+            out.write_u8(COLD_STORAGE);
         }
 
         let mut write_row = |id: u64, flags: u8| {
@@ -144,6 +186,7 @@ impl NodeStatus {
         }
 
         let mut status = Self::default();
+        let mut cold_storage = Writer(Vec::new());
         while input.expect_end().is_none() {
             let replica = input.read_u64()?;
             let applied = input.read_u64()?;
@@ -167,6 +210,11 @@ impl NodeStatus {
                 status
                     .corrupt_shards
                     .insert(ShardId(u32::try_from(applied).ok()?));
+                continue;
+            }
+            if flags == COLD_STORAGE {
+                cold_storage.write_u64(applied);
+                cold_storage.write_u64(committed);
                 continue;
             }
             if flags == POORLY_CONNECTED {
@@ -201,6 +249,7 @@ impl NodeStatus {
             status.replicas.insert(replica, view);
         }
 
+        status.cold_storage = decode_cold_storage(&cold_storage.0);
         Some(status)
     }
 }
@@ -248,11 +297,35 @@ mod tests {
             incoming_snapshots,
             disk,
             corrupt_shards,
+            cold_storage: Some(ColdStorageStatus {
+                files: 400,
+                bytes: 1 << 40,
+                waiting_files: 2,
+                cache_bytes: 1 << 30,
+                problems: vec!["a request to s3://métriques failed".into(), "x".into()],
+            }),
         };
 
         let bytes = status.encode();
         assert_eq!(NodeStatus::decode(&bytes), Some(status));
         assert_eq!(NodeStatus::decode(&bytes[..bytes.len() - 1]), None);
         assert_eq!(NodeStatus::decode(&[]), None);
+    }
+
+    #[test]
+    fn older_binaries_take_the_rows_of_cold_storage_for_an_unknown_failed_replica() {
+        let status = NodeStatus {
+            cold_storage: Some(ColdStorageStatus::default()),
+            ..NodeStatus::default()
+        };
+        let bytes = status.encode();
+        let (rows, rest) = bytes[1..].as_chunks::<25>();
+        assert_eq!((rows.len(), rest.len()), (3, 0));
+        // They would take a row with the bit of `disk_full` for a full disk.
+        let leader_ready_failed_and_disk_full = 0b1_0111;
+        for row in rows {
+            assert_eq!(row[..8], [0; 8]);
+            assert_eq!(row[24] & leader_ready_failed_and_disk_full, FAILED);
+        }
     }
 }

@@ -280,6 +280,9 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
                 .and_then(Option::as_ref)
                 .is_some_and(NodeStatus::is_disk_full),
             drift: context.settings_differing_from_cluster(&cluster, *node, &member.node_config),
+            cold_storage: statuses
+                .get(node)
+                .and_then(|status| status.as_ref()?.cold_storage.clone()),
         })
         .collect();
 

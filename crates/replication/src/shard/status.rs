@@ -155,6 +155,7 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
             .into_iter()
             .map(|(_, corrupt)| corrupt.shard)
             .collect(),
+        cold_storage: local.context.cold.status.lock().clone(),
     }
 }
 

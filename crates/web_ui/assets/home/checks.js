@@ -1,6 +1,7 @@
 // @ts-check
 // Judges each area of the home page from what was loaded for it, and all areas together.
 
+import { coldStorageProblems } from "../cold_storage.js";
 import { counted } from "../parts.js";
 import { alertLevel } from "../services/state.js";
 
@@ -146,7 +147,12 @@ export function healthProblems({ notices, cluster, regions, ingestion }) {
   const problems = [...ingestion];
   const add = (/** @type {Level} */ level, /** @type {string} */ text) => problems.push({ level, text });
 
-  for (const text of notices) add(text.startsWith("Quorum lost") ? "bad" : "warn", text);
+  const coldProblems = coldStorageProblems(cluster?.members ?? []);
+  // The cluster status includes this node's notices about cold storage.
+  const isRepeated = (/** @type {string} */ text) => coldProblems.length > 0 && text.startsWith("Cold storage: ");
+  for (const text of [...notices.filter((text) => !isRepeated(text)), ...coldProblems]) {
+    add(text.startsWith("Quorum lost") ? "bad" : "warn", text);
+  }
   for (const { name, available, required } of regions) {
     if (!available) add(required ? "bad" : "warn", `Region ${name} is not available.`);
   }

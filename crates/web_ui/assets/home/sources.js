@@ -21,7 +21,7 @@ import { limitProblems, parseQueueLags, queueProblems, rejectionProblems } from 
  * @property {string[]} notes
  * @property {number} shardsWithoutLeader
  * @property {number} underReplicatedShards
- * @property {{name: string, answers: boolean, diskFull: boolean, drift: unknown[]}[]} members
+ * @property {(import("../cold_storage.js").Member & {answers: boolean, diskFull: boolean, drift: unknown[]})[]} members
  * @property {{replicas: {state: string}[]}[]} shards
  * @typedef {{name: string, available: boolean, required: boolean}} Region
  * @typedef {object} Health

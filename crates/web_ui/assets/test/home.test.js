@@ -8,7 +8,7 @@ import { mockApi } from "./mock_api.js";
 
 // The region filter reads the URL when it loads.
 globalThis.location = { search: "" };
-const { checkAlerts, checkHealth, checkSlos, verdictOf, withGaps } = await import("../home/checks.js");
+const { checkAlerts, checkHealth, checkSlos, healthProblems, verdictOf, withGaps } = await import("../home/checks.js");
 const { nextStep } = await import("../home/next_step.js");
 const { loadAlerts, loadHealth, mergeAlerts } = await import("../home/sources.js");
 
@@ -62,6 +62,20 @@ test("an unreachable node is a problem of Isobar", () => {
   const cluster = { members, shards: [], notes: [], underReplicatedShards: 2 };
   const { level, headline } = checkHealth({ cluster, notices: [], regions: [], ingestion: [] });
   assert.deepEqual([level, headline], ["bad", "2 problems"]);
+});
+
+test("a problem of cold storage on any node is listed once", () => {
+  const member = (name, ...problems) => ({ name, answers: true, drift: [], coldStorage: { problems } });
+  const health = (members, notices) => ({
+    cluster: { members, shards: [], notes: [] },
+    notices,
+    regions: [],
+    ingestion: [],
+  });
+  assert.equal(checkHealth(health([member("a"), member("b")], [])).level, "good");
+  assert.equal(checkHealth(health([member("a"), member("b", "no space")], [])).level, "warn");
+  const outage = health([member("a", "timeout"), member("b", "timeout")], ["Cold storage: timeout"]);
+  assert.deepEqual(healthProblems(outage), [{ level: "warn", text: "Cold storage on a, b: timeout" }]);
 });
 
 test("the next step is not guessed from incomplete data", () => {
