@@ -116,6 +116,43 @@ groups:
     annotations:
       summary: A scheduled backup on {{ $labels.instance }} found corrupt objects in its destination
       runbook_url: docs/operate/runbooks.md#isobarbackupcorrupt
+  # During an outage, nodes keep retrying their uploads and probing the bucket.
+  - alert: IsobarColdStorageUnreachable
+    expr: sum without (instance, pod, operation) (increase(isobar_cold_storage_request_failures_total[5m])) > 0
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: Requests to the bucket of cold storage fail, so queries of old days may fail
+      runbook_url: docs/operate/runbooks.md#isobarcoldstorageunreachable
+  # Verification reads a bad object again every hour.
+  - alert: IsobarColdStorageCorrupt
+    expr: sum without (instance, pod) (increase(isobar_cold_storage_bad_objects_total[2h])) > 0
+    labels: {severity: page}
+    annotations:
+      summary: Objects in the bucket of cold storage are missing or corrupt
+      runbook_url: docs/operate/runbooks.md#isobarcoldstoragecorrupt
+  - alert: IsobarColdStorageMisconfigured
+    expr: isobar_cold_storage_problem{activity="configuration"} == 1
+    for: 30m
+    labels: {severity: ticket}
+    annotations:
+      summary: Node {{ $labels.instance }} cannot apply its configuration of cold storage
+      runbook_url: docs/operate/runbooks.md#isobarcoldstoragemisconfigured
+  - alert: IsobarColdStorageNotMoving
+    expr: isobar_cold_storage_problem{activity=~"moving|space"} == 1
+    for: 2h
+    labels: {severity: ticket}
+    annotations:
+      summary: Node {{ $labels.instance }} {{ if eq $labels.activity "space" }}lacks space despite{{ else }}fails to move days to or from{{ end }} cold storage
+      runbook_url: docs/operate/runbooks.md#isobarcoldstoragenotmoving
+  # The window covers the hour that a restarted node waits before it collects.
+  - alert: IsobarColdStorageNotCollected
+    expr: max without (instance, pod, activity) (max_over_time(isobar_cold_storage_problem{activity="collection"}[2h])) == 1
+    for: 1d
+    labels: {severity: ticket}
+    annotations:
+      summary: Unneeded objects of cold storage have not been deleted for a day
+      runbook_url: docs/operate/runbooks.md#isobarcoldstoragenotcollected
   - alert: IsobarShardsWaitingForSpace
     expr: max(isobar_cluster_shards_waiting_for_space) > 0
     for: 5m

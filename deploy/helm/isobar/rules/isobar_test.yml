@@ -348,3 +348,73 @@ tests:
       exp_annotations:
         summary: External Alertmanagers are configured, but none is discovered
         runbook_url: docs/operate/runbooks.md#isobarnoalertmanagers
+# Cold storage: a short outage, a rolling restart and a rolling upgrade raise no alert.
+- interval: 1m
+  input_series:
+  - {series: 'isobar_cold_storage_request_failures_total{job="isobar", instance="a:9090", operation="get"}', values: '0x9 1+1x4 5x15 6+1x30'}
+  - {series: 'isobar_cold_storage_request_failures_total{job="isobar", instance="b:9090", operation="put"}', values: '0x30 1+1x30'}
+  - {series: 'isobar_cold_storage_bad_objects_total{job="isobar", instance="a:9090"}', values: '0x30 1x200'}
+  - {series: 'isobar_cold_storage_problem{job="isobar", instance="a:9090", activity="configuration"}', values: '1x20 0x9 1x40 0x150'}
+  - {series: 'isobar_cold_storage_problem{job="isobar", instance="a:9090", activity="moving"}', values: '1x60 0x9 1x130 0x60'}
+  - {series: 'isobar_cold_storage_problem{job="isobar", instance="b:9090", activity="space"}', values: '0x120 1x140'}
+  alert_rule_test:
+  - eval_time: 18m
+    alertname: IsobarColdStorageUnreachable
+  - eval_time: 30m
+    alertname: IsobarColdStorageUnreachable
+  - eval_time: 50m
+    alertname: IsobarColdStorageUnreachable
+    exp_alerts:
+    - exp_labels: {job: isobar, severity: ticket}
+      exp_annotations:
+        summary: Requests to the bucket of cold storage fail, so queries of old days may fail
+        runbook_url: docs/operate/runbooks.md#isobarcoldstorageunreachable
+  - eval_time: 30m
+    alertname: IsobarColdStorageCorrupt
+  - eval_time: 100m
+    alertname: IsobarColdStorageCorrupt
+    exp_alerts:
+    - exp_labels: {job: isobar, severity: page}
+      exp_annotations:
+        summary: Objects in the bucket of cold storage are missing or corrupt
+        runbook_url: docs/operate/runbooks.md#isobarcoldstoragecorrupt
+  - eval_time: 20m
+    alertname: IsobarColdStorageMisconfigured
+  - eval_time: 65m
+    alertname: IsobarColdStorageMisconfigured
+    exp_alerts:
+    - exp_labels: {job: isobar, instance: 'a:9090', activity: configuration, severity: ticket}
+      exp_annotations:
+        summary: Node a:9090 cannot apply its configuration of cold storage
+        runbook_url: docs/operate/runbooks.md#isobarcoldstoragemisconfigured
+  - eval_time: 60m
+    alertname: IsobarColdStorageNotMoving
+  - eval_time: 195m
+    alertname: IsobarColdStorageNotMoving
+    exp_alerts:
+    - exp_labels: {job: isobar, instance: 'a:9090', activity: moving, severity: ticket}
+      exp_annotations:
+        summary: Node a:9090 fails to move days to or from cold storage
+        runbook_url: docs/operate/runbooks.md#isobarcoldstoragenotmoving
+  - eval_time: 250m
+    alertname: IsobarColdStorageNotMoving
+    exp_alerts:
+    - exp_labels: {job: isobar, instance: 'b:9090', activity: space, severity: ticket}
+      exp_annotations:
+        summary: Node b:9090 lacks space despite cold storage
+        runbook_url: docs/operate/runbooks.md#isobarcoldstoragenotmoving
+# A stalled collection stays one alert when its lease moves to another node.
+- interval: 10m
+  input_series:
+  - {series: 'isobar_cold_storage_problem{job="isobar", instance="a:9090", activity="collection"}', values: '1x70 0x80'}
+  - {series: 'isobar_cold_storage_problem{job="isobar", instance="b:9090", activity="collection"}', values: '0x76 1x74'}
+  alert_rule_test:
+  - eval_time: 23h
+    alertname: IsobarColdStorageNotCollected
+  - eval_time: 24h10m
+    alertname: IsobarColdStorageNotCollected
+    exp_alerts:
+    - exp_labels: {job: isobar, severity: ticket}
+      exp_annotations:
+        summary: Unneeded objects of cold storage have not been deleted for a day
+        runbook_url: docs/operate/runbooks.md#isobarcoldstoragenotcollected
