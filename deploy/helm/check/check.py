@@ -390,6 +390,29 @@ def check_routes(program):
     refused(program, "need frontends.enabled", frontends, "--set=ingress.enabled=true")
 
 
+def check_cold_storage(program, isobar):
+    """Only storage pods and their restore get the bucket, and `enabled: false` keeps it."""
+    cold = "--set=coldStorage.objstoreSecret=cold,coldStorage.after=7d,backup.objstoreSecret=bucket,frontends.enabled=true"
+    restore = ("--values", str(CHART / "ci/restore-values.yaml"))
+    file = "/etc/isobar/cold-storage/objstore.yml"
+    for is_enabled in (True, False):
+        things = render(program, cold, *restore, f"--set=coldStorage.enabled={str(is_enabled).lower()}")
+        hold_against_schemas(things, VERSIONS[-1].rpartition(".")[0])
+        hold_against_program(things, isobar)
+        settings = yaml.safe_load(only(things, "ConfigMap", "isobar")["data"]["prometheus.yml"])["isobar"]["cold_storage"]
+        expected = {"objstore_config_file": file, "enabled": is_enabled, "after": "7d", "cache_size": "20%"}
+        assert settings == expected | {"deletion_delay": "1d"}, settings
+        spec = only(things, "StatefulSet")["spec"]["template"]["spec"]
+        assert "'secretName': 'cold'" in str(spec["volumes"]) and "/etc/isobar/cold-storage" in str(spec["containers"])
+        init = spec["initContainers"][0]
+        flags = {f"--cold-storage.objstore.config-file={file}", "--cold-storage.after=7d"}
+        assert (flags <= set(init["args"])) == ("cold-storage" in str(init["volumeMounts"])) == is_enabled, init
+        assert "cold-storage" not in str(only(things, "Deployment")), "a frontend gets the credentials of the bucket"
+    assert "cold-storage" not in str(workloads(render(program, *restore, "--set=coldStorage=null")))
+    refused(program, "cacheSize", "--set=coldStorage.cacheSize=1Gi")
+    refused(program, "need storage nodes", cold, "--values", str(CHART / "ci/standalone-frontend-values.yaml"))
+
+
 def refused(program, reason, *words):
     try:
         render(program, *words)
@@ -438,6 +461,7 @@ def check(program, isobar):
     assert pools == {"StatefulSet": "nvme", "Deployment": "general", "Job": "general"}, pools
     check_web(program)
     check_routes(program)
+    check_cold_storage(program, isobar)
     check_upgrades(program)
     print("upgrades keep secret and certificates, and take no node away without a drain")
 

@@ -129,6 +129,21 @@ backup:
   # 0 keeps all backups.
   keep: 7
 
+# Moves the samples of old days to object storage (docs/operate/cold-storage.md).
+coldStorage:
+  # A Secret with the configuration of the bucket in the format of Thanos. Cold storage is off without one.
+  # Days in the bucket cannot be read without it: before you remove it, set `enabled: false` and wait until they are back.
+  objstoreSecret: ""
+  objstoreKey: objstore.yml
+  # false brings the days back to the volumes.
+  enabled: true
+  # How long after its end a day moves to the bucket; at least 1d.
+  after: 35d
+  # A percentage of the volume, or a size of at least 64MiB.
+  cacheSize: 20%
+  # How long an object is kept after no pod needs it any more.
+  deletionDelay: 1d
+
 # Fills the empty volumes of a new release from a backup. Volumes with data are never changed.
 restore:
   # A name from `isobar tsdb restore --list`. Nothing is restored without one.

@@ -63,6 +63,13 @@
 {{- $config = merge $config (dict "isobar" (dict "backup" $schedule)) }}
 {{- end }}
 {{- end }}
+{{- with .Values.coldStorage }}
+{{- if .objstoreSecret }}
+{{- $file := printf "/etc/isobar/cold-storage/%s" .objstoreKey }}
+{{- $cold := dict "objstore_config_file" $file "enabled" .enabled "after" .after "cache_size" .cacheSize "deletion_delay" .deletionDelay }}
+{{- $config = merge $config (dict "isobar" (dict "cold_storage" $cold)) }}
+{{- end }}
+{{- end }}
 data:
   replicas: {{ .Values.replicas | quote }}
   prometheus.yml: |

@@ -108,8 +108,8 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- if .Values.standaloneFrontend }}
 {{- if not (or .Values.regions (dig "isobar" "federation" "regions" false .Values.config)) }}{{ fail "standaloneFrontend needs `regions`" }}{{ end }}
-{{- if or .Values.scrapers.enabled .Values.alerting.enabled .Values.operatorObjects.enabled (.Values.backup).objstoreSecret }}
-{{- fail "standaloneFrontend: scrapers, alerting, operatorObjects and backup need storage nodes" }}
+{{- if or .Values.scrapers.enabled .Values.alerting.enabled .Values.operatorObjects.enabled (.Values.backup).objstoreSecret (.Values.coldStorage).objstoreSecret }}
+{{- fail "standaloneFrontend: scrapers, alerting, operatorObjects, backup and coldStorage need storage nodes" }}
 {{- end }}
 {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace (include "isobar.fullname" .) }}
 {{- fail "standaloneFrontend would delete the storage nodes of this release; install it as another release" }}

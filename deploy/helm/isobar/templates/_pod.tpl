@@ -146,6 +146,9 @@ spec:
     {{- if and $stores (.Values.backup).objstoreSecret }}
     - {name: backup, mountPath: /etc/isobar/backup, readOnly: true}
     {{- end }}
+    {{- if and $stores (.Values.coldStorage).objstoreSecret }}
+    - {name: cold-storage, mountPath: /etc/isobar/cold-storage, readOnly: true}
+    {{- end }}
     {{- with $own.extraVolumeMounts }}{{ toYaml . | nindent 4 }}{{ end }}
   volumes:
   {{- if not $stores }}
@@ -179,6 +182,11 @@ spec:
   {{- /* Optional: a missing Secret fails the backups, not the pods. */}}
   - name: backup
     secret: {secretName: {{ .Values.backup.objstoreSecret | quote }}, defaultMode: 0440, optional: true}
+  {{- end }}
+  {{- if and $stores (.Values.coldStorage).objstoreSecret }}
+  {{- /* Optional: a missing Secret fails the queries of old days, not the pods. */}}
+  - name: cold-storage
+    secret: {secretName: {{ .Values.coldStorage.objstoreSecret | quote }}, defaultMode: 0440, optional: true}
   {{- end }}
   {{- if $restores }}
   {{- /* Optional: pods that are restored already must start without it. */}}

@@ -3,6 +3,8 @@
 {{- $root := first . }}
 {{- $own := last . }}
 {{- $restore := $root.Values.restore }}
+{{- $cold := $root.Values.coldStorage | default dict }}
+{{- $uploads := and $cold.objstoreSecret $cold.enabled }}
 {{- if or (lt (int $restore.parts) 1) (gt (int $restore.parts) (int $root.Values.replicas)) }}
 {{- fail "restore.parts must be the number of storage pods to restore into, from 1 to replicas; remove restore.backup once the restore is complete" }}
 {{- end -}}
@@ -17,6 +19,10 @@ args:
 - {{ printf "--backup=%s" $restore.backup | quote }}
 - --pod=$(POD_NAME)
 - --pods={{ int $restore.parts }}
+{{- if $uploads }}
+- {{ printf "--cold-storage.objstore.config-file=/etc/isobar/cold-storage/%s" $cold.objstoreKey | quote }}
+- --cold-storage.after={{ $cold.after }}
+{{- end }}
 {{- if $restore.drill }}
 - --drill
 {{- end }}
@@ -41,6 +47,9 @@ securityContext:
 volumeMounts:
 - {name: data, mountPath: /var/lib/isobar}
 - {name: restore, mountPath: /etc/isobar/restore, readOnly: true}
+{{- if $uploads }}
+- {name: cold-storage, mountPath: /etc/isobar/cold-storage, readOnly: true}
+{{- end }}
 {{- if $root.Values.filesSecret }}
 - {name: secrets, mountPath: /etc/isobar/secrets, readOnly: true}
 {{- end }}
