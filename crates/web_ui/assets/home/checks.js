@@ -150,7 +150,7 @@ export function healthProblems({ notices, cluster, regions, ingestion }) {
   const coldProblems = coldStorageProblems(cluster?.members ?? []);
   // The cluster status includes this node's notices about cold storage.
   const isRepeated = (/** @type {string} */ text) => coldProblems.length > 0 && text.startsWith("Cold storage: ");
-  for (const text of [...notices.filter((text) => !isRepeated(text)), ...coldProblems]) {
+  for (const text of [...notices.filter((notice) => !isRepeated(notice)), ...coldProblems]) {
     add(text.startsWith("Quorum lost") ? "bad" : "warn", text);
   }
   for (const { name, available, required } of regions) {
