@@ -4,9 +4,10 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use cold_storage::ColdRestore;
 use futures::{StreamExt as _, stream};
 use model::Failure;
-use replication::{RestoreDir, RestoreMode, RestorePart};
+use replication::{RestoreDir, RestoreIds, RestoreMode, RestorePart};
 use storage::{IncomingState, StorageError, Subject};
 
 use crate::catalog::Catalog;
@@ -32,6 +33,8 @@ pub struct RestoreOptions<'a> {
     pub part: RestorePart,
     /// The restrictions that apply to the restored cluster, such as those of a restore drill.
     pub mode: RestoreMode,
+    /// The cold storage to which old days move instead of staying in the directory.
+    pub cold: Option<&'a ColdRestore>,
 }
 
 /// Restores a backup into `dir`. A retry after a failure keeps the day files that were already
@@ -143,9 +146,17 @@ impl Download<'_, '_> {
                 .is_none_or(|subject| part.holds_raft_group(subject))
         });
 
+        // The new cluster's id, which its cold objects need, follows from the meta group's state.
+        groups.sort_by_key(|group| group.group != Subject::Meta.raft_group_number());
+
         self.progress.groups.1 = groups.len();
+        let mut ids = None;
         for group in groups {
-            self.download_raft_group_backup(group, &dir).await?;
+            self.download_raft_group_backup(group, &dir, ids).await?;
+            if let Some(cold) = self.options.cold.filter(|_| ids.is_none()) {
+                let ids = *ids.insert(dir.restore_ids(part, mode)?);
+                cold.create_marker(ids).await?;
+            }
         }
         Ok(dir.finish_restore(part, mode)?)
     }
@@ -154,6 +165,7 @@ impl Download<'_, '_> {
         &mut self,
         manifest: &GroupManifest,
         dir: &RestoreDir,
+        ids: Option<RestoreIds>,
     ) -> Result<(), Failure> {
         let invalid =
             || self.invalid_manifest_error(&format!("group {} is invalid", manifest.group));
@@ -168,9 +180,15 @@ impl Download<'_, '_> {
         let mut incoming = dir.open_download_staging_area(subject)?;
         incoming.restart_snapshot_transfer()?;
         incoming.receive_snapshot_piece(&begin)?;
-        let corrupt = self
-            .download_backup_objects(manifest, &mut incoming)
+        let records =
+            (manifest.records.iter()).map(|name| Content::Records(manifest.group, name.0));
+        let mut corrupt = self
+            .download_backup_objects(records.collect(), &mut incoming)
             .await?;
+        corrupt.extend(
+            self.download_day_files(manifest, &mut incoming, ids)
+                .await?,
+        );
 
         if corrupt.is_empty() {
             incoming.receive_snapshot_piece(&end)?;
@@ -205,15 +223,55 @@ impl Download<'_, '_> {
         Ok(())
     }
 
-    /// Downloads the backup objects of a Raft group and stages them in `incoming`. Returns the day
-    /// files and the pieces of database records that were skipped as corrupt or missing.
-    async fn download_backup_objects(
+    /// Stages the day files of a Raft group whose records are staged. Returns those that were skipped
+    /// as corrupt or missing.
+    async fn download_day_files(
         &mut self,
         manifest: &GroupManifest,
         incoming: &mut IncomingState,
+        ids: Option<RestoreIds>,
+    ) -> Result<HashSet<Content>, Failure> {
+        let (mut local, mut corrupt) = (Vec::new(), HashSet::new());
+        let target = match Subject::from_raft_group_number(manifest.group) {
+            Some(Subject::Shard(shard)) => self.options.cold.zip(ids).zip(Some(shard)),
+            _ => None,
+        };
+        let days = target.map(|_| incoming.days_of_staged_records());
+        let days = days.transpose()?.unwrap_or_default();
+
+        for id in manifest.days.iter().map(|name| name.0) {
+            let content = Content::DayFile(manifest.group, id);
+            match target.zip(days.get(&id.hash).copied()) {
+                // One file at a time, so that the disk never holds more of them.
+                Some((((cold, ids), shard), day)) if cold.is_day_due(day) => {
+                    if !cold.has_moved(incoming, ids, (day, id)).await? {
+                        incoming.discard_staged_skeleton(id)?;
+                        corrupt.extend(
+                            self.download_backup_objects(vec![content], incoming)
+                                .await?,
+                        );
+                        cold.move_to_bucket(incoming, ids, shard, (day, id)).await?;
+                    }
+                }
+                _ => {
+                    incoming.discard_staged_skeleton(id)?;
+                    local.push(content);
+                }
+            }
+        }
+        corrupt.extend(self.download_backup_objects(local, incoming).await?);
+        Ok(corrupt)
+    }
+
+    /// Downloads day files or pieces of database records, and stages them in `incoming`. Returns
+    /// those that were skipped as corrupt or missing.
+    async fn download_backup_objects(
+        &mut self,
+        contents: Vec<Content>,
+        incoming: &mut IncomingState,
     ) -> Result<HashSet<Content>, Failure> {
         let mut objects = Vec::new();
-        for content in manifest.day_files_and_snapshot_records() {
+        for content in contents {
             if !matches!(content, Content::DayFile(_, id) if incoming.has_complete_day_file(id)) {
                 objects.extend(
                     content

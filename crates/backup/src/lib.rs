@@ -28,6 +28,7 @@ mod verify;
 use std::fmt;
 
 pub use bucket::Destination;
+pub use cold_storage::ColdRestore;
 pub use download::{RestoreOptions, restore_backup};
 pub use repository::Repository;
 pub use schedule::{BackupSchedule, BackupScheduler};

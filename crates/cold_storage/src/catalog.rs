@@ -1,5 +1,6 @@
-//! The cluster's objects, in the coordination store. An entry exists before its object is uploaded
-//! and until it is deleted, so the bucket is never listed, and nothing unknown is ever deleted.
+//! The cluster's objects, in the coordination store. A node makes an entry before it uploads an
+//! object, and the entry stays until the object is deleted. So the bucket is never listed, and nothing
+//! unknown is ever deleted.
 //!
 //! | key | value |
 //! |---|---|
@@ -10,12 +11,15 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
+use futures::future::try_join_all;
 use model::{Failure, ShardId};
 use replication::Replication;
 use replication::coordination::Coordinator;
 use serde::{Deserialize, Serialize};
 use storage::FileId;
 use storage::cold::ColdObject;
+
+const CONCURRENT_CHANGES: usize = 64;
 
 /// The state of an object. Times are in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,9 +68,9 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    pub(crate) async fn open(replication: &Replication) -> Result<Self, Failure> {
+    pub(crate) fn open(replication: &Replication) -> Result<Self, Failure> {
         Ok(Self {
-            owner: replication.cold_storage_owner().await?,
+            owner: replication.cold_storage_owner()?,
             store: replication.coordinator(),
         })
     }
@@ -116,6 +120,23 @@ impl Catalog {
     pub(crate) fn list(&self) -> Result<Vec<Entry>, Failure> {
         let pairs = (self.store).list_entries_with_key_prefix(self.prefix().as_bytes())?;
         (pairs.iter().map(|(key, value)| self.decode(key, value))).collect()
+    }
+
+    /// Enters the objects that the restore of this node's directory has uploaded, once.
+    pub(crate) async fn add_restored_objects(
+        &self,
+        replication: &Replication,
+    ) -> Result<(), Failure> {
+        let Some(objects) = replication.restored_cold_objects()? else {
+            return Ok(());
+        };
+        replication.upgrade_to_cold_data_format().await?;
+        // An entry exists already if an earlier attempt was interrupted.
+        let add = |object| self.change_state(object, None, Some(State::Stored));
+        for objects in objects.chunks(CONCURRENT_CHANGES) {
+            try_join_all(objects.iter().copied().map(add)).await?;
+        }
+        replication.forget_restored_cold_objects()
     }
 
     /// Changes the state of `object` from `old` to `new`, where `None` means that it has no entry.

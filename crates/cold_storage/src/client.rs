@@ -9,18 +9,21 @@ use std::time::Duration;
 
 use bucket::{Destination, Store};
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use model::Failure;
 use parking_lot::Mutex;
-use storage::cold::{ColdBucket, ColdRead, ColdResponse, PART_BYTES};
+use storage::DayFileHandle;
+use storage::cold::{ColdBucket, ColdError, ColdObject, ColdRead, ColdResponse, PART_BYTES};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::metrics::Metrics;
-use crate::unavailable;
+use crate::{run_blocking, unavailable};
 
 /// A node has at most this many reads, and this many MiB of responses, in flight.
 const READ_PERMITS: usize = 128;
+/// The number of parts of one file that are uploaded at the same time.
+const CONCURRENT_PARTS: usize = 2;
 /// Queries wait for requests, so these are retried only briefly.
 const MAX_RETRIES: u64 = 2;
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,6 +49,13 @@ struct PermittedBytes(
 impl AsRef<[u8]> for PermittedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.0
+    }
+}
+
+pub(crate) fn to_failure(error: ColdError) -> Failure {
+    match error {
+        ColdError::Other(failure) => failure,
+        error => unavailable(error.to_string()),
     }
 }
 
@@ -95,7 +105,27 @@ impl BucketClient {
         response.map_err(|error| format!("a request to {} failed: {error}", self.name))
     }
 
-    pub(crate) async fn put_part(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
+    /// Uploads all parts of a file, and reads them back.
+    pub(crate) async fn upload_and_verify(
+        &self,
+        file: &DayFileHandle,
+        object: ColdObject,
+    ) -> Result<(), Failure> {
+        let upload_part = async |part: u64, key: String| {
+            let file = file.clone();
+            let bytes = run_blocking(move || file.read_part(part)).await??;
+            self.put_part(&key, bytes).await
+        };
+        let parts = (0..).zip(object.part_keys());
+        let uploads = Vec::from_iter(parts.map(|(part, key)| upload_part(part, key)));
+        let uploads = futures::stream::iter(uploads).buffer_unordered(CONCURRENT_PARTS);
+        uploads.try_collect::<()>().await?;
+
+        let file = file.clone();
+        (run_blocking(move || file.verify_object(&object)).await?).map_err(to_failure)
+    }
+
+    async fn put_part(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
         let len = bytes.len();
         // An uplink is often slower than a downlink, and several parts share it.
         let kind = ("put", 4 * (len >> 20) as u32);

@@ -105,7 +105,7 @@ fn next_state(state: State, is_needed: bool, now: i64, delay_ms: i64) -> State {
 }
 
 async fn collect(cold: &ColdStorage, client: &BucketClient, delay_ms: i64) -> Result<(), Failure> {
-    let catalog = Catalog::open(&cold.replication).await?;
+    let catalog = Catalog::open(&cold.replication)?;
     let entries = catalog.list()?;
     if entries.is_empty() {
         return Ok(());

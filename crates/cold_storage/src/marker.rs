@@ -43,8 +43,13 @@ pub(crate) async fn read_or_create_marker(
             client.name()
         )));
     }
-    client.put_marker(&key, String::new()).await?;
+    create_marker(catalog.owner, client).await?;
     Ok(String::new())
+}
+
+pub(crate) async fn create_marker(owner: u64, client: &BucketClient) -> Result<(), Failure> {
+    let key = ColdObject::key_prefix(owner) + MARKER;
+    client.put_marker(&key, String::new()).await
 }
 
 /// Renews the token, and fails unless this cluster alone uses its objects.

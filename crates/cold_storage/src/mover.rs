@@ -7,22 +7,20 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use model::Failure;
 use storage::cold::{ColdError, ColdObject};
 use storage::{DayFileHandle, Shard};
 
 use crate::catalog::{Catalog, Entry, State, random_number};
-use crate::client::BucketClient;
+use crate::client::{BucketClient, to_failure};
 use crate::policy::{FileFacts, Move, plan_moves};
 use crate::{
     Activity, CHECK_INTERVAL, ColdSettings, ColdStorage, marker, run_blocking, unavailable,
 };
 
-const DAY_MS: i64 = 86_400_000;
-/// The number of shards whose files move at the same time, and of parts of one file.
+/// The number of shards whose files move at the same time.
 const CONCURRENT_SHARDS: usize = 4;
-const CONCURRENT_PARTS: usize = 2;
 /// The number of a shard's files that move before the plan is made again.
 const MOVES_PER_PASS: usize = 16;
 /// How long another node's upload may take before this node repeats it.
@@ -32,13 +30,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Each object is verified in one of this many hours: once a week.
 const VERIFICATION_HOURS: u64 = 168;
 const HOUR: Duration = Duration::from_secs(3600);
-
-fn to_failure(error: ColdError) -> Failure {
-    match error {
-        ColdError::Other(failure) => failure,
-        error => unavailable(error.to_string()),
-    }
-}
 
 /// Makes surveys report a file as needed, until it is dropped.
 struct Announcement<'a>(&'a ColdStorage, u128);
@@ -92,7 +83,8 @@ async fn move_files(
     if shards.is_empty() || !replication.is_caught_up() {
         return Ok(0);
     }
-    let catalog = Catalog::open(&replication).await?;
+    let catalog = Catalog::open(&replication)?;
+    catalog.add_restored_objects(&replication).await?;
     let room = run_blocking(move || replication.measure_disk_room()).await?;
 
     let files = (shards.iter()).flat_map(|(shard, _)| {
@@ -110,7 +102,7 @@ async fn move_files(
         needs_download: (file.cold_object())
             .is_some_and(|object| object.owner != catalog.owner || shard.needs_whole_file(file)),
     });
-    let first_local_day = (cold.now_ms() - settings.after_ms).div_euclid(DAY_MS);
+    let first_local_day = crate::first_local_day(cold.now_ms(), settings.after_ms);
     let mut moves = plan_moves(
         &Vec::from_iter(facts),
         settings.is_enabled.then_some(first_local_day),
@@ -245,7 +237,7 @@ impl Mover<'_> {
         let mut swapped = swap().await?;
         if let Err(error @ ColdError::BadObject { .. }) = &swapped {
             tracing::warn!(%error, "uploading a day file again");
-            self.upload(file, object).await?;
+            self.client.upload_and_verify(file, object).await?;
             swapped = swap().await?;
         }
         let has_moved = swapped.map_err(to_failure)?;
@@ -296,7 +288,7 @@ impl Mover<'_> {
             if !self.catalog.change_state(object, state, uploading).await? {
                 return Ok(None);
             }
-            self.upload(file, object).await?;
+            self.client.upload_and_verify(file, object).await?;
             // Another node may have taken the upload over, or completed it.
             let current = self.catalog.get(shard.id(), file.day(), file.whole_id())?;
             let current =
@@ -312,25 +304,6 @@ impl Mover<'_> {
             .catalog
             .change_state(object, state, Some(State::Stored));
         Ok(is_stored.await?.then_some(object))
-    }
-
-    /// Uploads all parts of a file, and reads them back.
-    async fn upload(&self, file: &DayFileHandle, object: ColdObject) -> Result<(), Failure> {
-        let upload_part = async |part: u64, key: String| {
-            let file = file.clone();
-            let bytes = run_blocking(move || file.read_part(part)).await??;
-            self.client.put_part(&key, bytes).await
-        };
-        let uploads = Vec::from_iter(
-            (0..)
-                .zip(object.part_keys())
-                .map(|(part, key)| upload_part(part, key)),
-        );
-        let uploads = futures::stream::iter(uploads).buffer_unordered(CONCURRENT_PARTS);
-        uploads.try_collect::<()>().await?;
-
-        let file = file.clone();
-        (run_blocking(move || file.verify_object(&object)).await?).map_err(to_failure)
     }
 }
 

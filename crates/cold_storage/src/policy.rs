@@ -2,10 +2,11 @@
 
 use replication::DiskRoom;
 
-/// Above this percentage of `retention-size`, days move to the bucket before they are due.
-const EARLY_MOVE_PERCENT: u64 = 90;
+/// Above this percentage of `retention-size`, days move to the bucket before they are due. It is
+/// below the percentage at which imports wait.
+const EARLY_MOVE_PERCENT: u64 = 85;
 /// Days that need not be cold come back only up to this percentage, so that they then stay.
-const RETURN_PERCENT: u64 = 80;
+const RETURN_PERCENT: u64 = 75;
 /// The number of a shard's due files that may be whole before more are downloaded for a rewrite.
 const MAX_WHOLE_FOR_REWRITES: usize = 4;
 

@@ -69,6 +69,30 @@ impl ColdObject {
         (0..self.file.size.div_ceil(PART_BYTES)).map(|part| self.part_key(part))
     }
 
+    /// Returns `OWNER SHARD DAY HASH SIZE NONCE`, for lists of objects.
+    pub fn to_line(&self) -> String {
+        let (owner, shard, day, nonce) = (self.owner, self.shard, self.day, self.nonce);
+        let FileId { hash, size } = self.file;
+        format!("{owner:016x} {shard} {day} {hash:032x} {size} {nonce:016x}")
+    }
+
+    /// Parses the result of [`ColdObject::to_line`].
+    pub fn from_line(line: &str) -> Option<Self> {
+        let [owner, shard, day, hash, size, nonce] = Vec::from_iter(line.split(' '))[..] else {
+            return None;
+        };
+        Some(Self {
+            owner: u64::from_str_radix(owner, 16).ok()?,
+            shard: ShardId(shard.parse().ok()?),
+            day: day.parse().ok()?,
+            file: FileId {
+                hash: u128::from_str_radix(hash, 16).ok()?,
+                size: size.parse().ok()?,
+            },
+            nonce: u64::from_str_radix(nonce, 16).ok()?,
+        })
+    }
+
     pub(crate) fn part_key(&self, part: u64) -> String {
         let (prefix, date) = (Self::key_prefix(self.owner), format_day_as_date(self.day));
         let (shard, hash, nonce) = (self.shard, self.file.hash, self.nonce);

@@ -46,11 +46,11 @@ use crate::codec::{
 use crate::cold::ColdAccess;
 use crate::head::DAY_MS;
 use crate::kv::Files;
-use skeleton::ColdRecord;
 
 pub(crate) use cache::{DayCache, LoadedIndex};
 pub(crate) use fetch::FetchPlan;
 pub(crate) use read::{DayReader, SeriesScan};
+pub(crate) use skeleton::ColdRecord;
 pub(crate) use write::DayWriter;
 
 /// The file name suffix of a complete day file.
@@ -227,11 +227,26 @@ pub(crate) struct DayFile {
 impl DayFile {
     /// Creates a handle to a day file without reading the file.
     pub(crate) fn new(shard: &Arc<ShardFiles>, day: i64, record: FileRecord) -> Arc<Self> {
+        Self::with_name(
+            shard,
+            day,
+            record,
+            day_file_name(shard.shard, day, record.id),
+        )
+    }
+
+    /// Creates a handle to a day file that does not have its final name.
+    pub(crate) fn with_name(
+        shard: &Arc<ShardFiles>,
+        day: i64,
+        record: FileRecord,
+        name: String,
+    ) -> Arc<Self> {
         Arc::new(Self {
             shard: Arc::clone(shard),
             day,
             record,
-            name: day_file_name(shard.shard, day, record.id),
+            name,
         })
     }
 

@@ -585,6 +585,10 @@ pub(crate) fn verify_label_index_record(key: &[u8], value: &[u8]) -> Result<(), 
         SealedIndex::open(value)
             .map(|_| ())
             .map_err(|e| e.to_string())
+    } else if parse_day_file_key(key).is_some() {
+        FileRecord::decode(value)
+            .map(|_| ())
+            .map_err(|e| e.to_string())
     } else {
         decode_checksummed_record(1, value)
             .map(|_| ())

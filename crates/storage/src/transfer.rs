@@ -12,6 +12,7 @@
 mod files;
 mod losses;
 mod piece;
+mod skeletons;
 
 use std::collections::HashSet;
 use std::fs::File;

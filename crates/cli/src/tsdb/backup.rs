@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use backup::{BackupProgress, Destination, Repository, RestoreOptions};
+use backup::{BackupProgress, ColdRestore, Destination, Repository, RestoreOptions};
 use clap::{Args, Parser};
 use config::backup::load_backup_destination;
 use model::Failure;
@@ -23,7 +23,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 struct LocationArgs {
-    /// Object storage configuration file in the format of Thanos, of type S3 or FILESYSTEM.
+    /// Object storage configuration file in the format of Thanos, of type S3, GCS, AZURE or
+    /// FILESYSTEM.
     #[arg(long = "objstore.config-file", value_name = "FILE")]
     objstore_config: Option<PathBuf>,
     /// Where the backups are: file:///PATH or s3://BUCKET/PREFIX [default: as
@@ -92,6 +93,17 @@ struct RestoreCommand {
     /// Create a cluster that never notifies, forwards samples or backs up.
     #[arg(long, conflicts_with = "list")]
     drill: bool,
+    /// The objstore_config_file of the new cluster's isobar.cold_storage. Old days go straight to that
+    /// bucket, and need no disk space.
+    #[arg(
+        long = "cold-storage.objstore.config-file",
+        value_name = "FILE",
+        conflicts_with = "list"
+    )]
+    cold_config: Option<PathBuf>,
+    /// How long after its end a day counts as old, as in isobar.cold_storage.
+    #[arg(long = "cold-storage.after", value_name = "DURATION", default_value = "35d", requires = "cold_config", value_parser = model::time::parse_duration)]
+    cold_after_ms: i64,
     /// Print the names of the complete backups, oldest first, instead of restoring one.
     #[arg(long, conflicts_with_all = ["data_dir", "backup"])]
     list: bool,
@@ -198,7 +210,18 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         } else {
             RestoreMode::Hold
         };
+        let open_cold_storage = |file| {
+            let (destination, _) = load_backup_destination(None, Some(file))?;
+            ColdRestore::open(
+                destination,
+                SystemClock::new().now_ms(),
+                command.cold_after_ms,
+            )
+        };
+        let cold = command.cold_config.as_deref().map(open_cold_storage);
+        let cold = cold.transpose().map_err(Failure::invalid)?;
         let options = RestoreOptions {
+            cold: cold.as_ref(),
             backup: command.backup.as_deref(),
             skip_corrupt: command.skip_corrupt,
             part,
@@ -218,6 +241,9 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         );
         for skipped in &result.skipped {
             println!("skipped in {skipped}");
+        }
+        if let Some(cold) = &cold {
+            println!("old days are in {cold:?}; isobar.cold_storage must name the same bucket");
         }
         println!("retention-size, if it is set, deletes nothing until every node is within it");
         let join_hint = if part.restore_directory_count() > 1 {

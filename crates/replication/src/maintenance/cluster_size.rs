@@ -100,6 +100,14 @@ impl ImportBudget {
                         RETRY_AFTER,
                     ));
                 }
+                if context.cold.is_enabled() {
+                    let reason = format!(
+                        "node {} is at {IMPORT_PERCENT}% of retention-size={limit}; the import waits until \
+                         days have moved to cold storage, which begins 10 minutes after their last sample",
+                        cluster.display_name(node)
+                    );
+                    return Err(Failure::unavailable(reason, BUDGET_VALIDITY));
+                }
                 let reason = format!(
                     "importing more would take node {} above {IMPORT_PERCENT}% of retention-size={limit}, which deletes \
                      history ({} are left); raise the limit or add nodes, then resume the import",

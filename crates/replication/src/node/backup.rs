@@ -212,7 +212,7 @@ fn groups_to_back_up(cluster: &Cluster) -> Vec<u64> {
 }
 
 /// Returns the id that distinguishes this cluster's backups from those of any other.
-pub(super) async fn get_or_create_cluster_id_for_backups(
+async fn get_or_create_cluster_id_for_backups(
     context: &Context,
     cluster_id: u64,
 ) -> Result<String, Failure> {

@@ -18,7 +18,7 @@ use storage::{IncomingState, Store, Subject};
 
 use super::recover_offline::build_raft_state_with_voters;
 use crate::ReplicationError;
-use crate::data_dir::{MembershipState, random_nonzero_id};
+use crate::data_dir::MembershipState;
 use crate::maintenance::retention_record::build_write_suspending_size_based_retention;
 use crate::meta::Cluster;
 use crate::meta::members::{Member, NodeFacts};
@@ -101,6 +101,10 @@ impl FromStr for RestorePart {
 /// The description of a node whose data directory is created from a snapshot or backup.
 pub(super) struct NewNode<'a> {
     pub(super) original: &'a Cluster,
+    /// The id of the new cluster.
+    pub(super) id: u64,
+    /// The name of the file that lists the node's cold objects.
+    pub(super) cold_object_list: &'static str,
     /// The template for each member's record, which applies until that member's first start.
     pub(super) member: Member,
     pub(super) part: RestorePart,
@@ -117,8 +121,7 @@ impl NewNode<'_> {
         dir: &Path,
         store: Arc<Store>,
     ) -> Result<(NodeId, MembershipState), ReplicationError> {
-        let cluster =
-            self.plan_restored_cluster(store.meta_table().applied_index_and_raft_state().0);
+        let cluster = self.plan_restored_cluster();
         let (node, member) = &cluster.members[self.part.index as usize];
 
         let voters = cluster
@@ -152,7 +155,7 @@ impl NewNode<'_> {
             shards.push(shard);
         }
         store.flush(&shards)?;
-        super::cold::write_pinned_objects(dir, &shards)?;
+        super::cold::write_object_list(&dir.join(self.cold_object_list), &shards)?;
         drop((shards, store));
 
         create_wal(dir, &logs)?;
@@ -165,16 +168,8 @@ impl NewNode<'_> {
         ))
     }
 
-    fn plan_restored_cluster(&self, meta_index: LogIndex) -> RestoredCluster {
-        let count = u64::from(self.part.count);
-        // Derive the cluster id from the backup and the options, so that nodes restored from
-        // another backup, or with other options, belong to another cluster and are rejected as
-        // peers.
-        let id = match count {
-            1 => random_nonzero_id(),
-            _ => hash_to_nonzero_id(&[self.original.id, meta_index.0, count, self.mode as u64]),
-        };
-
+    fn plan_restored_cluster(&self) -> RestoredCluster {
+        let (id, count) = (self.id, u64::from(self.part.count));
         let first_replica = self.original.next_replica;
         let member = |index: u64| {
             let mut member = Member {
@@ -217,7 +212,7 @@ impl NewNode<'_> {
     }
 }
 
-fn hash_to_nonzero_id(inputs: &[u64]) -> u64 {
+pub(super) fn hash_to_nonzero_id(inputs: &[u64]) -> u64 {
     let mut hasher = DefaultHasher::new();
     inputs.iter().for_each(|input| hasher.write_u64(*input));
     hasher.finish().max(1)

@@ -3,21 +3,32 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::sync::Once;
+use std::sync::{Arc, Once};
 
 use model::ReplicaId;
 use prometheus_client::registry::Registry;
 use storage::{IncomingState, StorageError, Store, StoreConfig, Subject};
 
 use super::Replication;
-use super::new_cluster::{NewNode, RestorePart, ShardLocation};
-use crate::config::DATA_FORMAT;
+use super::cold::UPLOADS_FILE;
+use super::new_cluster::{NewNode, RestorePart, ShardLocation, hash_to_nonzero_id};
+use crate::config::{COLD_DATA_FORMAT, DATA_FORMAT};
 use crate::data_dir::{
-    DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, restrict_to_owner,
-    write_identity_to_node_file,
+    DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, random_nonzero_id,
+    restrict_to_owner, write_identity_to_node_file,
 };
+use crate::meta::Cluster;
 use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};
+
+/// The ids under which a restore uploads days to cold storage.
+#[derive(Clone, Copy, Debug)]
+pub struct RestoreIds {
+    /// The id of the new cluster.
+    pub cluster: u64,
+    /// A random number that distinguishes this directory's restore from all others.
+    pub attempt: u64,
+}
 
 /// A locked data directory that is being restored. No node starts on it before
 /// [`RestoreDir::finish_restore`].
@@ -74,6 +85,80 @@ impl RestoreDir {
         )
     }
 
+    /// Returns the ids of the restore. They stay the same if it is resumed. The state of the meta
+    /// group must be downloaded. Performs blocking I/O.
+    pub fn restore_ids(
+        &self,
+        part: RestorePart,
+        mode: RestoreMode,
+    ) -> Result<RestoreIds, ReplicationError> {
+        let (store, cluster) = self.install_meta_state()?;
+        self.derive_ids(&store, &cluster, part, mode)
+    }
+
+    fn derive_ids(
+        &self,
+        store: &Store,
+        original: &Cluster,
+        part: RestorePart,
+        mode: RestoreMode,
+    ) -> Result<RestoreIds, ReplicationError> {
+        let path = self.dir.join(RESTORING).join("attempt");
+        let stored = fs::read_to_string(&path).ok();
+        let attempt = stored.and_then(|text| text.parse().ok());
+        let attempt = attempt.unwrap_or_else(random_nonzero_id);
+        fs::write(&path, attempt.to_string())
+            .map_err(ReplicationError::io(path.display().to_string(), "write"))?;
+
+        // The parts derive the cluster id from the backup and the options, so that nodes restored
+        // from another backup, or with other options, belong to another cluster and are rejected as
+        // peers.
+        let meta_index = store.meta_table().applied_index_and_raft_state().0;
+        let cluster = match u64::from(part.restore_directory_count()) {
+            1 => attempt,
+            count => hash_to_nonzero_id(&[original.id, meta_index.0, count, mode as u64]),
+        };
+        Ok(RestoreIds { cluster, attempt })
+    }
+
+    fn complete_state(&self, subject: Subject) -> Result<IncomingState, ReplicationError> {
+        match self.open_download_staging_area(subject)? {
+            incoming if incoming.is_complete() => Ok(incoming),
+            _ => Err(data_dir_rejected_error(
+                &self.dir,
+                format!("the backup lacks group {}", subject.raft_group_number()),
+            )),
+        }
+    }
+
+    /// Creates a new database with the downloaded state of the meta group.
+    fn install_meta_state(&self) -> Result<(Arc<Store>, Cluster), ReplicationError> {
+        let dir = &self.dir;
+        let failed = || ReplicationError::io(dir.display().to_string(), "restore");
+        for leftover in ["db", "log"].map(|name| dir.join(name)) {
+            if leftover.is_dir() {
+                fs::remove_dir_all(leftover).map_err(failed())?;
+            }
+        }
+        if dir.join(UPLOADS_FILE).try_exists().map_err(failed())? {
+            fs::remove_file(dir.join(UPLOADS_FILE)).map_err(failed())?;
+        }
+
+        let store = Store::open(
+            &dir.join("db"),
+            StoreConfig::default(),
+            &mut Registry::default(),
+        )?;
+        let meta_state = self.complete_state(Subject::Meta)?;
+        store.install_snapshot(Subject::Meta, ReplicaId(0), &meta_state)?;
+        let cluster = meta::read_cluster_state(store.meta_table())?;
+        Ok((store, cluster.ok_or_else(|| self.no_cluster_error())?))
+    }
+
+    fn no_cluster_error(&self) -> ReplicationError {
+        data_dir_rejected_error(&self.dir, "the backup holds no cluster")
+    }
+
     /// Completes the restore: builds the data directory from the downloaded states of the Raft
     /// groups that `part` selects. Performs blocking I/O.
     pub fn finish_restore(
@@ -83,34 +168,11 @@ impl RestoreDir {
     ) -> Result<(), ReplicationError> {
         let dir = &self.dir;
         let failed = || ReplicationError::io(dir.display().to_string(), "restore");
-        let complete_state = |subject| match self.open_download_staging_area(subject)? {
-            incoming if incoming.is_complete() => Ok(incoming),
-            _ => Err(data_dir_rejected_error(
-                dir,
-                format!("the backup lacks group {}", subject.raft_group_number()),
-            )),
-        };
-
-        for leftover in ["db", "log"]
-            .map(|name| dir.join(name))
-            .iter()
-            .filter(|path| path.is_dir())
-        {
-            fs::remove_dir_all(leftover).map_err(failed())?;
-        }
-
-        let store = Store::open(
-            &dir.join("db"),
-            StoreConfig::default(),
-            &mut Registry::default(),
-        )?;
-        store.install_snapshot(Subject::Meta, ReplicaId(0), &complete_state(Subject::Meta)?)?;
-        let no_cluster = || data_dir_rejected_error(dir, "the backup holds no cluster");
-        let cluster = meta::read_cluster_state(store.meta_table())?.ok_or_else(no_cluster)?;
+        let (store, cluster) = self.install_meta_state()?;
         let member = cluster
             .storage_members()
             .next()
-            .ok_or_else(no_cluster)?
+            .ok_or_else(|| self.no_cluster_error())?
             .1
             .clone();
 
@@ -123,12 +185,14 @@ impl RestoreDir {
         {
             shards.insert(
                 shard,
-                ShardLocation::Fetched(complete_state(Subject::Shard(shard))?),
+                ShardLocation::Fetched(self.complete_state(Subject::Shard(shard))?),
             );
         }
 
         let (node, membership_state) = NewNode {
             original: &cluster,
+            id: self.derive_ids(&store, &cluster, part, mode)?.cluster,
+            cold_object_list: UPLOADS_FILE,
             member,
             part,
             mode,
@@ -143,7 +207,11 @@ impl RestoreDir {
                 node,
                 membership: membership_state,
             },
-            DATA_FORMAT,
+            if dir.join(UPLOADS_FILE).try_exists().map_err(failed())? {
+                COLD_DATA_FORMAT
+            } else {
+                DATA_FORMAT
+            },
         )?;
         fs::remove_dir_all(dir.join(RESTORING))
             .and_then(|()| File::open(dir)?.sync_all())

@@ -264,6 +264,8 @@ fn write_snapshot_data_directory(
     let member = context.local_node_join_info().into_member(0);
     let (node, membership_state) = NewNode {
         original: cluster,
+        id: random_nonzero_id(),
+        cold_object_list: super::cold::PINS_FILE,
         member,
         part: RestorePart::default(),
         mode: RestoreMode::Hold,

@@ -57,7 +57,7 @@ impl ColdRecord {
     }
 
     /// Reads the record at the end of a day file. Returns `None` unless it is an intact skeleton.
-    pub(super) fn read_from_skeleton(files: &dyn Files, name: &str, size: u64) -> Option<Self> {
+    pub(crate) fn read_from_skeleton(files: &dyn Files, name: &str, size: u64) -> Option<Self> {
         let offset = size.checked_sub(LAST_BLOCK_BYTES)?;
         let block = files
             .read_range(name, offset, LAST_BLOCK_BYTES as usize, 0)

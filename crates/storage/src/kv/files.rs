@@ -49,7 +49,7 @@ pub trait Files: Send + Sync + Debug {
 
 /// The files in `days/` of a database's directory.
 #[derive(Debug)]
-pub(super) struct DiskFiles {
+pub(crate) struct DiskFiles {
     dir: PathBuf,
     /// Keeps day files from being removed while an on-disk copy of the database (a checkpoint) is
     /// made, so that the copy gets every file that its records refer to. Making the copy takes the
@@ -59,8 +59,12 @@ pub(super) struct DiskFiles {
 
 impl DiskFiles {
     pub(super) fn new(database: &Path) -> Self {
+        Self::in_dir(&database.join("days"))
+    }
+
+    pub(crate) fn in_dir(dir: &Path) -> Self {
         Self {
-            dir: database.join("days"),
+            dir: dir.to_owned(),
             removal_lock: RwLock::default(),
         }
     }

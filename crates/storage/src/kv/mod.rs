@@ -13,6 +13,7 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
+pub(crate) use files::DiskFiles;
 pub use files::{Files, MemoryFiles};
 pub use memory::{Faults, MemoryKv};
 pub use rocks::{RocksConfig, RocksKv};

@@ -14,6 +14,7 @@
 //! | `sealed_labels.rs` | label calls over spans of day files |
 //! | `arrivals.rs` | eviction and sealing during an import |
 //! | `day_files.rs` | sealing under faults, bytes read, transfers, corruption |
+//! | `cold.rs` | cold day files: requests, faults of the bucket and the disk, rewrites, transfers |
 //! | `retention.rs` | retention by tenant and matcher |
 //! | `churn.rs` | retirement of sources |
 //! | `refs.rs` | refs, epochs, ranges |
@@ -24,6 +25,7 @@
 
 mod arrivals;
 mod churn;
+mod cold;
 mod corruption;
 mod day_files;
 mod deltas;

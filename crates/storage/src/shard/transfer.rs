@@ -273,17 +273,17 @@ pub(crate) fn replace_shard_records_with_snapshot(
         }
 
         if let Some((_, day)) = keys::parse_day_file_key(key).filter(|_| family == Family::Index) {
-            let id = FileRecord::decode(value)
-                .map_err(|error| {
-                    StorageError::corrupt("state from another node", error.to_string())
-                })?
-                .id;
-            let name = day_file_name(shard, day, id);
+            let record = FileRecord::decode(value).map_err(|error| {
+                StorageError::corrupt("state from another node", error.to_string())
+            })?;
+            let (path, record) = incoming.resolve_staged_day_file(record)?;
+            let name = day_file_name(shard, day, record.id);
             kv.day_files()
-                .import_by_hard_link(&incoming.staged_day_file_path(id), &name)
+                .import_by_hard_link(&path, &name)
                 .map_err(|error| {
                     StorageError::from_io_error(format!("install day file {name}"), &error)
                 })?;
+            return Ok(record.encode());
         }
         Ok(value.to_vec())
     })?;

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use xxhash_rust::xxh3::Xxh3;
 
+use super::skeletons::SKELETON_SUFFIX;
 use super::{FILE, IncomingState, PIECE_BYTES, PieceSink, VERSION, partially_received_file_hash};
 use crate::StorageError;
 use crate::codec::{encode_checksummed_record, put_varint};
@@ -126,7 +127,7 @@ impl IncomingState {
     /// Registers a file left by an earlier attempt, if it is a complete or partial day file.
     pub(super) fn register_staged_day_file(&mut self, name: &str) -> io::Result<()> {
         let hash = |suffix| u128::from_str_radix(name.strip_suffix(suffix)?, 16).ok();
-        self.files.extend(hash(SUFFIX));
+        self.files.extend(hash(SUFFIX).or(hash(SKELETON_SUFFIX)));
         if let Some(hash) = hash(PARTIAL_SUFFIX) {
             self.files.insert(partially_received_file_hash(
                 hash,
@@ -192,7 +193,7 @@ impl IncomingState {
     }
 }
 
-fn hash_file(mut file: File) -> io::Result<u128> {
+pub(super) fn hash_file(mut file: File) -> io::Result<u128> {
     let mut hasher = Xxh3::new();
     let mut buffer = vec![0; PIECE_BYTES];
     loop {

@@ -106,7 +106,7 @@ fn day_of_page_or_index_key(key: &[u8], shard: ShardId) -> Option<i64> {
 }
 
 /// Splits `bytes` into records. Returns `None` unless they consist of whole records of `shard`.
-fn split_into_database_records(
+pub(super) fn split_into_database_records(
     bytes: &[u8],
     family: Family,
     shard: ShardId,

@@ -14,7 +14,7 @@ use crate::{FileId, StorageError};
 
 /// A day file of a shard. It stays readable, and counts as in use, while this handle exists.
 #[derive(Clone, Debug)]
-pub struct DayFileHandle(Arc<DayFile>);
+pub struct DayFileHandle(pub(crate) Arc<DayFile>);
 
 impl DayFileHandle {
     /// Returns the day whose samples the file has.

@@ -9,7 +9,7 @@ use crate::salvage::salvage_key_value_store;
 use crate::transfer::Piece;
 use crate::{IncomingState, Subject};
 
-const FIRST_DAY_START: i64 = 20_000 * DAY_MS;
+pub(super) const FIRST_DAY_START: i64 = 20_000 * DAY_MS;
 
 /// Returns a test replica with `days` complete but unsealed days, in which every test series has a
 /// sample every `step` ms.
@@ -34,14 +34,14 @@ fn node_with_unsealed_days(days: i64, step: usize) -> Node {
     node
 }
 
-fn node_with_day_files(days: i64, step: usize) -> Node {
+pub(super) fn node_with_day_files(days: i64, step: usize) -> Node {
     let node = node_with_unsealed_days(days, step);
     node.run_all_shard_maintenance_steps();
     assert_eq!(node.day_file_names().len(), days as usize);
     node
 }
 
-fn read_all_samples(node: &Node) -> BTreeMap<Labels, Vec<(i64, u64)>> {
+pub(super) fn read_all_samples(node: &Node) -> BTreeMap<Labels, Vec<(i64, u64)>> {
     node.query_samples(all_series_matchers(), TimeRange::ALL)
 }
 
@@ -454,7 +454,7 @@ fn an_interrupted_snapshot_transfer_resumes_within_a_day_file() {
     assert_eq!(new.day_file_names().len(), 1);
 }
 
-fn verify_day_checksums(node: &Node) -> Result<(), StorageError> {
+pub(super) fn verify_day_checksums(node: &Node) -> Result<(), StorageError> {
     let mut position = None;
     while let (_, Some(next)) = node.shard.verify_checksums(Some(20_000), position, 500)? {
         position = Some(next);
