@@ -11,6 +11,7 @@
 //! | `policy` | which file a replica moves next, and where |
 //! | `mover` | uploads files, and brings them back |
 //! | `collector` | deletes the objects that no node needs |
+//! | `restore` | moves the old days of a backup to the bucket while it is restored |
 //!
 //! **No needed object is deleted.** A replica announces a file to surveys, then confirms through the
 //! meta group that its object is stored, and only then drops its samples. The collector marks an
@@ -25,6 +26,7 @@ mod marker;
 mod metrics;
 mod mover;
 mod policy;
+mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -34,12 +36,15 @@ use std::time::Duration;
 
 use bucket::LoadDestination;
 use model::Failure;
+use model::seam::ColdStorageStatus;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use replication::{Replication, RestoreMode, SizeLimit};
 
 use client::BucketClient;
 use metrics::Metrics;
+
+pub use restore::ColdRestore;
 
 /// The smallest `cache_size`. A query uses a quarter of it, and one request may return 8 MiB.
 pub const MIN_CACHE_BYTES: u64 = 64 << 20;
@@ -105,6 +110,11 @@ impl Activity {
             Self::Verification => "verification",
         }
     }
+}
+
+/// Returns the oldest day that did not end at least `after_ms` before `now_ms`.
+fn first_local_day(now_ms: i64, after_ms: i64) -> i64 {
+    now_ms.saturating_sub(after_ms).div_euclid(86_400_000)
 }
 
 /// Runs blocking storage work.
@@ -234,6 +244,16 @@ impl ColdStorage {
             client.and_then(|(_, client)| client.outage()),
         );
         (self.metrics.cache_bytes).set(access.cache.used_bytes().cast_signed());
+
+        let status = ColdStorageStatus {
+            files,
+            bytes,
+            waiting_files: self.metrics.waiting_files.get().cast_unsigned(),
+            cache_bytes: access.cache.used_bytes(),
+            problems: self.problems.lock().values().cloned().collect(),
+        };
+        let is_used = settings.is_some() || files > 0;
+        (self.replication).set_cold_storage_status(is_used.then_some(status));
     }
 
     fn open_bucket_and_cache(&self, settings: &ColdSettings) -> Result<(), String> {

@@ -129,7 +129,7 @@ pub use maintenance::retention_rules::new_minimum_retention_rule;
 pub use meta::settings::{RestoreMode, SizeLimit};
 pub use node::{
     BackupTrigger, ColdUsage, DiskRoom, Operator, Progress, RecoveryOptions, Replication,
-    RestoreDir, RestorePart, SalvageLine,
+    RestoreDir, RestoreIds, RestorePart, SalvageLine,
 };
 pub use shard::admission::{Exclusions, RejectedSeries, SeriesAdmission};
 pub use storage::scheduling::request_short_time_slices;

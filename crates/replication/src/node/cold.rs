@@ -1,31 +1,36 @@
 //! What the `cold_storage` crate needs to know about this node and its cluster.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use model::seam::ColdStorageStatus;
 use model::{Failure, NodeId};
 use parking_lot::Mutex;
 use storage::Shard;
-use storage::cold::ColdAccess;
+use storage::cold::{ColdAccess, ColdObject};
 
 use super::Replication;
-use super::backup::get_or_create_cluster_id_for_backups;
 use crate::ReplicationError;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::size_limit::estimate_day_sizes;
 use crate::shard::LocalShards;
 
-/// The file in a snapshot that lists the hashes of its cold day files, one per line.
-const PINS_FILE: &str = "COLD_FILES";
+/// The file in a snapshot that lists its cold objects. They are kept while it is among the snapshots
+/// of a node.
+pub(super) const PINS_FILE: &str = "COLD_FILES";
+/// The file in a restored directory that lists the objects that the restore has uploaded.
+pub(super) const UPLOADS_FILE: &str = "COLD_UPLOADS";
 
 /// The state that cold storage shares with retention.
 #[derive(Debug, Default)]
 pub(crate) struct ColdState {
     is_enabled: AtomicBool,
     pub(crate) warnings: Mutex<Vec<String>>,
+    pub(crate) status: Mutex<Option<ColdStorageStatus>>,
     /// This node's `retention-size` in bytes.
     pub(crate) size_limit: Mutex<Option<u64>>,
 }
@@ -36,6 +41,10 @@ impl ColdState {
             is_enabled: is_enabled.into(),
             ..Self::default()
         }
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Relaxed)
     }
 }
 
@@ -64,28 +73,34 @@ pub struct ColdUsage {
 /// Returns whether this node frees space by moving days to cold storage, and so deletes nothing for
 /// `retention-size`. Deleting a cold day would free almost nothing.
 pub(crate) fn is_size_limit_left_to_cold_storage(local: &LocalShards) -> bool {
-    local.context.cold.is_enabled.load(Ordering::Relaxed)
+    local.context.cold.is_enabled()
         || (local.ready_shards().iter()).any(|(_, handle)| handle.shard.has_cold_days())
 }
 
-/// Lists the cold day files of `shards` in the new data directory `dir`. Their objects are kept
-/// while it is among the snapshots of a node.
-pub(super) fn write_pinned_objects(
-    dir: &Path,
+/// Lists the cold objects of `shards`, if they have any, in the new file `path`.
+pub(super) fn write_object_list(
+    path: &Path,
     shards: &[Arc<Shard>],
 ) -> Result<(), ReplicationError> {
     let objects = shards.iter().flat_map(|shard| shard.cold_objects_in_use());
-    let lines = Vec::from_iter(objects.map(|object| format!("{:032x}\n", object.file.hash)));
+    let lines = String::from_iter(objects.map(|object| object.to_line() + "\n"));
     if lines.is_empty() {
         return Ok(());
     }
-    let path = dir.join(PINS_FILE);
-    std::fs::File::create(&path)
-        .and_then(|mut file| {
-            file.write_all(lines.concat().as_bytes())
-                .and_then(|()| file.sync_all())
-        })
+    let write = |mut file: File| {
+        file.write_all(lines.as_bytes())
+            .and_then(|()| file.sync_all())
+    };
+    (File::create(path).and_then(write))
         .map_err(ReplicationError::io(path.display().to_string(), "write"))
+}
+
+fn read_object_list(path: &Path) -> io::Result<Vec<ColdObject>> {
+    let parse = |line| {
+        ColdObject::from_line(line)
+            .ok_or_else(|| io::Error::other(format!("invalid line {line:?}")))
+    };
+    std::fs::read_to_string(path)?.lines().map(parse).collect()
 }
 
 fn read_pinned_objects(snapshots: &Path, hashes: &mut BTreeSet<u128>) -> io::Result<()> {
@@ -100,12 +115,9 @@ fn read_pinned_objects(snapshots: &Path, hashes: &mut BTreeSet<u128>) -> io::Res
         entries => entries?,
     };
     for entry in entries {
-        let text = match std::fs::read_to_string(entry?.path().join(PINS_FILE)) {
-            Err(error) if is_absent(&error) => continue,
-            text => text?,
-        };
-        for line in text.lines() {
-            hashes.insert(u128::from_str_radix(line, 16).map_err(io::Error::other)?);
+        match read_object_list(&entry?.path().join(PINS_FILE)) {
+            Err(error) if is_absent(&error) => {}
+            objects => hashes.extend(objects?.iter().map(|object| object.file.hash)),
         }
     }
     Ok(())
@@ -132,6 +144,11 @@ impl Replication {
         *self.parts.context.cold.warnings.lock() = warnings;
     }
 
+    /// Sets what the cluster status shows about the cold storage of this node.
+    pub fn set_cold_storage_status(&self, status: Option<ColdStorageStatus>) {
+        *self.parts.context.cold.status.lock() = status;
+    }
+
     /// Switches to the data format of cold storage. Fails, with the reason, until all members accept
     /// it.
     pub async fn upgrade_to_cold_data_format(&self) -> Result<(), Failure> {
@@ -139,10 +156,26 @@ impl Replication {
     }
 
     /// Returns the id under which this cluster stores objects. A restored cluster has a new one.
-    pub async fn cold_storage_owner(&self) -> Result<u64, Failure> {
-        let context = &self.parts.context;
-        let id = get_or_create_cluster_id_for_backups(context, context.cluster_state()?.id).await?;
-        u64::from_str_radix(&id, 16).map_err(|error| Failure::internal(format!("{id:?}: {error}")))
+    pub fn cold_storage_owner(&self) -> Result<u64, Failure> {
+        Ok(self.parts.context.cluster_state()?.id)
+    }
+
+    /// Returns the objects that the restore of this node's directory has uploaded, until
+    /// [`Replication::forget_restored_cold_objects`].
+    pub fn restored_cold_objects(&self) -> Result<Option<Vec<ColdObject>>, Failure> {
+        let path = self.parts.context.data_dir.dir().join(UPLOADS_FILE);
+        let objects = match read_object_list(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            objects => objects.map_err(ReplicationError::io(path.display().to_string(), "read"))?,
+        };
+        Ok(Some(objects))
+    }
+
+    /// Removes the list of the objects that a restore has uploaded.
+    pub fn forget_restored_cold_objects(&self) -> Result<(), Failure> {
+        let path = self.parts.context.data_dir.dir().join(UPLOADS_FILE);
+        let failed = ReplicationError::io(path.display().to_string(), "remove");
+        Ok(std::fs::remove_file(path).map_err(failed)?)
     }
 
     /// Returns the storage of this node's ready replicas, each with whether it is the leader.

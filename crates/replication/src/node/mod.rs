@@ -76,7 +76,7 @@ pub use cold::{ColdUsage, DiskRoom};
 pub use new_cluster::RestorePart;
 pub use operator::Operator;
 pub use recover_online::RecoveryOptions;
-pub use restore::RestoreDir;
+pub use restore::{RestoreDir, RestoreIds};
 
 pub use crate::shard::Progress;
 

@@ -251,13 +251,11 @@ fn a_file_is_kept_unless_its_object_is_complete() {
     assert!(!cold.node.shard.has_cold_days());
 }
 
-/// Writes a conflicting sample and a new one to the first day. Returns the report.
+/// Writes a conflicting sample and a new one to the first day. Describes the outcome.
 fn change_first_day(mut write: impl FnMut(ShardBatch) -> ShardReport) -> String {
     let samples = vec![(FIRST_DAY_START, 9), (FIRST_DAY_START + 1, 7)];
-    format!(
-        "{:?}",
-        write(build_shard_write_batch(&[(1, samples)], None))
-    )
+    let report = write(build_shard_write_batch(&[(1, samples)], None));
+    format!("{:?} {:?}", report.written, report.rejections)
 }
 
 #[test]
