@@ -65,7 +65,7 @@ seeded-bugs: deps ## build the binary with seeded bugs and verify that the fault
 	@scripts/deps.sh test
 	@scripts/seeded-bugs.sh $(BUGS)
 
-upgrade: quick ## rolling upgrade of three nodes under load from an earlier version (RELEASED=COMMIT), then a rollback
+upgrade: $(if $(ISOBAR_BIN),deps,quick) ## rolling upgrade of three nodes under load from an earlier version (RELEASED=COMMIT), then a rollback
 	@scripts/upgrade.sh
 
 lint: deps ## format check, clippy with warnings denied, docs

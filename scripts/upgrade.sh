@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Three nodes of an earlier version under load are upgraded to this one node by node, rolled back, and upgraded again.
 # A frontend of each version queries them as a region. The exit code is 1 if a query fails, a sample is lost, or nodes
-# of different versions report drift although they have the same configuration.
+# of different versions report drift although they have the same configuration. In the last upgrade, the new nodes have
+# cold storage, which must write nothing until the last old node is gone.
 # Usage: scripts/upgrade.sh     RELEASED=COMMIT names another version, ISOBAR_BIN another new binary
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -63,8 +64,17 @@ isobar:
 EOF
 fi
 
+# An old node would reject this section, so only new nodes get it.
+config=prometheus.yml
+echo "{type: FILESYSTEM, config: {directory: '$folder/bucket'}}" >"$folder/bucket.yml"
+{
+    cat "$folder/prometheus.yml"
+    grep -qx isobar: "$folder/prometheus.yml" || echo isobar:
+    echo "  cold_storage: {objstore_config_file: bucket.yml, after: 1d}"
+} >"$folder/cold.yml"
+
 node() { # node NAME BINARY FLAGS...: in the background, its log in a file
-    "${@:2}" --config.file="$folder/prometheus.yml" --storage.tsdb.path="$folder/$1" --node.name="$1" --cluster.bootstrap-expect=3 \
+    "${@:2}" --config.file="$folder/$config" --storage.tsdb.path="$folder/$1" --node.name="$1" --cluster.bootstrap-expect=3 \
         --cluster.join=127.0.0.1:9495,127.0.0.1:9496,127.0.0.1:9497 \
         --cluster.listen-address="127.0.0.1:$((web[$1] + 5))" --web.listen-address="127.0.0.1:${web[$1]}" >>"$folder/$1.log" 2>&1 &
     pids[$1]=$!
@@ -81,13 +91,27 @@ drift() { # prints the settings and scrape jobs that any node reports as differi
         curl -fsS "http://127.0.0.1:$port/api/v1/targets" | sed -n 's/.*\(the configuration of node [^"]*\).*/\1\n/p'
     done
 }
-roll() { # roll WHAT BINARY FLAGS...
-    for name in a b c; do
-        restart "$name" "${@:2}"
+await() { # await WHAT COMMAND...: repeats the command until it succeeds
+    for _ in $(seq 120); do
+        "${@:2}" && return
+        sleep 0.5
+    done
+    echo "timed out waiting until $1"
+    exit 1
+}
+use_format() { # use_format NUMBER: whether all nodes do
+    for name in a b c; do grep -qx "isobar-data $1" "$folder/$name/NODE" || return 1; done
+}
+has_cold_files() { # has_cold_files NAME
+    curl -fsS "http://127.0.0.1:${web[$1]}/metrics" | grep '^isobar_cold_storage_files [1-9]' >/dev/null
+}
+roll() { # roll NAMES WHAT BINARY FLAGS...
+    for name in $1; do
+        restart "$name" "${@:3}"
         sleep 5
         differences=$(drift)
         [ -z "$differences" ] || { echo "$differences"; "$new" cluster status --server=http://127.0.0.1:9490; exit 1; }
-        echo "node $name is $1 and ready, no drift"
+        echo "node $name is $2 and ready, no drift"
         for port in 9493 9494; do
             "$new" query instant --server="http://127.0.0.1:$port" 'count by (__region__) (up)' | grep '__region__="eu"' >/dev/null
         done
@@ -96,6 +120,11 @@ roll() { # roll WHAT BINARY FLAGS...
 
 for name in a b c; do node "$name" "$old"; done
 for name in a b c; do ready "$name" "${web[$name]}"; done
+# This sample makes a day file that is due for cold storage.
+old_time=$(($(date +%s) - 3 * 86400))
+point='{"timeUnixNano": "'$old_time'000000000", "asDouble": 42}'
+curl -fsS -o /dev/null -H 'Content-Type: application/json' http://127.0.0.1:9490/api/v1/otlp/v1/metrics \
+    -d '{"resourceMetrics": [{"scopeMetrics": [{"metrics": [{"name": "old", "gauge": {"dataPoints": ['"$point"']}}]}]}]}'
 echo "isobar: {federation: {regions: [{name: eu, endpoints: ['http://127.0.0.1:9492']}]}}" >"$folder/frontend.yml"
 "$new" --config.file="$folder/frontend.yml" --web.listen-address=127.0.0.1:9493 --role=query 2>"$folder/new.log" &
 pids[new]=$!
@@ -107,16 +136,27 @@ ready old 9494
 "${LOAD_BIN:-$target/cluster-load}" 140 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
 pids[load]=$!
 sleep 5
-roll new "$new" "${first_flags[@]}"
+roll "a b c" new "$new" "${first_flags[@]}"
 # Gives time to the features that start once all nodes support them.
 sleep 15
-roll "$released again" "$old"
-roll new "$new"
-sleep 25
-for name in a b c; do
-    grep -qx 'isobar-data 3' "$folder/$name/NODE" || { echo "node $name has not switched to format 3"; exit 1; }
-done
-echo "all nodes use format 3"
+roll "a b c" "$released again" "$old"
+
+config=cold.yml
+roll "a b" new "$new"
+# Without day files, which came with format 3, no day is due yet.
+if [ ${#first_flags[@]} = 0 ]; then
+    await "cold storage waits for node c" grep -q 'must first run this version without --storage.format: c"' "$folder/b.log"
+fi
+if grep -x 'isobar-data 4' "$folder"/{a,b,c}/NODE || find "$folder/bucket" -type f | grep .; then
+    echo "cold storage has written although node c is old"
+    exit 1
+fi
+echo "cold storage writes nothing while node c is old"
+roll c new "$new"
+for name in a b c; do await "node $name has a cold day" has_cold_files "$name"; done
+await "all nodes use format 4" use_format 4
+curl -fsS "http://127.0.0.1:9490/api/v1/query?query=old&time=$old_time" | grep '"42"' >/dev/null
+echo "all nodes use format 4, and the old version's day is read from the bucket"
 kill -0 "${pids[load]}" || { echo "the load ended before the last node was back"; exit 1; }
 wait "${pids[load]}"
 
