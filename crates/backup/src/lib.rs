@@ -5,7 +5,7 @@
 //! and a backup without one is incomplete.
 //!
 //! Reading order: `manifest` (the layout), `repository`, `catalog`, `marker`, `upload`,
-//! `verify`, `prune`, `download`.
+//! `verify`, `prune`, `download`, `repair_cold`.
 //!
 //! `schedule` makes backups at an interval, and the `bucket` crate stores their objects.
 //!
@@ -18,6 +18,7 @@ mod download;
 mod manifest;
 mod marker;
 mod prune;
+mod repair_cold;
 mod repository;
 mod schedule;
 #[cfg(test)]
@@ -30,6 +31,7 @@ use std::fmt;
 pub use bucket::Destination;
 pub use cold_storage::ColdRestore;
 pub use download::{RestoreOptions, restore_backup};
+pub use repair_cold::repair_cold_object;
 pub use repository::Repository;
 pub use schedule::{BackupSchedule, BackupScheduler};
 pub use upload::{CompleteBackup, create_backup};

@@ -69,6 +69,17 @@ impl ColdRestore {
         }
     }
 
+    /// Replaces `object` by its staged day file.
+    pub async fn upload_again(
+        &self,
+        incoming: &IncomingState,
+        object: ColdObject,
+    ) -> Result<(), Failure> {
+        let file = incoming.open_staged_day_file(object.day, object.file, &self.access)?;
+        let file = file.ok_or_else(|| Failure::internal("the backup's day file is incomplete"))?;
+        self.client.upload_and_verify(&file, object).await
+    }
+
     /// Uploads the day file `id` and replaces it by its skeleton, if it is staged.
     pub async fn move_to_bucket(
         &self,

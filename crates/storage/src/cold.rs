@@ -30,7 +30,7 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::FileId;
-use crate::day_file::format_day_as_date;
+use crate::day_file::{format_day_as_date, parse_date_as_day};
 
 pub use cache::RangeCache;
 
@@ -67,6 +67,18 @@ impl ColdObject {
     /// Returns the keys of the object's parts, in order.
     pub fn part_keys(&self) -> impl Iterator<Item = String> {
         (0..self.file.size.div_ceil(PART_BYTES)).map(|part| self.part_key(part))
+    }
+
+    /// Parses the key of a part, with or without the bucket's prefix. It lacks the size, which is 0.
+    pub fn from_part_key(key: &str) -> Option<Self> {
+        let [name, shard, owner, "cold", ..] = Vec::from_iter(key.rsplit('/'))[..] else {
+            return None;
+        };
+        let [date, hash, nonce] = Vec::from_iter(name.split_once('.')?.0.split('_'))[..] else {
+            return None;
+        };
+        let day = parse_date_as_day(date)?;
+        Self::from_line(&format!("{owner} {shard} {day} {hash} 0 {nonce}"))
     }
 
     /// Returns `OWNER SHARD DAY HASH SIZE NONCE`, for lists of objects.

@@ -144,6 +144,10 @@ pub(crate) fn format_day_as_date(day: i64) -> String {
         .collect()
 }
 
+pub(crate) fn parse_date_as_day(date: &str) -> Option<i64> {
+    model::time::parse_rfc3339(&format!("{date}T00:00:00Z")).map(|ms| ms.div_euclid(DAY_MS))
+}
+
 /// Returns the common prefix of a shard's file names.
 pub(crate) fn shard_file_name_prefix(shard: ShardId) -> String {
     format!("{shard}_")

@@ -71,7 +71,7 @@ struct RestoreCommand {
     #[arg(
         long = "storage.tsdb.path",
         value_name = "DIR",
-        required_unless_present = "list"
+        required_unless_present_any = ["list", "cold_objects"]
     )]
     data_dir: Option<PathBuf>,
     /// The backup to restore [default: the newest].
@@ -104,6 +104,10 @@ struct RestoreCommand {
     /// How long after its end a day counts as old, as in isobar.cold_storage.
     #[arg(long = "cold-storage.after", value_name = "DURATION", default_value = "35d", requires = "cold_config", value_parser = model::time::parse_duration)]
     cold_after_ms: i64,
+    /// Instead of restoring a backup, upload this missing or corrupt object of cold storage again; may
+    /// be repeated. The cluster keeps running.
+    #[arg(long = "cold-storage.repair", value_name = "KEY", requires = "cold_config", conflicts_with_all = ["data_dir", "backup", "list", "skip_corrupt", "drill"])]
+    cold_objects: Vec<String>,
     /// Print the names of the complete backups, oldest first, instead of restoring one.
     #[arg(long, conflicts_with_all = ["data_dir", "backup"])]
     list: bool,
@@ -190,6 +194,19 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
 
     run_with_backup_location(&command.source, async |source| {
         let repository = Repository::open(source)?;
+        let open_cold_storage = |file| {
+            let (destination, _) = load_backup_destination(None, Some(file))?;
+            ColdRestore::open(
+                destination,
+                SystemClock::new().now_ms(),
+                command.cold_after_ms,
+            )
+        };
+        let cold = command.cold_config.as_deref().map(open_cold_storage);
+        let cold = cold.transpose().map_err(Failure::invalid)?;
+        if let Some(cold) = cold.as_ref().filter(|_| !command.cold_objects.is_empty()) {
+            return repair_cold_objects(&repository, cold, &command.cold_objects).await;
+        }
         let Some(dir) = &command.data_dir else {
             repository
                 .list_backups()
@@ -210,16 +227,6 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         } else {
             RestoreMode::Hold
         };
-        let open_cold_storage = |file| {
-            let (destination, _) = load_backup_destination(None, Some(file))?;
-            ColdRestore::open(
-                destination,
-                SystemClock::new().now_ms(),
-                command.cold_after_ms,
-            )
-        };
-        let cold = command.cold_config.as_deref().map(open_cold_storage);
-        let cold = cold.transpose().map_err(Failure::invalid)?;
         let options = RestoreOptions {
             cold: cold.as_ref(),
             backup: command.backup.as_deref(),
@@ -257,6 +264,21 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         );
         Ok(())
     })
+}
+
+async fn repair_cold_objects(
+    repository: &Repository,
+    cold: &ColdRestore,
+    keys: &[String],
+) -> Result<(), Failure> {
+    for key in keys {
+        let scratch = tempfile::tempdir().map_err(|error| {
+            Failure::internal(format!("failed to create a temporary directory: {error}"))
+        })?;
+        backup::repair_cold_object(repository, cold, key, scratch.path()).await?;
+        println!("repaired {}", escape_for_terminal(key));
+    }
+    Ok(())
 }
 
 fn run_with_backup_location(

@@ -15,13 +15,16 @@ use storage::cold::{ColdAccess, ColdObject};
 
 use super::Replication;
 use crate::ReplicationError;
+use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::size_limit::estimate_day_sizes;
 use crate::shard::LocalShards;
 
-/// The file in a snapshot that lists its cold objects. They are kept while it is among the snapshots
-/// of a node.
+/// The file in which a snapshot lists its cold objects while it is being created.
 pub(super) const PINS_FILE: &str = "COLD_FILES";
+/// The directory with such a list for each snapshot, whose objects are kept. It is outside the
+/// snapshots, because those are moved to other disks.
+const PINS_DIR: &str = "cold-pins";
 /// The file in a restored directory that lists the objects that the restore has uploaded.
 pub(super) const UPLOADS_FILE: &str = "COLD_UPLOADS";
 
@@ -103,24 +106,52 @@ fn read_object_list(path: &Path) -> io::Result<Vec<ColdObject>> {
     std::fs::read_to_string(path)?.lines().map(parse).collect()
 }
 
-fn read_pinned_objects(snapshots: &Path, hashes: &mut BTreeSet<u128>) -> io::Result<()> {
-    let is_absent = |error: &io::Error| {
-        matches!(
-            error.kind(),
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-        )
-    };
-    let entries = match std::fs::read_dir(snapshots) {
-        Err(error) if is_absent(&error) => return Ok(()),
-        entries => entries?,
-    };
-    for entry in entries {
-        match read_object_list(&entry?.path().join(PINS_FILE)) {
-            Err(error) if is_absent(&error) => {}
-            objects => hashes.extend(objects?.iter().map(|object| object.file.hash)),
-        }
+/// Keeps the cold objects of the new snapshot `name` in `dir`, if it has any.
+pub(super) fn pin_objects_of_snapshot(context: &Context, dir: &Path, name: &str) -> io::Result<()> {
+    if !dir.join(PINS_FILE).try_exists()? {
+        return Ok(());
+    }
+    let pins = context.data_dir.dir().join(PINS_DIR);
+    std::fs::create_dir_all(&pins)?;
+    std::fs::rename(dir.join(PINS_FILE), pins.join(name))?;
+    File::open(&pins)?.sync_all()?;
+    tracing::warn!(
+        pin = %pins.join(name).display(),
+        "the snapshot depends on cold storage; its objects are kept until you delete this file"
+    );
+    File::open(context.data_dir.dir())?.sync_all()
+}
+
+fn list_pin_files(context: &Context) -> io::Result<Vec<PathBuf>> {
+    match std::fs::read_dir(context.data_dir.dir().join(PINS_DIR)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+fn read_pinned_objects(context: &Context, hashes: &mut BTreeSet<u128>) -> io::Result<()> {
+    for path in list_pin_files(context)? {
+        hashes.extend(
+            read_object_list(&path)?
+                .iter()
+                .map(|object| object.file.hash),
+        );
     }
     Ok(())
+}
+
+/// Returns a note for the status if snapshots keep objects in the bucket.
+pub(crate) fn pins_status_message(context: &Context) -> Option<String> {
+    let node = context.node_name(context.node);
+    match list_pin_files(context).map(|pins| pins.len()) {
+        Ok(0) => None,
+        Ok(count) => Some(format!(
+            "{count} snapshots keep their days in cold storage; when you discard one, delete its file in {PINS_DIR}/ of node {node}"
+        )),
+        Err(error) => Some(format!(
+            "failed to list {PINS_DIR}/ of node {node}: {error}"
+        )),
+    }
 }
 
 impl Replication {
@@ -242,11 +273,8 @@ impl Replication {
             let objects = handle.shard.cold_objects_in_use();
             hashes.extend(objects.iter().map(|object| object.file.hash));
         }
-        let snapshots = context.data_dir.snapshots_dir();
-        read_pinned_objects(&snapshots, &mut hashes).map_err(ReplicationError::io(
-            snapshots.display().to_string(),
-            "read",
-        ))?;
+        read_pinned_objects(context, &mut hashes)
+            .map_err(ReplicationError::io(PINS_DIR.to_owned(), "read"))?;
 
         let mut placement = xxhash_rust::xxh3::Xxh3::new();
         let replicas = cluster.replicas.values().flat_map(|placed| placed.keys());

@@ -85,7 +85,8 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
     let result = build_cluster_snapshot(local, cluster, read_indexes, &partial_dir)
         .await
         .and_then(|()| {
-            std::fs::rename(&partial_dir, &final_dir)
+            super::cold::pin_objects_of_snapshot(context, &partial_dir, &name)
+                .and_then(|()| std::fs::rename(&partial_dir, &final_dir))
                 .and_then(|()| File::open(&snapshots_dir)?.sync_all())
                 .map_err(ReplicationError::io(
                     final_dir.display().to_string(),

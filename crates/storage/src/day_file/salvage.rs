@@ -170,9 +170,6 @@ pub(crate) fn find_day_files_missing_from_database(
 fn parse_file_name(name: &str) -> Option<(ShardId, i64, u128)> {
     let mut parts = name.strip_suffix(SUFFIX)?.split('_');
     let shard = ShardId(parts.next()?.parse().ok()?);
-    let day = crate::head::day_number_of_timestamp(model::time::parse_rfc3339(&format!(
-        "{}T00:00:00Z",
-        parts.next()?
-    ))?);
+    let day = super::parse_date_as_day(parts.next()?)?;
     Some((shard, day, u128::from_str_radix(parts.next()?, 16).ok()?))
 }

@@ -15,7 +15,8 @@ use super::merge::{head_has_unflushed_samples_of_day, lookup_head_series_by_slot
 use super::space::Reservation;
 use crate::StorageError;
 use crate::day_file::{
-    DayFile, DayWriter, FileRecord, LoadedIndex, SeriesIdentity, SeriesScan, format_day_as_date,
+    DayFile, DayReader, DayWriter, FileRecord, LoadedIndex, SeriesIdentity, SeriesScan,
+    format_day_as_date,
 };
 use crate::entry::SlotId;
 use crate::head::{Tombstone, day_number_of_timestamp};
@@ -25,6 +26,7 @@ use crate::page::{PageReader, PageScratch, Precedence, merge_samples_by_preceden
 use crate::retention::SeriesFloors;
 use crate::shard::keys::{self, PageKey};
 use crate::shard::read::samples::remove_samples_in_range;
+use crate::shard::read::selection::is_day_within_range;
 use crate::shard::{Shard, day_file_key, day_key_ranges};
 
 /// The disk space that writing a day file needs, as a multiple of the file's size. The temporary
@@ -79,13 +81,9 @@ impl Shard {
         if with_pages && head_has_unflushed_samples_of_day(head, day) {
             return Ok(None);
         }
-        if let Some(file) = self.days.get(day).file.filter(|f| f.record.cold.is_some()) {
-            (self.files.wanted_whole.lock()).insert((day, file.record.id.hash));
-            return Ok(None);
-        }
         let changed_at = with_pages.then(|| self.days.log_index_of_last_day_change(day));
         let sequence = self.durable.lock().0;
-        let tombstones = head
+        let tombstones: Vec<_> = head
             .tombstones
             .iter()
             .filter(|t| t.index <= sequence)
@@ -94,6 +92,14 @@ impl Shard {
         let floors = Arc::clone(&head.series_floors);
         let tenants = head.tenants.clone();
         drop(state);
+
+        let mut file = self.days.get(day).file;
+        if let Some(cold) = file.take_if(|file| file.record.cold.is_some())
+            && !is_wholly_deleted(&cold, &tombstones)?
+        {
+            (self.files.wanted_whole.lock()).insert((day, cold.record.id.hash));
+            return Ok(None);
+        }
 
         let frees_space = !with_pages
             || tenants.iter().any(|tenant| {
@@ -117,7 +123,7 @@ impl Shard {
                 indexed.insert((*source, *slot), (tenant, Arc::clone(&index), ordinal));
             }
         }
-        let previous = match self.days.get(day).file {
+        let previous = match file {
             Some(file) => Some((
                 SeriesScan::new(&file, &file.tenant_numbers()?)?,
                 file.record.sequence,
@@ -142,6 +148,25 @@ impl Shard {
             expired_samples: 0,
         }))
     }
+}
+
+/// Returns whether `tombstones` delete every sample of `file`. A cold file is then dropped without a
+/// download, which is also how an operator gives up a day whose object is lost.
+fn is_wholly_deleted(file: &Arc<DayFile>, tombstones: &[Tombstone]) -> Result<bool, StorageError> {
+    let covers_day =
+        |t: &&Tombstone| t.index > file.record.sequence && is_day_within_range(file.day, t.range);
+    let covering = Vec::from_iter(tombstones.iter().filter(covers_day));
+    if covering.is_empty() {
+        return Ok(false);
+    }
+    let mut reader = DayReader::new(file)?;
+    for ordinal in 0..reader.series_count() {
+        let (.., series_ref) = reader.locate_series_by_ordinal(ordinal)?;
+        if !(covering.iter()).any(|t| t.refs.binary_search(&series_ref).is_ok()) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 impl DayRewrite {

@@ -292,6 +292,22 @@ fn a_rewritten_cold_day_equals_that_of_a_replica_without_cold_storage() {
 }
 
 #[test]
+fn deleting_all_series_of_a_day_gives_up_its_lost_object() {
+    let (mut cold, mut expected) = ColdNode::with_cold_days(2);
+    cold.bucket.parts.lock().pop_first();
+    let end = FIRST_DAY_START + DAY_MS - 1;
+    for metric in 0..SERIES {
+        assert_eq!(cold.files().len(), 2);
+        let day = TimeRange::from_inclusive_bounds(FIRST_DAY_START, end);
+        cold.node.delete_metric(&format!("m{metric}"), day);
+        cold.node.write_past_days_to_day_files();
+    }
+    assert_eq!((cold.files().len(), cold.requests()), (1, 0));
+    (expected.values_mut()).for_each(|samples| samples.retain(|(at, _)| *at > end));
+    assert_eq!(read_all_samples(&cold.node), expected);
+}
+
+#[test]
 fn a_power_cut_after_any_failed_request_or_file_change_loses_nothing() {
     for is_bucket_fault in [true, false] {
         for successes in 0.. {
@@ -394,6 +410,8 @@ fn a_restore_installs_the_skeletons_that_have_replaced_its_staged_files() {
         let file = incoming.open_staged_day_file(days[&id.hash], *id, access);
         let file = file.unwrap().unwrap();
         let object = uploader.upload(&file).unwrap();
+        let parsed = ColdObject::from_part_key(&format!("eu/{}", object.part_key(1))).unwrap();
+        assert_eq!(parsed.part_key(0), object.part_key(0));
         assert_eq!(ColdObject::from_line(&object.to_line()), Some(object));
         (incoming.replace_staged_file_by_skeleton(&file, &object)).unwrap();
         assert!(!incoming.staged_day_file_path(*id).is_file());
