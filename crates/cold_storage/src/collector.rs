@@ -20,6 +20,8 @@ const LEASE: &str = "cold-storage";
 const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(3600);
 /// The number of rounds within `deletion_delay`, at least.
 const ROUNDS_PER_DELAY: u64 = 4;
+/// Restarts, moves and snapshots leave a survey incomplete, so only more of them in a row are a problem.
+const TOLERATED_INCOMPLETE_SURVEYS: u64 = 2;
 
 struct SurveyResponder(Weak<ColdStorage>);
 
@@ -104,17 +106,28 @@ fn next_state(state: State, is_needed: bool, now: i64, delay_ms: i64) -> State {
     }
 }
 
-async fn collect(cold: &ColdStorage, client: &BucketClient, delay_ms: i64) -> Result<(), Failure> {
+async fn survey(cold: &ColdStorage) -> Result<BTreeSet<u128>, Failure> {
+    let (first, second) = (query_all_nodes(cold).await?, query_all_nodes(cold).await?);
+    needed_hashes(&first, &second).ok_or_else(|| unavailable("replicas are moving"))
+}
+
+/// Runs one round. Returns the reason if its survey was incomplete.
+async fn collect(
+    cold: &ColdStorage,
+    client: &BucketClient,
+    delay_ms: i64,
+) -> Result<Option<Failure>, Failure> {
     let catalog = Catalog::open(&cold.replication)?;
     let entries = catalog.list()?;
     if entries.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     marker::check_sole_ownership(&catalog, client).await?;
 
-    let (first, second) = (query_all_nodes(cold).await?, query_all_nodes(cold).await?);
-    let needed =
-        needed_hashes(&first, &second).ok_or_else(|| unavailable("replicas are moving"))?;
+    let needed = match survey(cold).await {
+        Ok(needed) => needed,
+        Err(failure) => return Ok(Some(failure)),
+    };
     let now = cold.now_ms();
     for Entry { object, state } in entries {
         let next = next_state(state, needed.contains(&object.file.hash), now, delay_ms);
@@ -140,13 +153,14 @@ async fn collect(cold: &ColdStorage, client: &BucketClient, delay_ms: i64) -> Re
             }
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
     let coordinator = cold.replication.coordinator();
     let mut offer = None;
     let mut waited = Duration::ZERO;
+    let mut incomplete_surveys = 0;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         waited += CHECK_INTERVAL;
@@ -168,7 +182,17 @@ pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
         let interval = Duration::from_millis(delay_ms.unsigned_abs() / ROUNDS_PER_DELAY);
         if waited >= interval.min(MAX_ROUND_INTERVAL) {
             waited = Duration::ZERO;
-            let failure = collect(cold, &client, delay_ms).await.err();
+            let failure = match collect(cold, &client, delay_ms).await {
+                Ok(Some(failure)) => {
+                    tracing::info!(reason = %failure, "postponed the collection of cold storage");
+                    incomplete_surveys += 1;
+                    (incomplete_surveys > TOLERATED_INCOMPLETE_SURVEYS).then_some(failure)
+                }
+                outcome => {
+                    incomplete_surveys = 0;
+                    outcome.err()
+                }
+            };
             let problem =
                 failure.map(|failure| format!("unneeded objects are kept: {}", failure.message));
             cold.set_problem(Activity::Collection, problem);

@@ -11,6 +11,7 @@
 //! | `policy` | which file a replica moves next, and where |
 //! | `mover` | uploads files, and brings them back |
 //! | `collector` | deletes the objects that no node needs |
+//! | `verifier` | finds and reports missing and corrupt objects |
 //! | `restore` | moves the old days of a backup to the bucket while it is restored |
 //!
 //! **No needed object is deleted.** A replica announces a file to surveys, then confirms through the
@@ -27,6 +28,7 @@ mod metrics;
 mod mover;
 mod policy;
 mod restore;
+mod verifier;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -40,6 +42,7 @@ use model::seam::ColdStorageStatus;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use replication::{Replication, RestoreMode, SizeLimit};
+use storage::cold::ColdObject;
 
 use client::BucketClient;
 use metrics::Metrics;
@@ -157,9 +160,9 @@ impl ColdStorage {
         if settings.is_some() || self.settings.lock().is_none() {
             return Ok(());
         }
-        match self.count_cold_files() {
-            (0, _) if self.announced.lock().is_empty() => Ok(()),
-            (files, _) => Err(format!(
+        match self.cold_objects().len() {
+            0 if self.announced.lock().is_empty() => Ok(()),
+            files => Err(format!(
                 "isobar.cold_storage cannot be removed while {files} day files of this node are in the bucket; set `enabled: false`, and wait until isobar_cold_storage_files is 0"
             )),
         }
@@ -188,7 +191,7 @@ impl ColdStorage {
         tokio::select! {
             never = monitor => never,
             never = Box::pin(mover::move_files_periodically(self)) => never,
-            never = Box::pin(mover::verify_objects_periodically(self)) => never,
+            never = Box::pin(verifier::verify_objects_periodically(self)) => never,
             never = Box::pin(collector::collect_periodically(self)) => never,
         }
     }
@@ -205,21 +208,22 @@ impl ColdStorage {
         self.replication.cluster_wall_clock().now_ms()
     }
 
-    /// Returns the number of this node's cold files, and their size with samples.
-    fn count_cold_files(&self) -> (u64, u64) {
+    /// Returns the objects of this node's cold files.
+    fn cold_objects(&self) -> Vec<ColdObject> {
         let shards = self.replication.ready_shard_storage();
         let with_cold_days = shards.iter().filter(|(shard, _)| shard.has_cold_days());
         let files = with_cold_days.flat_map(|(shard, _)| shard.day_file_handles());
-        let objects = files.filter_map(|file| file.cold_object());
-        objects.fold((0, 0), |(count, bytes), object| {
-            (count + 1, bytes + object.file.size)
-        })
+        files.filter_map(|file| file.cold_object()).collect()
     }
 
     /// Follows changes of the bucket's file and of the free space. Blocks.
     fn refresh_client_and_cache(&self) {
         let access = self.replication.cold_access();
-        let (files, bytes) = self.count_cold_files();
+        let objects = self.cold_objects();
+        let files = objects.len() as u64;
+        let bytes: u64 = objects.iter().map(|object| object.file.size).sum();
+        let bad_parts = verifier::describe_bad_parts(self, &objects);
+        self.set_problem(Activity::Verification, bad_parts);
         self.metrics.files.set(files.cast_signed());
         self.metrics.file_bytes.set(bytes.cast_signed());
 

@@ -1,4 +1,4 @@
-//! Uploads day files and replaces them by skeletons, brings them back, and verifies their objects.
+//! Uploads day files and replaces them by skeletons, and brings them back.
 //!
 //! Every replica moves its own files. The first that finds no object for its file's hash uploads it,
 //! and the others wait for that. Replicas whose files differ therefore never share an object.
@@ -27,9 +27,6 @@ const MOVES_PER_PASS: usize = 16;
 const TAKEOVER_AFTER_MS: i64 = 600_000;
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Each object is verified in one of this many hours: once a week.
-const VERIFICATION_HOURS: u64 = 168;
-const HOUR: Duration = Duration::from_secs(3600);
 
 /// Makes surveys report a file as needed, until it is dropped.
 struct Announcement<'a>(&'a ColdStorage, u128);
@@ -48,6 +45,7 @@ impl Drop for Announcement<'_> {
 }
 
 pub(crate) async fn move_files_periodically(cold: &Arc<ColdStorage>) -> Infallible {
+    let mut has_failed = false;
     loop {
         let moved = match cold.active_settings() {
             Some((settings, client)) => move_files(cold, &settings, &client).await,
@@ -57,7 +55,12 @@ pub(crate) async fn move_files_periodically(cold: &Arc<ColdStorage>) -> Infallib
                 Ok(0)
             }
         };
-        let problem = moved.as_ref().err();
+        // A single failure is routine, for example during an election.
+        let had_failed = std::mem::replace(&mut has_failed, moved.is_err());
+        if let Some(failure) = moved.as_ref().err().filter(|_| !had_failed) {
+            tracing::info!(error = %failure, "failed to move days; retrying");
+        }
+        let problem = moved.as_ref().err().filter(|_| had_failed);
         cold.set_problem(
             Activity::Moving,
             problem.map(|failure| format!("days cannot move: {}", failure.message)),
@@ -304,38 +307,5 @@ impl Mover<'_> {
             .catalog
             .change_state(object, state, Some(State::Stored));
         Ok(is_stored.await?.then_some(object))
-    }
-}
-
-/// Probes the objects of the shards that this node leads, each once a week, and the bad ones hourly.
-pub(crate) async fn verify_objects_periodically(cold: &ColdStorage) -> Infallible {
-    let mut bad_objects = Vec::new();
-    loop {
-        tokio::time::sleep(HOUR).await;
-        let hour = cold.now_ms().unsigned_abs() / HOUR.as_millis() as u64 % VERIFICATION_HOURS;
-        let earlier = std::mem::take(&mut bad_objects);
-        let mut problem = None;
-        let shards = cold.replication.ready_shard_storage().into_iter();
-        let files = shards
-            .filter(|(_, leads)| *leads)
-            .flat_map(|(shard, _)| shard.day_file_handles());
-        let is_due = |object: &ColdObject| {
-            object.nonce % VERIFICATION_HOURS == hour || earlier.contains(object)
-        };
-        let due = Vec::from_iter(
-            files.filter_map(|file| Some((file.cold_object().filter(is_due)?, file))),
-        );
-        for (object, file) in due {
-            let probed = run_blocking(move || file.probe_object(&object).map_err(to_failure));
-            if let Err(failure) = probed.await.flatten() {
-                bad_objects.push(object);
-                let count = bad_objects.len();
-                problem = Some(format!(
-                    "{count} day files failed their verification: {}",
-                    failure.message
-                ));
-            }
-        }
-        cold.set_problem(Activity::Verification, problem);
     }
 }

@@ -17,6 +17,7 @@
 
 mod cache;
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use model::seam::QueryBudget;
 use model::{Failure, ShardId};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::FileId;
@@ -180,6 +181,8 @@ pub struct ColdAccess {
     pub cache: RangeCache,
     /// Counts the reads that found an object missing or corrupt.
     pub bad_objects: Counter,
+    /// What was wrong with each part whose last read found it missing or corrupt, by its key.
+    pub bad_parts: Mutex<BTreeMap<String, String>>,
     /// Counts the samples of writes that could not be compared with a cold day's samples.
     pub unchecked_samples: Counter,
 }
@@ -225,11 +228,13 @@ impl ColdAccess {
                     problem: "is missing".to_owned(),
                 }),
             };
-            if let Err(error @ ColdError::BadObject { .. }) = &received {
+            if let Err(error @ ColdError::BadObject { key, problem }) = &received {
                 tracing::error!(%error, "failed to read from cold storage");
                 self.bad_objects.inc();
+                self.bad_parts.lock().insert(key.clone(), problem.clone());
             }
             received?;
+            self.bad_parts.lock().remove(&reads[position].key);
             remaining -= 1;
         }
         Ok(())

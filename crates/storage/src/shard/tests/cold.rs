@@ -226,6 +226,10 @@ fn a_failed_request_or_a_bad_object_fails_the_query_but_not_the_replica() {
     let (key, part) = cold.bucket.parts.lock().pop_first().unwrap();
     cold.restart_with_empty_cache();
     assert_unavailable(&cold, "is missing");
+    assert_eq!(
+        cold.node.shard.files.cold.bad_parts.lock()[&key],
+        "is missing"
+    );
     let mut flipped = part.clone();
     flipped[20_000] ^= 1;
     for (bytes, reason) in [(flipped, "is corrupt"), (part[..9000].to_vec(), "size")] {
