@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|dashboard|sender|cluster|scale|rules|scrape|regions|stores|ha|relabel|import|history|cardinality|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|dashboard|sender|cluster|scale|rules|scrape|regions|stores|ha|relabel|import|history|cold|cardinality|all]   (default: all)
 #   peers    Isobar beside Prometheus 3 and Debian's victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   dashboard  panels that refresh while samples arrive, beside victoria-metrics with its cache; results in benchmark-dashboard.json
 #            (PARTS=today,month)
@@ -15,65 +15,71 @@
 #   import   isobar tsdb import beside remote write, with a block of Prometheus 3; results in benchmark-import.json
 #   history  a month, 400 days and 10 million series (16 GB of memory) beside victoria-metrics; results in benchmark-history.json
 #            (PARTS=month,year,series; BASELINE_BIN adds another version of Isobar)
+#   cold     400 days at 15 s with and without cold storage; fails if a limit is missed; results in benchmark-cold.json (DAYS=N)
 #   cardinality  the explorer at a million series, and stream aggregation; results in benchmark-cardinality.json
 # Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the results of `peers`,
 # QUERIES what the names of the queries contain that it times, and TURNS how often it writes alone and beside queries.
+# ISOBAR_BIN names another binary than the one built here.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | dashboard | sender | cluster | scale | rules | scrape | regions | stores | ha | relabel | import | history | cardinality | all) ;; *) sed -n '2,20p' "$0" >&2; exit 2 ;; esac
+case $what in peers | dashboard | sender | cluster | scale | rules | scrape | regions | stores | ha | relabel | import | history | cold | cardinality | all) ;; *) sed -n '2,22p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
-cargo build --release --locked --quiet -p isobar
+isobar=${ISOBAR_BIN:-$target/isobar}
+[ -n "${ISOBAR_BIN:-}" ] || cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
 size=(--series "${SERIES:-100000}" --runs "${RUNS:-2}")
 case $what in peers | sender | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/prometheus3.sh prometheus)} ;; esac
 case $what in peers | dashboard | sender | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
-    "$target/macro" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
+    "$target/macro" --isobar "$isobar" --prometheus "$prometheus" --victoria "$victoria" \
         "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-24}"
 fi
 if [ "$what" = dashboard ] || [ "$what" = all ]; then
-    "$target/dashboard" --isobar "$target/isobar" --victoria "$victoria" --parts "${PARTS:-today,month}" \
+    "$target/dashboard" --isobar "$isobar" --victoria "$victoria" --parts "${PARTS:-today,month}" \
         --series "${SERIES:-100000}" --runs "${RUNS:-7}"
 fi
 if [ "$what" = sender ] || [ "$what" = all ]; then
-    "$target/cluster" --isobar "$target/isobar" --only sender --out benchmark-sender.json \
+    "$target/cluster" --isobar "$isobar" --only sender --out benchmark-sender.json \
         --prometheus "$prometheus" --victoria "$victoria" --runs "${RUNS:-2}"
 fi
 if [ "$what" = cluster ] || [ "$what" = all ]; then
-    "$target/cluster" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"
+    "$target/cluster" --isobar "$isobar" "${size[@]}" --steps "${STEPS:-40}"
 fi
 if [ "$what" = scale ] || [ "$what" = all ]; then
-    "$target/cluster" --isobar "$target/isobar" --only scale --out benchmark-scale.json \
+    "$target/cluster" --isobar "$isobar" --only scale --out benchmark-scale.json \
         --series "${SERIES:-32000}" --steps "${STEPS:-20}" --runs "${RUNS:-2}"
 fi
 if [ "$what" = rules ] || [ "$what" = all ]; then
-    "$target/rules" --isobar "$target/isobar" --prometheus "$prometheus" "${size[@]}" --rules "${RULES:-10000}"
+    "$target/rules" --isobar "$isobar" --prometheus "$prometheus" "${size[@]}" --rules "${RULES:-10000}"
 fi
 if [ "$what" = scrape ] || [ "$what" = all ]; then
-    "$target/scrape" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
+    "$target/scrape" --isobar "$isobar" --prometheus "$prometheus" --victoria "$victoria" \
         --vmagent "${VMAGENT_BIN:-$(scripts/peers.sh victoria-metrics vmagent)}" --runs "${RUNS:-2}" --targets "${TARGETS:-1000}"
 fi
 if [ "$what" = regions ] || [ "$what" = all ]; then
-    "$target/federation" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-20}"
+    "$target/federation" --isobar "$isobar" "${size[@]}" --steps "${STEPS:-20}"
 fi
 if [ "$what" = stores ] || [ "$what" = all ]; then
-    "$target/store-pushdown" --isobar "$target/isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" "${size[@]}" --steps "${STEPS:-20}"
+    "$target/store-pushdown" --isobar "$isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" "${size[@]}" --steps "${STEPS:-20}"
 fi
 for feature in ha relabel; do
     if [ "$what" = "$feature" ] || [ "$what" = all ]; then
-        "$target/ingest-cost" --isobar "$target/isobar" --feature "$feature" --out "benchmark-$feature.json" "${size[@]}" --steps "${STEPS:-40}"
+        "$target/ingest-cost" --isobar "$isobar" --feature "$feature" --out "benchmark-$feature.json" "${size[@]}" --steps "${STEPS:-40}"
     fi
 done
 if [ "$what" = import ] || [ "$what" = all ]; then
-    "$target/import-rate" --isobar "$target/isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" \
+    "$target/import-rate" --isobar "$isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" \
         --series "${SERIES:-20000}" --steps "${STEPS:-480}" --runs "${RUNS:-2}"
 fi
 if [ "$what" = history ] || [ "$what" = all ]; then
-    "$target/history" --isobar "$target/isobar" --victoria "$victoria" ${BASELINE_BIN:+--baseline "$BASELINE_BIN"} \
+    "$target/history" --isobar "$isobar" --victoria "$victoria" ${BASELINE_BIN:+--baseline "$BASELINE_BIN"} \
         --parts "${PARTS:-month,year,series}" --steps "${STEPS:-6}"
 fi
+if [ "$what" = cold ] || [ "$what" = all ]; then
+    "$target/cold-cost" --isobar "$isobar" --series "${SERIES:-200}" --days "${DAYS:-400}"
+fi
 if [ "$what" = cardinality ] || [ "$what" = all ]; then
-    "$target/cardinality-cost" --isobar "$target/isobar" --series "${SERIES:-1000000}" --steps "${STEPS:-720}"
+    "$target/cardinality-cost" --isobar "$isobar" --series "${SERIES:-1000000}" --steps "${STEPS:-720}"
 fi

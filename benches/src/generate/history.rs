@@ -5,19 +5,20 @@ use super::{
     Request, SERIES_PER_TARGET, Series, WorkloadShape, Xorshift, generate_series, put_varint,
 };
 
-/// The number of samples per series in one request.
+/// The default number of samples per series in one request.
 const STEPS_PER_REQUEST: usize = 60;
 /// The fraction of targets replaced per hour. The first target is never replaced.
 const HOURLY_CHURN: f64 = 0.01;
 
 /// Generates historical samples. Each item holds one remote write request per target, covering the
-/// next 60 scrapes.
+/// next 60 scrapes by default.
 pub struct HistoryGenerator {
     shape: WorkloadShape,
     targets: Vec<Vec<Series>>,
     targets_created: usize,
     rng: Xorshift,
     step: usize,
+    steps_per_request: usize,
 }
 
 impl HistoryGenerator {
@@ -29,11 +30,21 @@ impl HistoryGenerator {
             targets_created: 0,
             rng: Xorshift(shape.seed | 1),
             step: 0,
+            steps_per_request: STEPS_PER_REQUEST,
         };
         generator.targets = (0..(shape.series / SERIES_PER_TARGET).max(1))
             .map(|_| generator.create_target())
             .collect();
         generator
+    }
+
+    /// Sets the number of samples per series in one request.
+    #[must_use]
+    pub fn with_steps_per_request(self, steps_per_request: usize) -> Self {
+        Self {
+            steps_per_request,
+            ..self
+        }
     }
 
     /// Creates the series of a new target. Two of its gauges get fixed names, so that the generated
@@ -115,8 +126,15 @@ impl HistoryGenerator {
     pub fn next_requests_up_to(&mut self, time_ms: i64) -> Option<Vec<Request>> {
         let due =
             (time_ms.saturating_sub(self.shape.start_ms) / self.shape.interval_ms + 1) as usize;
-        let steps = Some(self.step..self.shape.steps.min(due).min(self.step + STEPS_PER_REQUEST))
-            .filter(|steps| !steps.is_empty())?;
+        let steps = Some(
+            self.step
+                ..self
+                    .shape
+                    .steps
+                    .min(due)
+                    .min(self.step + self.steps_per_request),
+        )
+        .filter(|steps| !steps.is_empty())?;
         self.step = steps.end;
 
         let hours = (steps.len() as i64 * self.shape.interval_ms) as f64 / 3_600_000.0;
