@@ -58,6 +58,12 @@ pub fn seaweedfs_binary() -> Result<String, String> {
     run_script_and_return_printed_path("seaweedfs.sh", &[])
 }
 
+/// Returns the path of Azurite's blob server, installed on first use, or the reason why it is
+/// unavailable (tier `peers`).
+pub fn azurite_binary() -> Result<String, String> {
+    run_script_and_return_printed_path("azurite.sh", &[])
+}
+
 /// Runs one of the repository's scripts and returns the path that it prints, or its error message.
 fn run_script_and_return_printed_path(name: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(script_path(name)).args(arguments).output();
