@@ -1,8 +1,10 @@
 //! Tests real processes with several days of samples: sealing into day files, the switch of the
-//! storage format, retention rules, and backups.
+//! storage format, retention rules, backups and cold storage.
 
 #[path = "history/backup.rs"]
 mod backup;
+#[path = "history/cold/mod.rs"]
+mod cold;
 #[path = "history/deletion.rs"]
 mod deletion;
 #[path = "history/restored.rs"]

@@ -14,7 +14,7 @@ use tests::three_nodes;
 use crate::s3::S3Server;
 use crate::support::*;
 
-fn build_isobar_tsdb_command() -> Command {
+pub(crate) fn build_isobar_tsdb_command() -> Command {
     let mut command = Command::new(binary_path());
     command.arg("tsdb").env("AWS_EC2_METADATA_DISABLED", "true");
     command

@@ -1,6 +1,7 @@
 //! SeaweedFS as an S3 server on loopback, and a relay in front of it that stops at a chosen
 //! request.
 
+use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
@@ -113,6 +114,30 @@ impl S3Server {
             "the server checks signatures"
         );
         Ok(())
+    }
+
+    /// Returns the size of each object of cold storage by its path, without using the relay.
+    pub(crate) fn object_sizes(&self) -> Result<BTreeMap<String, u64>> {
+        const DIRECTORY_MODE: u64 = 1 << 31;
+        let (mut sizes, mut pending) = (BTreeMap::new(), vec!["/buckets/backups/cold".to_owned()]);
+        while let Some(dir) = pending.pop() {
+            let (_, body) = Client::new(&self.filer).fetch_status_and_body(
+                "GET",
+                &format!("{dir}/"),
+                &[("Accept", "application/json")],
+                &[],
+            )?;
+            let listing: serde_json::Value = serde_json::from_slice(&body)?;
+            for entry in listing["Entries"].as_array().into_iter().flatten() {
+                let path = entry["FullPath"].as_str().context("a path")?.to_owned();
+                if entry["Mode"].as_u64().context("a mode")? & DIRECTORY_MODE == 0 {
+                    sizes.insert(path, entry["FileSize"].as_u64().context("a size")?);
+                } else {
+                    pending.push(path);
+                }
+            }
+        }
+        Ok(sizes)
     }
 
     /// Returns an object store configuration in Thanos format that points at the relay.

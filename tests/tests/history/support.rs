@@ -15,7 +15,7 @@ pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";
 pub(crate) const ADMIN: &str = "--web.enable-admin-api";
 pub(crate) const TWO_SHARDS: &str = "--cluster.shards=2";
 pub(crate) const OLD_FORMAT: &str = "--storage.format=2";
-const DAY_MS: i64 = 86_400_000;
+pub(crate) const DAY_MS: i64 = 86_400_000;
 
 /// Range queries, each with its step in seconds.
 const QUERIES: [(&str, i64); 12] = [
@@ -45,6 +45,11 @@ impl History {
             start: (SystemClock::new().now_ms() / DAY_MS - 1 - days) * DAY_MS,
             days,
         }
+    }
+
+    /// Returns the date of the `nth` day, such as `2026-01-31`.
+    pub(crate) fn date(&self, nth: i64) -> String {
+        model::time::format_rfc3339(self.start + nth * DAY_MS)[..10].to_owned()
     }
 
     /// Writes one sample per minute for six targets, with resets, gaps, staleness markers,
