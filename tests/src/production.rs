@@ -8,6 +8,7 @@
 mod actions;
 mod backups;
 mod client;
+mod cold_storage;
 mod config;
 mod expiry;
 mod placement;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use benches::bucket::MockBucket;
 use model::seam::{Clock as _, SystemClock};
 
 use crate::cluster::{Cluster, Options};
@@ -59,6 +61,14 @@ pub struct Plan {
     pub prometheus: Option<String>,
 }
 
+impl Plan {
+    /// Returns whether old days move to a bucket. Only a run without them can detect a wrong
+    /// deletion by `retention-size`, which deletes nothing while cold storage is on.
+    fn has_cold_storage(&self) -> bool {
+        self.actions.iter().any(|action| action.needs_bucket)
+    }
+}
+
 /// The state of a running production scenario: the cluster, its configuration and the workloads.
 struct Production {
     workloads: Vec<Box<dyn Workload>>,
@@ -66,6 +76,10 @@ struct Production {
     config: Config,
     security: Arc<Security>,
     size_limit: SizeLimit,
+    bucket: MockBucket,
+    has_cold_storage: bool,
+    /// The day on which the run began, from which the days of the history are counted.
+    start_day: i64,
     random: Random,
     clock: SystemClock,
 }
@@ -95,10 +109,16 @@ impl Production {
     fn start_production_cluster(plan: &Plan) -> Result<Self> {
         let clock = SystemClock::new();
         let security = Arc::new(Security::new()?);
-        let workloads = workloads::create_production_test_workloads(plan, &security)?;
+        let bucket = MockBucket::start()?;
+        let start_day = now_ms() / workloads::history::DAY_MS;
+        let history = workloads::history::History::new(plan, start_day, bucket.clone());
+        let workloads = workloads::create_production_test_workloads(plan, &security, history)?;
 
         let mut config = Config::new()?;
         backups::configure_backups(&mut config);
+        if plan.has_cold_storage() {
+            cold_storage::configure_cold_storage(&mut config, &bucket)?;
+        }
         for workload in &workloads {
             workload.add_workload_config(&mut config)?;
         }
@@ -129,6 +149,9 @@ impl Production {
             config,
             security,
             size_limit: SizeLimit::default(),
+            bucket,
+            has_cold_storage: plan.has_cold_storage(),
+            start_day,
             random: Random::new(plan.seed),
             clock,
         })
@@ -172,6 +195,11 @@ impl Production {
     fn verify_cluster_recovered(&mut self) -> Result<()> {
         placement::rebalance_cluster_and_wait(&self.random_node_api())?;
         self.ensure_past_days_in_day_files()?;
+        if self.has_cold_storage {
+            retry_until_ok("the old days are cold", || {
+                workloads::history::check_old_days_are_cold(&self.cluster, self.start_day)
+            })?;
+        }
         self.size_limit
             .lower_retention_size_to_fit_data(&self.cluster)?;
 
@@ -185,7 +213,7 @@ impl Production {
     fn ensure_past_days_in_day_files(&mut self) -> Result<()> {
         let deadline_ms = now_ms() + SEALING_GRACE_MS;
         while now_ms() < deadline_ms {
-            if workloads::history::check_days_are_sealed(&self.cluster).is_ok() {
+            if workloads::history::check_days_are_sealed(&self.cluster, self.start_day).is_ok() {
                 return Ok(());
             }
             std::thread::park_timeout(POLL_INTERVAL);
@@ -195,7 +223,7 @@ impl Production {
         (actions::ROLLING_RESTART.run)(self)?;
         placement::rebalance_cluster_and_wait(&self.random_node_api())?;
         retry_until_ok("the history is sealed", || {
-            workloads::history::check_days_are_sealed(&self.cluster)
+            workloads::history::check_days_are_sealed(&self.cluster, self.start_day)
         })
     }
 

@@ -12,7 +12,7 @@ use super::placement::{
 use super::size_limit::RETENTION_INTERVAL_MS;
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use super::workloads::history;
-use super::{NODES, Production, ZONES, backups, expiry, recovery, second_region};
+use super::{NODES, Production, ZONES, backups, cold_storage, expiry, recovery, second_region};
 use crate::cluster::{CLUSTER_TIMEOUT, Cluster};
 
 /// A fault or an operator action that the production scenario runs.
@@ -22,6 +22,8 @@ pub struct Action {
     pub name: &'static str,
     /// Whether each node needs a file system of its own, which requires root.
     pub needs_disks: bool,
+    /// Whether the cluster needs cold storage, which is then on during the whole run.
+    pub needs_bucket: bool,
     /// Whether the action is omitted from the schedule of `make test`.
     pub soak_only: bool,
     pub(super) run: fn(&mut Production) -> Result<()>,
@@ -32,6 +34,7 @@ impl Action {
         Self {
             name,
             needs_disks: false,
+            needs_bucket: false,
             soak_only: false,
             run,
         }
@@ -65,6 +68,10 @@ pub const ACTIONS: &[Action] = &[
         ..Action::new("full-disk", fill_disk)
     },
     Action::new("flip-bit", flip_bit_in_day_file),
+    Action {
+        needs_bucket: true,
+        ..Action::new("bucket-outage", cold_storage::interrupt_bucket)
+    },
     Action::new(
         "second-region",
         second_region::degrade_and_restore_network_between_regions,

@@ -1,5 +1,6 @@
 //! Scheduled backups, and restores of the newest one while the cluster keeps running.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::path::Path;
@@ -81,6 +82,13 @@ pub(super) fn check_newest_backup_is_restorable(config: &Config) -> Result<()> {
     restore_newest_backup(config, &tempfile::tempdir()?.path().join("data"), &[])
 }
 
+/// Returns the prefixes in the bucket of cold storage, one for each cluster that has written to it.
+fn list_bucket_prefixes(production: &Production) -> BTreeSet<String> {
+    let keys = production.bucket.object_sizes().into_keys();
+    keys.map(|key| key.split_inclusive('/').take(2).collect())
+        .collect()
+}
+
 /// Starts a restore drill on the newest backup. The restored node must have all data, and must not
 /// notify, forward or back up.
 pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
@@ -92,8 +100,13 @@ pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
         json!({"remote_write": [{"url": format!("http://{}/api/v1/write", endpoint.local_addr()?)}]}),
     );
 
+    let owners = list_bucket_prefixes(production);
     let restored = RestoredNode::start_from_backup_and_verify(production, &["--drill"], document)?;
 
+    ensure!(
+        list_bucket_prefixes(production) == owners,
+        "I28 drill: the restored node wrote to cold storage"
+    );
     let is_unused = endpoint
         .accept()
         .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);

@@ -101,9 +101,8 @@ impl Api {
         }
     }
 
-    /// Sends a request once and returns the status and the body. Fails only with a retryable error:
-    /// a broken connection or a 5xx status.
-    pub(super) fn try_send(&self, request: &Request) -> Result<(u16, String)> {
+    /// Sends a request once and returns the status and the body.
+    pub(super) fn send_once(&self, request: &Request) -> Result<(u16, String)> {
         let mut headers = request.headers.clone();
         headers.push(("Authorization", self.user.authorization_header()));
         headers.extend(self.tenant.map(|tenant| ("X-Scope-OrgID", tenant)));
@@ -114,7 +113,13 @@ impl Api {
             &headers,
             &request.body,
         )?;
-        let body = String::from_utf8_lossy(&body).into_owned();
+        Ok((status, String::from_utf8_lossy(&body).into_owned()))
+    }
+
+    /// Sends a request once and returns the status and the body. Fails only with a retryable error:
+    /// a broken connection or a 5xx status.
+    pub(super) fn try_send(&self, request: &Request) -> Result<(u16, String)> {
+        let (status, body) = self.send_once(request)?;
         ensure!(status < 500, "{status} {body}");
         Ok((status, body))
     }

@@ -20,16 +20,18 @@ pub(super) struct SizeLimit {
     /// The time at which `retention-size` was lowered to just above the data, or `None` while there
     /// is ample space.
     tightened_ms: Option<i64>,
-    is_measured: bool,
+    /// The most data that a node has had. The limit does not follow a decrease: it moves days to
+    /// cold storage early, and would then shrink with each action.
+    fullest: u64,
 }
 
 impl SizeLimit {
     pub(super) fn lower_retention_size_to_fit_data(&mut self, cluster: &Cluster) -> Result<()> {
-        let mut fullest = 0;
+        let mut fullest = self.fullest;
         for node in 0..cluster.len() {
             // A compaction can delete a file between the listing and the reading of its size.
             fullest = fullest.max(retry_until_ok("the data is measured", || {
-                bytes_counted_against_retention_size(&cluster.data_dir(node), !self.is_measured)
+                bytes_counted_against_retention_size(cluster, node, self.fullest == 0)
             })?);
         }
 
@@ -37,7 +39,7 @@ impl SizeLimit {
         Api::for_node(cluster, 0).post_without_body(&format!(
             "/api/v1/cluster/settings?retention-size={kibibytes}KiB"
         ))?;
-        self.is_measured = true;
+        self.fullest = fullest;
         self.tightened_ms.get_or_insert_with(now_ms);
         Ok(())
     }
@@ -59,10 +61,15 @@ impl SizeLimit {
     }
 }
 
-/// Returns an upper bound of the bytes in a data directory that count against `retention-size`.
+/// Returns an upper bound of the bytes of a node that count against `retention-size`.
 /// With `is_first`, when the history has only just been sealed, also checks that the space of
 /// sealed pages was reclaimed.
-fn bytes_counted_against_retention_size(data: &Path, is_first: bool) -> Result<u64> {
+fn bytes_counted_against_retention_size(
+    cluster: &Cluster,
+    node: usize,
+    is_first: bool,
+) -> Result<u64> {
+    let data = cluster.data_dir(node);
     let total = |directory: &str, extension: &str| -> Result<u64> {
         Ok(list_files(&data.join(directory), extension)?
             .iter()
@@ -72,10 +79,15 @@ fn bytes_counted_against_retention_size(data: &Path, is_first: bool) -> Result<u
     let tables = total("db", "sst")?;
     let days = total("db/days", "day")?;
 
-    ensure!(
-        !is_first || tables < days / 4,
-        "sealed pages are not reclaimed: {tables} bytes beside {days} in day files"
-    );
+    if is_first {
+        let cold = Api::for_node(cluster, node)
+            .scrape_node_metric_value("isobar_cold_storage_file_bytes")?;
+        let sealed = days + cold as u64;
+        ensure!(
+            tables < sealed / 4,
+            "sealed pages are not reclaimed: {tables} bytes beside {sealed} in day files"
+        );
+    }
     Ok(tables + days)
 }
 

@@ -44,6 +44,11 @@ pub(super) trait Workload {
         Ok(())
     }
 
+    /// Sends out-of-order samples for a day that is in cold storage.
+    fn write_to_cold_day(&mut self, _api: &Api) -> Result<()> {
+        Ok(())
+    }
+
     /// Checks that all data acknowledged before `as_of_ms` is stored, and no data that was not
     /// sent. It must not write or wait for results, because `api` may belong to a restored backup.
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()>;
@@ -61,9 +66,10 @@ pub(super) trait Workload {
 pub(super) fn create_production_test_workloads(
     plan: &Plan,
     security: &Security,
+    history: history::History,
 ) -> Result<Vec<Box<dyn Workload>>> {
     let mut workloads: Vec<Box<dyn Workload>> = vec![
-        Box::new(history::History::new(plan)),
+        Box::new(history),
         Box::new(samples::Samples::new(plan.seed)),
         Box::new(tenants::Tenants::default()),
         Box::new(across_tenants::AcrossTenants::default()),

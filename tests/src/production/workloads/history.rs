@@ -1,11 +1,13 @@
 //! A test workload that writes samples of past days, under the default retention and under
 //! retention rules. They end up in day files (one immutable file per day) and are most of the data
-//! in every shard.
+//! in every shard. With cold storage, the two oldest days are in the bucket.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use benches::bucket::MockBucket;
+use benches::http::percent_encode;
 use model::TenantId;
 use serde_json::json;
 use topology::{ShardMap, placement_key};
@@ -13,6 +15,7 @@ use topology::{ShardMap, placement_key};
 use super::Workload;
 use crate::cluster::Cluster;
 use crate::production::client::{Api, Request};
+use crate::production::cold_storage::AFTER_DAYS;
 use crate::production::config::Config;
 use crate::production::size_limit::list_files;
 use crate::production::wait::{now_ms, retry_until_ok};
@@ -24,96 +27,121 @@ use crate::tls::User;
 /// The selector of the series that a retention rule keeps for two years.
 pub(crate) const ARCHIVE_SELECTOR: &str = "{__name__=~'archive_.*'}";
 
-const DAY_MS: i64 = 86_400_000;
+pub(crate) const DAY_MS: i64 = 86_400_000;
 /// The past days that are written, each as its age in days and its metric name. The default
 /// retention is 15 days.
-const DAYS: [(i64, &str); 4] = [
+const DAYS: [(i64, &str); 5] = [
     (300, "archive_bytes"),
     (10, "history_bytes"),
+    (4, "history_bytes"),
     (3, "history_bytes"),
     (2, "history_bytes"),
 ];
+const REPLICAS: usize = SHARDS as usize * ZONES;
 const SAMPLES_PER_DAY: i64 = 5_760;
 /// The minimum size in bytes of a day file that holds this workload's samples. Day files with only
-/// the samples of other workloads are smaller.
+/// the samples of other workloads are smaller, and so are the skeletons of cold days.
 const MIN_FILE_BYTES: u64 = 100_000;
 
 struct Day {
     metric: &'static str,
     end_ms: i64,
+    /// Whether the day is due for cold storage.
+    is_old: bool,
     /// The sum of the samples of each instance.
     sums: BTreeMap<String, f64>,
 }
 
-pub(super) struct History {
+impl Day {
+    fn date(&self) -> String {
+        model::time::format_rfc3339(self.end_ms)[.."YYYY-MM-DD".len()].to_owned()
+    }
+
+    fn query(&self) -> String {
+        format!("sum_over_time({}[1d])", self.metric)
+    }
+
+    /// Sends the day's query once. Returns true for a 503 that names the day and cold storage, and
+    /// false for a result.
+    fn query_fails_for_cold_storage(&self, api: &Api) -> Result<bool> {
+        let path = format!(
+            "/api/v1/query?nocache=1&query={}&time={}",
+            percent_encode(&self.query()),
+            self.end_ms as f64 / 1000.0
+        );
+        let (status, body) = api.send_once(&Request::get(&path))?;
+        let reason = format!("failed to read {} from cold storage", self.date());
+        let is_unavailable = status == 503 && body.contains(&reason);
+        ensure!(is_unavailable || status == 200, "{status} {body}");
+        Ok(is_unavailable)
+    }
+}
+
+/// Returns the days of [`DAYS`] before `start_day`, without sums.
+fn past_days(start_day: i64) -> impl Iterator<Item = Day> {
+    DAYS.into_iter().map(move |(age, metric)| Day {
+        metric,
+        end_ms: (start_day - age + 1) * DAY_MS - 1,
+        is_old: age > AFTER_DAYS,
+        sums: BTreeMap::new(),
+    })
+}
+
+fn series_of(metric: &str, instance: &str) -> Series {
+    Series::from_labels(&[
+        ("__name__", metric),
+        ("instance", instance),
+        ("job", "history"),
+    ])
+}
+
+pub(crate) struct History {
+    bucket: MockBucket,
     random: Random,
     series_per_shard: usize,
     days: Vec<Day>,
 }
 
 impl History {
-    pub(super) fn new(plan: &Plan) -> Self {
+    pub(crate) fn new(plan: &Plan, start_day: i64, bucket: MockBucket) -> Self {
         // The past days must hold more data than a long test run adds. Otherwise the size-based
         // retention limit would leave enough disk space for the replicas of a lost zone.
         let series_per_shard = if plan.duration.is_zero() { 6 } else { 24 };
         Self {
+            bucket,
             random: Random::new(plan.seed),
             series_per_shard,
-            days: Vec::new(),
+            days: past_days(start_day).collect(),
         }
     }
 
+    /// Writes a whole day of samples for each of `instances`, and records their sums.
     fn write_day_of_samples(
         &mut self,
         api: &Api,
-        metric: &'static str,
-        start_ms: i64,
+        day: usize,
+        instances: Vec<String>,
     ) -> Result<()> {
-        let mut day = Day {
-            metric,
-            end_ms: start_ms + DAY_MS - 1,
-            sums: BTreeMap::new(),
-        };
-        let map = ShardMap::new_with_equal_key_ranges(SHARDS);
-        let series_of = |instance: &str| {
-            Series::from_labels(&[
-                ("__name__", metric),
-                ("instance", instance),
-                ("job", "history"),
-            ])
-        };
-
-        for shard in map.all_shards() {
-            let instances = (0..10_000)
-                .map(|number| format!("host-{number}"))
-                .filter(|instance| {
-                    map.route_sample(
-                        placement_key(&TenantId::anonymous(), &series_of(instance).labels),
-                        0,
-                    ) == shard
-                });
-
-            let mut batch = Vec::new();
-            for instance in instances.take(self.series_per_shard) {
-                let mut series = series_of(&instance);
-                for step in 0..SAMPLES_PER_DAY {
-                    // Random sample values do not compress, and integers below 2^40 sum exactly as
-                    // floats.
-                    let value = self.random.next_random_below(1 << 40) as f64;
-                    series = series.with_float(start_ms + step * DAY_MS / SAMPLES_PER_DAY, value);
-                }
-                day.sums.insert(
-                    instance,
-                    series.samples.iter().map(|(_, value, _)| value).sum(),
-                );
-                batch.push(series);
+        let day = &mut self.days[day];
+        let start_ms = day.end_ms + 1 - DAY_MS;
+        let mut batch = Vec::new();
+        for instance in instances {
+            let mut series = series_of(day.metric, &instance);
+            for step in 0..SAMPLES_PER_DAY {
+                // Random sample values do not compress, and integers below 2^40 sum exactly as
+                // floats.
+                let value = self.random.next_random_below(1 << 40) as f64;
+                series = series.with_float(start_ms + step * DAY_MS / SAMPLES_PER_DAY, value);
             }
-            // Retry the write, because the samples of the oldest day are rejected until the
-            // retention rules are in force.
-            retry_until_ok("the history is accepted", || api.write_series(&batch))?;
+            day.sums.insert(
+                instance,
+                series.samples.iter().map(|(_, value, _)| value).sum(),
+            );
+            batch.push(series);
         }
-        self.days.push(day);
-        Ok(())
+        // Retry the write, because the samples of the oldest day are rejected until the retention
+        // rules are in force.
+        retry_until_ok("the history is accepted", || api.write_series(&batch))
     }
 }
 
@@ -127,22 +155,54 @@ impl Workload for History {
     }
 
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
-        let today = now_ms() / DAY_MS;
-        for (age, metric) in DAYS {
-            self.write_day_of_samples(&Api::for_node(cluster, 0), metric, (today - age) * DAY_MS)?;
+        let map = ShardMap::new_with_equal_key_ranges(SHARDS);
+        for (day, (_, metric)) in DAYS.into_iter().enumerate() {
+            for shard in map.all_shards() {
+                let instances =
+                    (0..10_000)
+                        .map(|number| format!("host-{number}"))
+                        .filter(|instance| {
+                            let labels = series_of(metric, instance).labels;
+                            map.route_sample(placement_key(&TenantId::anonymous(), &labels), 0)
+                                == shard
+                        });
+                let instances = instances.take(self.series_per_shard).collect();
+                self.write_day_of_samples(&Api::for_node(cluster, 0), day, instances)?;
+            }
         }
         Ok(())
     }
 
+    fn write_to_cold_day(&mut self, api: &Api) -> Result<()> {
+        let instance = format!("delayed-{}", self.days[0].sums.len());
+        self.write_day_of_samples(api, 0, vec![instance])
+    }
+
     fn verify_acked_data_is_stored(&self, api: &Api, _as_of_ms: i64) -> Result<()> {
-        for Day {
-            metric,
-            end_ms,
-            sums,
-        } in &self.days
-        {
+        for day in &self.days {
+            // A newer day may be cold too, because the size limit moves days early. The newest is
+            // the last to move, so it must always be readable.
+            let may_be_cold = self
+                .days
+                .last()
+                .is_some_and(|last| day.end_ms < last.end_ms);
+            if may_be_cold
+                && self.bucket.is_unreachable()
+                && retry_until_ok("the query of a past day ends", || {
+                    day.query_fails_for_cold_storage(api)
+                })?
+            {
+                continue;
+            }
+
+            let Day {
+                metric,
+                end_ms,
+                sums,
+                ..
+            } = day;
             let date = model::time::format_rfc3339(*end_ms);
-            let stored = api.instant_query(&format!("sum_over_time({metric}[1d])"), *end_ms)?;
+            let stored = api.instant_query(&day.query(), *end_ms)?;
             ensure!(
                 stored.len() == sums.len(),
                 "I1 lost history: {metric} has {} of {} series on the day before {date}",
@@ -192,16 +252,70 @@ pub(crate) fn list_day_files_of_history_workload(data: &Path) -> Result<Vec<Path
         .collect())
 }
 
+/// Returns the paths and sizes of a node's files for `day`. A replaced file may be among them.
+fn list_files_of_day(data: &Path, day: &Day) -> Result<Vec<(PathBuf, u64)>> {
+    let mut files = list_files(&data.join("db/days"), "day")?;
+    let date = format!("_{}", day.date());
+    files.retain(|(path, _)| {
+        (path.file_name()).is_some_and(|name| name.to_string_lossy().contains(&date))
+    });
+    Ok(files)
+}
+
 /// Checks that every replica has sealed each past day of this workload into one day file.
-pub(crate) fn check_days_are_sealed(cluster: &Cluster) -> Result<()> {
-    let mut files = 0;
-    for node in 0..cluster.len() {
-        files += list_day_files_of_history_workload(&cluster.data_dir(node))?.len();
+pub(crate) fn check_days_are_sealed(cluster: &Cluster, start_day: i64) -> Result<()> {
+    for day in past_days(start_day) {
+        let mut replicas = BTreeSet::new();
+        for node in 0..cluster.len() {
+            for (path, _) in list_files_of_day(&cluster.data_dir(node), &day)? {
+                let name = path.file_name().unwrap_or_default().to_string_lossy();
+                let shard = name.split('_').next().unwrap_or_default().to_owned();
+                replicas.insert((node, shard));
+            }
+        }
+        ensure!(
+            replicas.len() == REPLICAS,
+            "{} of {REPLICAS} replicas have a day file for {}",
+            replicas.len(),
+            day.date()
+        );
     }
-    let expected = DAYS.len() * SHARDS as usize * ZONES;
+    Ok(())
+}
+
+/// Checks that no replica has the samples of the days that are due for cold storage.
+pub(crate) fn check_old_days_are_cold(cluster: &Cluster, start_day: i64) -> Result<()> {
+    let old_days = Vec::from_iter(past_days(start_day).filter(|day| day.is_old));
+    let mut cold_files = 0.0;
+    for node in 0..cluster.len() {
+        for day in &old_days {
+            for (path, bytes) in list_files_of_day(&cluster.data_dir(node), day)? {
+                ensure!(bytes < MIN_FILE_BYTES, "{} is whole", path.display());
+            }
+        }
+        cold_files +=
+            Api::for_node(cluster, node).scrape_node_metric_value("isobar_cold_storage_files")?;
+    }
+    let expected = old_days.len() * REPLICAS;
     ensure!(
-        files == expected,
-        "there are {files} day files instead of {expected}"
+        cold_files >= expected as f64,
+        "{cold_files} of {expected} day files are cold"
     );
+    Ok(())
+}
+
+/// Checks that the query of each cold day gets a 503 that names the day.
+pub(crate) fn check_cold_days_are_unavailable(api: &Api, start_day: i64) -> Result<()> {
+    for day in past_days(start_day).filter(|day| day.is_old) {
+        // Another error may come first, such as one of a shard that elects its leader.
+        let is_unavailable = retry_until_ok("the query of a cold day ends", || {
+            day.query_fails_for_cold_storage(api)
+        })?;
+        ensure!(
+            is_unavailable,
+            "I9 partial: {} was read without the bucket",
+            day.date()
+        );
+    }
     Ok(())
 }

@@ -1,0 +1,66 @@
+//! Cold storage for the oldest days of the history, and an outage of its bucket.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use benches::bucket::MockBucket;
+use serde_json::json;
+
+use super::client::Api;
+use super::config::Config;
+use super::wait::retry_until_ok;
+use super::workloads::history;
+use super::{NODES, Production};
+
+/// The setting `after`, in days.
+pub(super) const AFTER_DAYS: i64 = 7;
+
+pub(super) fn configure_cold_storage(config: &mut Config, bucket: &MockBucket) -> Result<()> {
+    let file = config.write_file("bucket.yml", &bucket.objstore_config())?;
+    config.merge_config_fragment(json!({"isobar": {"cold_storage": {
+        "objstore_config_file": file,
+        "after": format!("{AFTER_DAYS}d"),
+        "cache_size": "64MiB",
+        // The collector then runs during every fault, and its mistakes show before the run ends.
+        "deletion_delay": "4s",
+    }}}));
+    Ok(())
+}
+
+/// Makes the bucket unreachable while a cold day waits for a rewrite, and restarts all nodes.
+pub(super) fn interrupt_bucket(production: &mut Production) -> Result<()> {
+    let bucket = production.bucket.clone();
+    let api = production.random_node_api();
+    for workload in &mut production.workloads {
+        workload.write_to_cold_day(&api)?;
+    }
+
+    bucket.set_unreachable(true);
+    let objects: BTreeSet<String> = bucket.object_sizes().into_keys().collect();
+    // The nodes would otherwise serve the cold days from their caches.
+    for node in 0..NODES {
+        production.cluster.stop_node(node)?;
+        std::fs::remove_dir_all(production.cluster.data_dir(node).join("cold-cache"))?;
+        production.cluster.restart_stopped_nodes()?;
+    }
+
+    let api = production.random_node_api();
+    history::check_cold_days_are_unavailable(&api, production.start_day)?;
+    production.await_progress_and_verify_workloads()?;
+    retry_until_ok("a node reports the outage", || {
+        let reports = |node| {
+            Api::for_node(&production.cluster, node)
+                .scrape_node_metric_value("isobar_cold_storage_problem{activity=\"bucket\"}")
+                .is_ok_and(|value| value == 1.0)
+        };
+        ensure!((0..NODES).any(reports));
+        Ok(())
+    })?;
+
+    bucket.set_unreachable(false);
+    retry_until_ok("the rewritten day's old object is deleted", || {
+        let remaining = bucket.object_sizes();
+        ensure!(objects.iter().any(|key| !remaining.contains_key(key)));
+        Ok(())
+    })
+}
