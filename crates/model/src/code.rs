@@ -7,6 +7,11 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::ShardId;
+
+/// Marks a failure of cold storage. It has no [`Code`] of its own, which earlier versions would reject.
+const FROM_COLD_STORAGE: &str = " from cold storage: ";
+
 /// The category of a failure, on which local and remote callers base their handling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Code {
@@ -80,6 +85,17 @@ impl Failure {
             retry_after: Some(retry_after),
             http_status: None,
         }
+    }
+
+    /// Creates the [`Code::Unavailable`] failure of reading `days` of `shard` from cold storage.
+    pub fn cold_storage(shard: ShardId, days: &str, reason: &dyn fmt::Display) -> Self {
+        let message = format!("shard {shard}: failed to read {days}{FROM_COLD_STORAGE}{reason}");
+        Self::unavailable(message, Duration::from_secs(5))
+    }
+
+    /// Whether this node or another one has failed to read from cold storage.
+    pub fn is_from_cold_storage(&self) -> bool {
+        self.code == Code::Unavailable && self.message.contains(FROM_COLD_STORAGE)
     }
 
     /// Whether an HTTP server rejected the request with a status from 400 to 409.

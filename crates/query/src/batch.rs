@@ -81,6 +81,11 @@ impl SharedAttempt {
 }
 
 impl Frontend {
+    /// Whether queries may have to wait for cold storage.
+    pub fn may_wait_for_cold_storage(&self) -> bool {
+        self.shard_reader().may_wait_for_cold_storage()
+    }
+
     /// Evaluates each of `texts` at `time_ms`, like [`Frontend::instant_query`]. The query limits
     /// apply to each expression separately.
     pub async fn instant_query_batch(

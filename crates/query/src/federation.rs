@@ -387,6 +387,10 @@ impl ShardReader for Federation {
             .is_some_and(|region| region.has_replicas)
     }
 
+    fn may_wait_for_cold_storage(&self) -> bool {
+        self.local_reader.may_wait_for_cold_storage()
+    }
+
     fn retry_timeout(&self) -> Duration {
         // Requests to regions are not retried: a region retries its own shards, and an unreachable
         // region is detected immediately.

@@ -28,6 +28,7 @@ use crate::seam::{AlertSink, CoordinationStore, Queries, TimedQueryResult};
 use crate::templates::{TemplateEnvironment, TemplateQueryResults};
 use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
 
+const MAX_PERMIT_TIME_WITH_COLD_STORAGE: Duration = Duration::from_millis(100);
 /// The maximum number of distinct queries that the templates of one rule may run in an evaluation.
 const MAX_TEMPLATE_QUERIES: usize = 1000;
 
@@ -94,6 +95,27 @@ pub(crate) struct Shared {
     /// Whether retention rules select series by their labels.
     pub(crate) has_selective_retention: AtomicBool,
     pub(crate) shutdown: CancellationToken,
+}
+
+impl Shared {
+    /// Runs the queries that `start` returns under a permit. If they may be waiting for cold storage,
+    /// they keep it only briefly, so that a slow bucket does not stop the other rules.
+    pub(crate) async fn run_with_eval_permit<F: Future>(
+        &self,
+        tenant: &TenantId,
+        start: impl FnOnce() -> F,
+    ) -> F::Output {
+        let permit = self.eval_permits.request_permit(tenant);
+        let permit = permit.wait_until_granted().await;
+        let mut queries = std::pin::pin!(start());
+        if self.queries.may_wait_for_cold_storage() {
+            match tokio::time::timeout(MAX_PERMIT_TIME_WITH_COLD_STORAGE, &mut queries).await {
+                Ok(results) => return results,
+                Err(_) => drop(permit),
+            }
+        }
+        queries.await
+    }
 }
 
 /// The health and timing of a rule's last evaluation.
@@ -324,22 +346,16 @@ impl RunningGroup {
         let group = &self.group;
         let shared = &self.shared;
         let requests = batch.chunks(MAX_EXPRS_PER_REQUEST).map(|requests| async {
-            let _permit = shared
-                .eval_permits
-                .request_permit(&group.tenant)
-                .wait_until_granted()
-                .await;
             let exprs = requests
                 .iter()
                 .map(|index| group.rules[*index].expr.as_str())
                 .collect();
-            self.queries
-                .instant_queries(
-                    group.queried_tenant(),
-                    exprs,
-                    due.eval_time - group.query_offset,
-                )
-                .await
+            let time = due.eval_time - group.query_offset;
+            let run = || {
+                self.queries
+                    .instant_queries(group.queried_tenant(), exprs, time)
+            };
+            shared.run_with_eval_permit(&group.tenant, run).await
         });
         join_all(requests).await.into_iter().flatten().collect()
     }

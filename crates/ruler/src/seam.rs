@@ -48,6 +48,11 @@ pub trait Queries: Send + Sync {
         rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>>;
 
+    /// Whether queries may have to wait for cold storage.
+    fn may_wait_for_cold_storage(&self) -> bool {
+        false
+    }
+
     /// Evaluates several independent expressions at `time`. Returns the result and duration of
     /// each.
     fn instant_queries<'a>(

@@ -112,6 +112,7 @@ pub struct QueryBudget {
     received_bytes: AtomicU64,
     cold_requests: AtomicU64,
     cold_bytes: AtomicU64,
+    has_waited_for_cold_storage: AtomicBool,
     read_versions: Mutex<ReadVersions>,
     /// The work, measured in samples read, that the query may still do on the shared thread in
     /// [`QueryBudget::try_run_on_shared_thread`]; [`NOT_INLINE`] outside that call.
@@ -145,6 +146,7 @@ impl QueryBudget {
             received_bytes: AtomicU64::new(0),
             cold_requests: AtomicU64::new(0),
             cold_bytes: AtomicU64::new(0),
+            has_waited_for_cold_storage: AtomicBool::new(false),
             read_versions: Mutex::default(),
             inline_allowance: AtomicU64::new(NOT_INLINE),
         })
@@ -338,6 +340,17 @@ impl QueryBudget {
     /// Returns the number of bytes received from other nodes so far.
     pub fn received_bytes(&self) -> u64 {
         self.received_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records that the query begins to wait for cold storage.
+    pub fn mark_waiting_for_cold_storage(&self) {
+        self.has_waited_for_cold_storage
+            .store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the query waits for cold storage, or has done so.
+    pub fn has_waited_for_cold_storage(&self) -> bool {
+        self.has_waited_for_cold_storage.load(Ordering::Relaxed)
     }
 
     /// Counts `requests` to cold storage that returned `bytes`, for the query's statistics.

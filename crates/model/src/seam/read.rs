@@ -364,6 +364,11 @@ pub trait ShardReader: Send + Sync {
         false
     }
 
+    /// Whether a node that serves shards may have to wait for cold storage.
+    fn may_wait_for_cold_storage(&self) -> bool {
+        false
+    }
+
     /// Returns how long unavailable shards are retried before a query fails.
     fn retry_timeout(&self) -> Duration {
         Duration::from_secs(10)

@@ -207,9 +207,7 @@ impl FanOut<'_> {
             groups,
             replicated_groups: replicated,
             regions,
-            // A query across regions releases its concurrency permit, so that waiting for a region
-            // does not keep other queries from running.
-            permit: Some(permit).filter(|_| !is_cross_region_reader(self.reader)),
+            permit: keep_permit_for_fan_out(self.reader, permit),
             network,
             global_metrics: Default::default(),
         };
@@ -574,6 +572,12 @@ impl FanOut<'_> {
             store_bytes: 0,
         })
     }
+}
+
+/// Releases a query's concurrency permit if it may have to wait for a region or for cold storage, so
+/// that it does not keep other queries from running.
+pub(crate) fn keep_permit_for_fan_out(reader: &dyn ShardReader, permit: Permit) -> Option<Permit> {
+    (!is_cross_region_reader(reader) && !reader.may_wait_for_cold_storage()).then_some(permit)
 }
 
 /// Splits the shard list of each node in `groups` into one entry per shard.

@@ -88,9 +88,10 @@ pub(crate) async fn take_snapshots_for_batch(
     Ok(ShardSnapshots(shards.into_iter().zip(snapshots).collect()))
 }
 
-/// Whether retrying after `failure`, possibly on another node, may succeed.
+/// Whether retrying after `failure`, possibly on another node, may succeed. All replicas share
+/// cold storage, whose client has retried already.
 pub(crate) fn is_shard_read_failure_retryable(failure: &Failure) -> bool {
-    matches!(failure.code, Code::Unavailable | Code::WrongOwner)
+    matches!(failure.code, Code::Unavailable | Code::WrongOwner) && !failure.is_from_cold_storage()
 }
 
 async fn take_shard_read_snapshot_with_retries(

@@ -10,7 +10,7 @@ use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, Time
 use super::{CallContext, Frontend, Options, format_selectors};
 use crate::distributed::candidates::SelectorScope;
 use crate::distributed::fan_out::{
-    are_all_shards_local, failed_due_to_shard_move, is_cross_region_reader,
+    are_all_shards_local, failed_due_to_shard_move, keep_permit_for_fan_out,
 };
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::distributed::union::distinct_metadata;
@@ -286,9 +286,7 @@ impl Frontend {
                 return found;
             }
 
-            // A multi-region lookup releases its concurrency permit, so that waiting for a slow
-            // region does not block other lookups.
-            let _permit = Some(permit).filter(|_| !is_cross_region_reader(self.shard_reader()));
+            let _permit = keep_permit_for_fan_out(self.shard_reader(), permit);
             call.active.record_in_active_query_file();
             let fan_out = self.new_query_fan_out(call, epoch);
             if let Some(response) = fan_out

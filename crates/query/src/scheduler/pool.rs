@@ -3,24 +3,34 @@
 //!
 //! A permit is taken before the work starts and released when the work really ends, even if its
 //! caller has left. Deadlines therefore free callers immediately, and running work never exceeds
-//! the number of permits.
+//! the number of permits. Work that waits for cold storage exchanges its permit for one of a separate
+//! set, so that a slow bucket does not hold up the queries of local days.
 
+use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use model::seam::QueryBudget;
 use model::{FairPermit, FairSemaphore, TenantId};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::threads::{self, Priority};
 use crate::error::QueryError;
 use crate::metrics::Metrics;
 
+/// The number of permits for work that waits for cold storage, per permit for computation.
+const COLD_PERMITS_FACTOR: usize = 16;
+/// How often running work is checked for having waited for cold storage.
+const COLD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A bounded number of permits for computation, with a bounded wait queue.
 #[derive(Debug)]
 pub(crate) struct PermitPool {
     semaphore: FairSemaphore,
+    cold_permits: Arc<Semaphore>,
     max_waiting: usize,
     priority: Priority,
     metrics: Metrics,
@@ -33,6 +43,9 @@ pub(crate) struct Permit {
     /// How long the caller waited for the permit.
     pub(crate) wait_time: Duration,
 }
+
+/// The permit of running work: that of its pool, or a cold one.
+type HeldPermit = Mutex<(Option<Permit>, Option<OwnedSemaphorePermit>)>;
 
 struct WaitingGuard<'a>(&'a PermitPool);
 
@@ -52,6 +65,9 @@ impl PermitPool {
     ) -> Self {
         Self {
             semaphore: FairSemaphore::new(permits),
+            cold_permits: Arc::new(Semaphore::new(
+                permits.clamp(1, 1 << 10) * COLD_PERMITS_FACTOR,
+            )),
             max_waiting,
             priority,
             metrics,
@@ -106,10 +122,19 @@ impl PermitPool {
         budget: &Arc<QueryBudget>,
         work: impl FnOnce() -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, QueryError> {
+        let permit = Arc::new(Mutex::new((Some(permit), None)));
+        let exchange = self.exchange_permit_on_cold_wait(Arc::downgrade(&permit), budget);
         let task = threads::spawn_compute_task_with_priority(self.priority, move || {
             let _permit = permit;
             work()
         });
+        let task = async {
+            tokio::select! {
+                biased;
+                joined = task => joined,
+                never = exchange => match never {},
+            }
+        };
         match tokio::time::timeout_at(deadline, task).await {
             Ok(Ok(result)) => result,
             Ok(Err(join_error)) => Err(match join_error.try_into_panic() {
@@ -125,6 +150,22 @@ impl PermitPool {
                 ))
             }
         }
+    }
+
+    async fn exchange_permit_on_cold_wait(
+        &self,
+        held: Weak<HeldPermit>,
+        budget: &QueryBudget,
+    ) -> Infallible {
+        while !budget.has_waited_for_cold_storage() {
+            tokio::time::sleep(COLD_CHECK_INTERVAL).await;
+        }
+        if let Ok(cold) = Arc::clone(&self.cold_permits).acquire_owned().await
+            && let Some(held) = held.upgrade()
+        {
+            *held.lock() = (None, Some(cold));
+        }
+        std::future::pending().await
     }
 
     /// Tries to run `work` on the caller's thread. Returns `None` if it turns out to be [too
@@ -262,6 +303,28 @@ mod tests {
         )
         .await;
         assert!(freed.is_ok());
+    }
+
+    #[tokio::test]
+    async fn query_that_waits_for_cold_storage_lets_another_one_run() {
+        let pool = new_permit_pool(1, 1);
+        let budget = QueryBudget::unlimited();
+        let acquire = || pool.acquire_permit(&TENANT, generous_deadline());
+        let permit = acquire().await.unwrap();
+        let (respond, response) = std::sync::mpsc::channel::<()>();
+        let inner = Arc::clone(&budget);
+        let work = move || {
+            inner.mark_waiting_for_cold_storage();
+            Ok(response.recv().is_ok())
+        };
+
+        let cold = pool.run_on_compute_thread(permit, generous_deadline(), &budget, work);
+        let local = async {
+            let _permit = acquire().await.unwrap();
+            respond.send(()).unwrap();
+        };
+        assert!(tokio::join!(cold, local).0.unwrap());
+        assert_eq!(pool.cold_permits.available_permits(), COLD_PERMITS_FACTOR);
     }
 
     #[tokio::test]

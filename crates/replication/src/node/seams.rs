@@ -23,6 +23,10 @@ impl ShardWriter for Replication {
 }
 
 impl ShardReader for Replication {
+    fn may_wait_for_cold_storage(&self) -> bool {
+        super::cold::is_enabled_on_any_member(&self.parts.context)
+    }
+
     fn shards_for_selector(
         &self,
         tenant: &TenantId,

@@ -49,6 +49,25 @@ pub struct RejectedSeries {
     pub reason: String,
 }
 
+/// How long a write waits for the samples of cold days, unless it cannot do without them.
+const COLD_FETCH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// Caches the cold samples with which `batch` is compared. Only imports and deltas depend on that.
+/// Any other write proceeds unchecked, because one old sample must not hold up a sender's live ones.
+async fn fetch_cold_blocks(handle: &ShardHandle, batch: &Arc<ShardBatch>) -> Result<(), Failure> {
+    let (shard, task_batch) = (Arc::clone(&handle.shard), Arc::clone(batch));
+    // The wait for the bucket must not take one of the few threads that apply entries.
+    let fetch = tokio::task::spawn_blocking(move || shard.fetch_cold_blocks_for_write(&task_batch));
+    if batch.ignores_window || batch.is_delta {
+        return fetch
+            .await
+            .map_err(|error| Failure::internal(error.to_string()))?;
+    }
+    // The client of the bucket logs and counts failures, and the planner counts unchecked samples.
+    drop(tokio::time::timeout(COLD_FETCH_TIMEOUT, fetch).await);
+    Ok(())
+}
+
 impl LocalShards {
     /// Runs admission control on `batch` and commits the series and metadata that pass it.
     pub(super) async fn admit_and_write_batch(
@@ -57,13 +76,8 @@ impl LocalShards {
         mut batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
         if handle.shard.may_write_to_cold_days(&batch) {
-            let (shard, batch) = (Arc::clone(&handle.shard), Arc::clone(&batch));
-            let fetch = move || shard.fetch_cold_blocks_for_write(&batch);
-            // The wait for the bucket must not take one of the few threads that apply entries.
-            let fetched = tokio::task::spawn_blocking(fetch).await;
-            fetched
-                .unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
-                .map_err(ShardWriteError::Failed)?;
+            let fetched = fetch_cold_blocks(handle, &batch).await;
+            fetched.map_err(ShardWriteError::Failed)?;
         }
 
         let has_new_series_or_metadata = !batch.metadata.is_empty()

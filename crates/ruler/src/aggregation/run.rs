@@ -72,15 +72,8 @@ impl AggregationStore for ClusterStore<'_> {
         let tenant = &self.group.group.tenant;
         Box::pin(async move {
             self.fail_if_stopped_or_taken_over().await?;
-            let _permit = shared
-                .eval_permits
-                .request_permit(tenant)
-                .wait_until_granted()
-                .await;
-            shared
-                .queries
-                .scan_series(tenant, selectors, range, visit)
-                .await
+            let scan = || shared.queries.scan_series(tenant, selectors, range, visit);
+            shared.run_with_eval_permit(tenant, scan).await
         })
     }
 

@@ -222,6 +222,10 @@ impl ruler::Queries for RuleQueries {
         Box::pin(self.evaluate_query_across_regions(tenant, expr, time, depends_on))
     }
 
+    fn may_wait_for_cold_storage(&self) -> bool {
+        self.frontend.may_wait_for_cold_storage()
+    }
+
     fn instant_queries<'a>(
         &'a self,
         tenant: &'a TenantId,
