@@ -109,11 +109,14 @@ impl Store for LibraryStore {
     }
 
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, String> {
-        none_if_not_found(
-            self.0
-                .get_range(&parse_object_key_as_path(key)?, range)
-                .await,
-        )
+        let path = parse_object_key_as_path(key)?;
+        let result = none_if_not_found(self.0.get_range(&path, range.clone()).await);
+        // The library has no distinct error for a range that begins after the end of the object.
+        if result.is_err() && (self.0.head(&path).await).is_ok_and(|meta| meta.size <= range.start)
+        {
+            return Ok(Some(Bytes::new()));
+        }
+        result
     }
 
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {

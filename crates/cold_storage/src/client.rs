@@ -4,7 +4,7 @@
 //! cold queries would wait for their timeouts during an outage, and hold the permits of all others.
 
 use std::fmt;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
 use bucket::{Destination, Store};
@@ -13,7 +13,9 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use model::Failure;
 use parking_lot::Mutex;
 use storage::DayFileHandle;
-use storage::cold::{ColdBucket, ColdError, ColdObject, ColdRead, ColdResponse, PART_BYTES};
+use storage::cold::{
+    ColdAccess, ColdBucket, ColdError, ColdObject, ColdRead, ColdResponse, PART_BYTES,
+};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -29,8 +31,11 @@ const MAX_RETRIES: u64 = 2;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The error codes of S3 and Azure for an object that is archived, or hidden from these credentials.
+const PERMANENT_ERRORS: [&str; 3] = ["InvalidObjectState", "BlobArchived", "AccessDenied"];
 
 pub(crate) struct BucketClient {
+    access: Weak<ColdAccess>,
     store: Arc<dyn Store>,
     name: String,
     runtime: Handle,
@@ -65,21 +70,26 @@ fn mebibytes(read: &ColdRead) -> u32 {
 }
 
 impl BucketClient {
+    /// Opens the bucket, and makes `access` read from it.
     pub(crate) fn open(
         mut destination: Destination,
+        access: &Arc<ColdAccess>,
         metrics: Metrics,
     ) -> Result<Arc<Self>, String> {
         destination.unfit_directory_reason().map_or(Ok(()), Err)?;
         destination.create_directory()?;
         destination.limit_retries(MAX_RETRIES);
-        Ok(Arc::new(Self {
+        let client = Arc::new(Self {
+            access: Arc::downgrade(access),
             store: destination.open()?,
             name: destination.to_string(),
             runtime: Handle::current(),
             read_permits: Arc::new(Semaphore::new(READ_PERMITS)),
             outage: Mutex::default(),
             metrics,
-        }))
+        });
+        access.set_bucket(Some(Arc::new(Reader(Arc::clone(&client)))));
+        Ok(client)
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -173,14 +183,26 @@ impl BucketClient {
         Ok(response?.map(|bytes| Bytes::from_owner(PermittedBytes(bytes, permits))))
     }
 
+    /// Reports the part `key` as bad if the bucket, which responds otherwise, rejects its reads.
+    async fn report_if_unreadable(&self, key: String) {
+        let range = Some(0..1);
+        let read = ColdRead { key, range };
+        if let Err(error) = self.send_read(&read).await
+            && let Some(code) = PERMANENT_ERRORS.iter().find(|code| error.contains(*code))
+            && let Some(access) = self.access.upgrade()
+        {
+            access.report_bad_part(&read.key, &format!("is unreadable ({code})"));
+        }
+    }
+
     /// Probes the marker instead of `failed_key`, so that one unreadable object does not
     /// keep all others from being read.
-    async fn probe_until_outage_ends(client: std::sync::Weak<Self>, failed_key: String) {
+    async fn probe_until_outage_ends(client: Weak<Self>, failed_key: String) {
         let key = crate::marker::marker_key_beside(&failed_key);
         while let Some(client) = client.upgrade() {
             if client.get_marker(&key).await.is_ok() {
                 *client.outage.lock() = None;
-                return;
+                return client.report_if_unreadable(failed_key).await;
             }
             drop(client);
             tokio::time::sleep(PROBE_INTERVAL).await;
@@ -189,7 +211,7 @@ impl BucketClient {
 }
 
 /// The blocking interface of the client, for `storage`.
-pub(crate) struct Reader(pub(crate) Arc<BucketClient>);
+struct Reader(Arc<BucketClient>);
 
 impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

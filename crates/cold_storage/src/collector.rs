@@ -17,11 +17,11 @@ use crate::client::BucketClient;
 use crate::{Activity, CHECK_INTERVAL, ColdStorage, marker, run_blocking, unavailable};
 
 const LEASE: &str = "cold-storage";
-const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(300);
 /// The number of rounds within `deletion_delay`, at least.
 const ROUNDS_PER_DELAY: u64 = 4;
 /// Restarts, moves and snapshots leave a survey incomplete, so only more of them in a row are a problem.
-const TOLERATED_INCOMPLETE_SURVEYS: u64 = 2;
+const TOLERATED_INCOMPLETE_SURVEYS: u64 = 5;
 
 struct SurveyResponder(Weak<ColdStorage>);
 
@@ -111,6 +111,11 @@ async fn survey(cold: &ColdStorage) -> Result<BTreeSet<u128>, Failure> {
     needed_hashes(&first, &second).ok_or_else(|| unavailable("replicas are moving"))
 }
 
+fn round_interval(delay_ms: i64) -> Duration {
+    Duration::from_millis(delay_ms.unsigned_abs() / ROUNDS_PER_DELAY)
+        .clamp(CHECK_INTERVAL, MAX_ROUND_INTERVAL)
+}
+
 /// Runs one round. Returns the reason if its survey was incomplete.
 async fn collect(
     cold: &ColdStorage,
@@ -122,15 +127,20 @@ async fn collect(
     if entries.is_empty() {
         return Ok(None);
     }
+    let now = cold.now_ms();
+    let earliest = marker::earliest_deletion_time(&catalog, round_interval(delay_ms), now).await?;
     marker::check_sole_ownership(&catalog, client).await?;
 
     let needed = match survey(cold).await {
         Ok(needed) => needed,
         Err(failure) => return Ok(Some(failure)),
     };
-    let now = cold.now_ms();
+    let (may_delete, now) = (now >= earliest, cold.now_ms());
     for Entry { object, state } in entries {
         let next = next_state(state, needed.contains(&object.file.hash), now, delay_ms);
+        if next == State::Deleting && !may_delete {
+            continue;
+        }
         if next != state
             && !catalog
                 .change_state(object, Some(state), Some(next))
@@ -179,8 +189,9 @@ pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
         };
 
         let delay_ms = settings.deletion_delay_ms;
-        let interval = Duration::from_millis(delay_ms.unsigned_abs() / ROUNDS_PER_DELAY);
-        if waited >= interval.min(MAX_ROUND_INTERVAL) {
+        // The first round follows the first upload at once, so that a copy of the cluster inherits
+        // the interval.
+        if waited >= round_interval(delay_ms) || marker::is_first_round_due(&cold.replication) {
             waited = Duration::ZERO;
             let failure = match collect(cold, &client, delay_ms).await {
                 Ok(Some(failure)) => {

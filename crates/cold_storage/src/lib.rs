@@ -91,16 +91,18 @@ enum Activity {
     Space,
     Collection,
     Verification,
+    Ownership,
 }
 
 impl Activity {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Configuration,
         Self::Bucket,
         Self::Moving,
         Self::Space,
         Self::Collection,
         Self::Verification,
+        Self::Ownership,
     ];
 
     fn as_label(self) -> &'static str {
@@ -111,6 +113,7 @@ impl Activity {
             Self::Space => "space",
             Self::Collection => "collection",
             Self::Verification => "verification",
+            Self::Ownership => "ownership",
         }
     }
 }
@@ -211,8 +214,8 @@ impl ColdStorage {
     /// Returns the objects of this node's cold files.
     fn cold_objects(&self) -> Vec<ColdObject> {
         let shards = self.replication.ready_shard_storage();
-        let with_cold_days = shards.iter().filter(|(shard, _)| shard.has_cold_days());
-        let files = with_cold_days.flat_map(|(shard, _)| shard.day_file_handles());
+        let with_cold_days = shards.iter().filter(|shard| shard.has_cold_days());
+        let files = with_cold_days.flat_map(|shard| shard.day_file_handles());
         files.filter_map(|file| file.cold_object()).collect()
     }
 
@@ -241,7 +244,12 @@ impl ColdStorage {
                 })
             }
         };
+        let problem = problem.or_else(|| {
+            let text = "it is enabled on other nodes but not on this one, for which retention-size deletes nothing either";
+            (self.replication.lacks_cold_storage_of_cluster()).then(|| text.to_owned())
+        });
         self.set_problem(Activity::Configuration, problem);
+        self.set_problem(Activity::Ownership, self.describe_foreign_objects(&objects));
         let client = self.client.lock().clone();
         self.set_problem(
             Activity::Bucket,
@@ -256,8 +264,21 @@ impl ColdStorage {
             cache_bytes: access.cache.used_bytes(),
             problems: self.problems.lock().values().cloned().collect(),
         };
-        let is_used = settings.is_some() || files > 0;
+        let is_used = settings.is_some() || !status.problems.is_empty();
         (self.replication).set_cold_storage_status(is_used.then_some(status));
+    }
+
+    /// After a recovery or on a snapshot, the cluster has a new id, and copies its objects.
+    fn describe_foreign_objects(&self, objects: &[ColdObject]) -> Option<String> {
+        let owner = self.replication.cold_storage_owner().ok()?;
+        let foreign = Vec::from_iter(objects.iter().filter(|object| object.owner != owner));
+        let (count, prefix) = (
+            foreign.len(),
+            ColdObject::key_prefix(foreign.first()?.owner),
+        );
+        Some(format!(
+            "{count} day files are still read from {prefix}, which belongs to an earlier cluster id; do not delete it"
+        ))
     }
 
     fn open_bucket_and_cache(&self, settings: &ColdSettings) -> Result<(), String> {
@@ -274,8 +295,7 @@ impl ColdStorage {
         let is_current = |(used, _): &(Vec<u8>, _)| *used == text;
         if !self.client.lock().as_ref().is_some_and(is_current) {
             let (destination, _) = (self.load_destination)(None, Some(file))?;
-            let client = BucketClient::open(destination, self.metrics.clone())?;
-            access.set_bucket(Some(Arc::new(client::Reader(Arc::clone(&client)))));
+            let client = BucketClient::open(destination, access, self.metrics.clone())?;
             *self.client.lock() = Some((text, client));
         }
         opened.map_err(|error| format!("failed to open the cache {}: {error}", dir.display()))

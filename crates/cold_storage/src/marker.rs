@@ -4,9 +4,13 @@
 //! writes a new random token to it in each round. A token that it did not write comes from another
 //! cluster with the same id, such as one that was started from copies of the disks. It then writes
 //! `conflict`, which keeps both from deleting anything. Several rounds pass between the release of an
-//! object and its deletion, so the original notices a copy before that can delete what it needs.
+//! object and its deletion, so the original notices a copy before that can delete what it needs. A copy
+//! with shorter rounds first waits for those of the original.
+
+use std::time::Duration;
 
 use model::Failure;
+use replication::Replication;
 use storage::cold::ColdObject;
 
 use crate::catalog::{Catalog, State, random_number};
@@ -15,8 +19,11 @@ use crate::unavailable;
 
 const MARKER: &str = "marker";
 const CONFLICT: &str = "conflict";
-/// The number of tokens that count as the cluster's own. A write may fail, or arrive late.
-const KEPT_TOKENS: usize = 16;
+/// The number of tokens that count as the cluster's own. A write may fail or arrive late, and the
+/// marker may be copied to another bucket.
+const KEPT_TOKENS: usize = 288;
+/// The number of its former rounds for which a cluster deletes nothing after shortening them.
+const HELD_ROUNDS: i64 = 3;
 
 /// Returns the key of the marker of the cluster that owns the part `key`.
 pub(crate) fn marker_key_beside(key: &str) -> String {
@@ -50,6 +57,44 @@ pub(crate) async fn read_or_create_marker(
 pub(crate) async fn create_marker(owner: u64, client: &BucketClient) -> Result<(), Failure> {
     let key = ColdObject::key_prefix(owner) + MARKER;
     client.put_marker(&key, String::new()).await
+}
+
+fn rounds_key(catalog: &Catalog) -> Vec<u8> {
+    format!("cold/{:016x}/rounds", catalog.owner).into_bytes()
+}
+
+/// Returns whether the cluster has objects, but has not recorded the interval of its rounds.
+pub(crate) fn is_first_round_due(replication: &Replication) -> bool {
+    Catalog::open(replication).is_ok_and(|catalog| {
+        matches!(catalog.store.get(&rounds_key(&catalog)), Ok(None))
+            && catalog.list().is_ok_and(|entries| !entries.is_empty())
+    })
+}
+
+/// Records the interval of the rounds, and returns the time before which nothing may be deleted.
+pub(crate) async fn earliest_deletion_time(
+    catalog: &Catalog,
+    interval: Duration,
+    now: i64,
+) -> Result<i64, Failure> {
+    let (key, interval_ms) = (rounds_key(catalog), interval.as_millis() as i64);
+    let stored = catalog.store.get(&key)?;
+    let recorded = stored.as_deref().map(serde_json::from_slice::<(i64, i64)>);
+    let recorded = (recorded.transpose()).map_err(|error| Failure::internal(error.to_string()))?;
+    let earliest = match recorded {
+        Some((former, earliest)) if former == interval_ms => return Ok(earliest),
+        Some((former, earliest)) if former > interval_ms => {
+            earliest.max(now + HELD_ROUNDS * former)
+        }
+        Some((_, earliest)) => earliest,
+        None => now,
+    };
+    let value = format!("[{interval_ms},{earliest}]").into_bytes();
+    let (expected, writes) = (vec![(key.clone(), stored)], vec![(key, Some(value))]);
+    match catalog.store.compare_and_set(expected, writes).await? {
+        true => Ok(earliest),
+        false => Err(unavailable("another node is collecting too")),
+    }
 }
 
 /// Renews the token, and fails unless this cluster alone uses its objects.

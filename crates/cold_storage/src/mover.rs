@@ -90,17 +90,23 @@ async fn move_files(
     catalog.add_restored_objects(&replication).await?;
     let room = run_blocking(move || replication.measure_disk_room()).await?;
 
-    let files = (shards.iter()).flat_map(|(shard, _)| {
+    let files = (shards.iter()).flat_map(|shard| {
         shard
             .day_file_handles()
             .into_iter()
             .map(move |file| (shard, file))
     });
     let files = Vec::from_iter(files);
+    let bad_parts = cold.replication.cold_access().bad_parts.lock().clone();
+    let has_bad_object = |file: &DayFileHandle| {
+        let object = file.cold_object().filter(|_| !bad_parts.is_empty());
+        object.is_some_and(|object| object.part_keys().any(|key| bad_parts.contains_key(&key)))
+    };
     let facts = files.iter().map(|(shard, file)| FileFacts {
         shard: shard.id().0,
         day: file.day(),
         bytes: file.whole_id().size,
+        has_bad_object: has_bad_object(file),
         is_cold: file.cold_object().is_some(),
         needs_download: (file.cold_object())
             .is_some_and(|object| object.owner != catalog.owner || shard.needs_whole_file(file)),
@@ -124,7 +130,8 @@ async fn move_files(
     );
 
     moves.retain(|(_, step)| matches!(step, Move::ToBucket | Move::ToDisk));
-    moves.sort_by_key(|(position, _)| files[*position].0.id());
+    // Downloads that are likely to fail come last, so that they do not hold up the others.
+    moves.sort_by_key(|(at, _)| (files[*at].0.id(), has_bad_object(&files[*at].1)));
     let by_shard = moves.chunk_by(|a, b| files[a.0].0.id() == files[b.0].0.id());
     // Only the planned files stay referenced, because a handle keeps a replaced file on disk.
     let work = Vec::from_iter(by_shard.map(|moves| {

@@ -20,6 +20,8 @@ pub(crate) struct FileFacts {
     pub(crate) is_cold: bool,
     /// Whether it is cold, and must be rewritten or uploaded as this cluster's own.
     pub(crate) needs_download: bool,
+    /// Whether its object was missing or corrupt at the last read.
+    pub(crate) has_bad_object: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +67,7 @@ pub(crate) fn plan_moves(
         let step = if !is_due(file) && fits_disk && fits_limit {
             Move::ToDisk
         } else if file.needs_download && fits_disk && *whole < MAX_WHOLE_FOR_REWRITES {
-            *whole += 1;
+            *whole += usize::from(!file.has_bad_object);
             Move::ToDisk
         } else if file.needs_download && fits_disk {
             Move::Queued
@@ -86,15 +88,16 @@ pub(crate) fn plan_moves(
 mod tests {
     use super::*;
 
-    /// Plans for files of 100 bytes, one per day: `w` is whole, `c` cold, and `r` cold with a rewrite
-    /// due. Returns `^` for an upload, `v` for a download, `!` for a lack of space and `q` if queued.
+    /// Plans for files of 100 bytes, one per day: `w` is whole, `c` cold, `r` cold with a rewrite due,
+    /// and `b` the same with a bad object. Returns `^` for an upload, `v` for a download, `!` for a lack of space and `q` if queued.
     fn plan(days: &str, first_local_day: Option<i64>, limit: Option<u64>, usable: u64) -> String {
         let files = (0..).zip(days.chars()).map(|(day, kind)| FileFacts {
             shard: 1,
             day,
             bytes: 100,
             is_cold: kind != 'w',
-            needs_download: kind == 'r',
+            needs_download: "rb".contains(kind),
+            has_bad_object: kind == 'b',
         });
         let used = 100 * days.matches('w').count() as u64;
         let room = DiskRoom {
@@ -132,5 +135,6 @@ mod tests {
     fn few_files_are_downloaded_for_rewrites_at_a_time() {
         assert_eq!(plan("wrrrrrc", Some(9), Some(100), 10_000), "^qqvvv.");
         assert_eq!(plan("r", Some(9), None, 200), "!");
+        assert_eq!(plan("rbbbb", Some(9), None, 10_000), "vvvvv");
     }
 }

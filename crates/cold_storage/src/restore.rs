@@ -10,7 +10,7 @@ use replication::RestoreIds;
 use storage::cold::{ColdAccess, ColdError, ColdObject};
 use storage::{FileId, IncomingState};
 
-use crate::client::{BucketClient, Reader, to_failure};
+use crate::client::{BucketClient, to_failure};
 use crate::metrics::Metrics;
 use crate::{first_local_day, marker, run_blocking};
 
@@ -31,9 +31,8 @@ impl ColdRestore {
     /// Opens the bucket for the days that ended at least `after_ms` before `now_ms`. Sends no
     /// request. Must be called in a Tokio runtime.
     pub fn open(destination: Destination, now_ms: i64, after_ms: i64) -> Result<Self, String> {
-        let client = BucketClient::open(destination, Metrics::default())?;
         let access = Arc::new(ColdAccess::default());
-        access.set_bucket(Some(Arc::new(Reader(Arc::clone(&client)))));
+        let client = BucketClient::open(destination, &access, Metrics::default())?;
         Ok(Self {
             client,
             access,

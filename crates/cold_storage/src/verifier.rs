@@ -1,6 +1,6 @@
 //! Finds missing and corrupt objects before a query needs them, and reports those that any read found.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -27,31 +27,49 @@ pub(crate) fn describe_bad_parts(cold: &ColdStorage, objects: &[ColdObject]) -> 
     })
 }
 
-/// Probes the objects of the shards that this node leads, each once a week, and reads the bad ones
-/// hourly, so that their alert lasts until they are repaired.
+/// Probes each object of this node once a week. All replicas do so, which covers their restarts.
 pub(crate) async fn verify_objects_periodically(cold: &ColdStorage) -> Infallible {
+    let current_hour = || cold.now_ms().unsigned_abs() / HOUR.as_millis() as u64;
+    let mut next_hour = current_hour();
+    let mut failed = HashSet::new();
     loop {
         tokio::time::sleep(HOUR).await;
-        let hour = cold.now_ms().unsigned_abs() / HOUR.as_millis() as u64 % PROBE_HOURS;
-        let bad_parts = cold.replication.cold_access().bad_parts.lock().clone();
-        let mut due = Vec::new();
-        for (shard, leads) in cold.replication.ready_shard_storage() {
-            due.extend(shard.day_file_handles().into_iter().filter_map(|file| {
-                let object = file.cold_object()?;
-                let is_bad = object.part_keys().any(|key| bad_parts.contains_key(&key));
-                let is_due = is_bad || leads && object.nonce % PROBE_HOURS == hour;
-                is_due.then_some((file, object, is_bad))
-            }));
-        }
+        let hours = next_hour..current_hour() + 1;
+        next_hour = hours.end;
+        let slots = BTreeSet::from_iter(hours.take(PROBE_HOURS as usize).map(|h| h % PROBE_HOURS));
+        let is_due = |object: &ColdObject| {
+            slots.contains(&(object.nonce % PROBE_HOURS)) || failed.contains(object)
+        };
+        failed = verify_objects(cold, is_due).await;
+    }
+}
 
-        for (file, object, is_bad) in due {
-            let verify = move || match is_bad {
-                true => file.verify_object(&object).map_err(to_failure),
-                false => file.probe_object(&object).map_err(to_failure),
-            };
-            if let Err(failure) = run_blocking(verify).await.flatten() {
-                tracing::warn!(error = %failure, "failed to verify an object of cold storage");
-            }
+/// Probes the due objects, and reads the bad ones, so that their alert lasts until they are repaired.
+/// Returns those that failed.
+async fn verify_objects(
+    cold: &ColdStorage,
+    is_due: impl Fn(&ColdObject) -> bool,
+) -> HashSet<ColdObject> {
+    let bad_parts = cold.replication.cold_access().bad_parts.lock().clone();
+    let mut due = Vec::new();
+    for shard in cold.replication.ready_shard_storage() {
+        due.extend(shard.day_file_handles().into_iter().filter_map(|file| {
+            let object = file.cold_object()?;
+            let is_bad = object.part_keys().any(|key| bad_parts.contains_key(&key));
+            (is_bad || is_due(&object)).then_some((file, object, is_bad))
+        }));
+    }
+
+    let mut failed = HashSet::new();
+    for (file, object, is_bad) in due {
+        let verify = move || match is_bad {
+            true => file.verify_object(&object).map_err(to_failure),
+            false => file.probe_object(&object).map_err(to_failure),
+        };
+        if let Err(failure) = run_blocking(verify).await.flatten() {
+            tracing::warn!(error = %failure, "failed to verify an object of cold storage");
+            failed.insert(object);
         }
     }
+    failed
 }

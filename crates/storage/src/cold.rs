@@ -41,7 +41,6 @@ pub(crate) const CELL_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 8 << 20 };
 pub const PART_BYTES: u64 = 2 * CELL_BYTES;
 /// How often a query that waits for the bucket checks whether it was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Identifies the copy of a day file in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -168,8 +167,7 @@ impl ColdError {
         if last != first {
             days = format!("{days} to {}", format_day_as_date(last));
         }
-        let message = format!("shard {shard}: failed to read {days} from cold storage: {self}");
-        Failure::unavailable(message, RETRY_AFTER)
+        Failure::cold_storage(shard, &days, &self)
     }
 }
 
@@ -193,6 +191,15 @@ impl ColdAccess {
         *self.bucket.write() = bucket;
     }
 
+    /// Logs, counts and remembers that the part `key` is missing, corrupt or unreadable for good.
+    pub fn report_bad_part(&self, key: &str, problem: &str) {
+        tracing::error!(key, problem, "failed to read from cold storage");
+        self.bad_objects.inc();
+        self.bad_parts
+            .lock()
+            .insert(key.to_owned(), problem.to_owned());
+    }
+
     /// Sends `reads`, and passes each response with its position to `receive`, which returns a
     /// [`ColdError::BadObject`] if the bytes are wrong. Blocks, and stops at the first error.
     pub(crate) fn read_from_bucket(
@@ -209,6 +216,7 @@ impl ColdAccess {
         let bucket =
             bucket.ok_or_else(|| unavailable("this node has no valid isobar.cold_storage"))?;
 
+        budget.inspect(|budget| budget.mark_waiting_for_cold_storage());
         let responses = bucket.start_reads(reads.to_vec());
         let mut remaining = reads.len();
         while remaining > 0 {
@@ -228,10 +236,8 @@ impl ColdAccess {
                     problem: "is missing".to_owned(),
                 }),
             };
-            if let Err(error @ ColdError::BadObject { key, problem }) = &received {
-                tracing::error!(%error, "failed to read from cold storage");
-                self.bad_objects.inc();
-                self.bad_parts.lock().insert(key.clone(), problem.clone());
+            if let Err(ColdError::BadObject { key, problem }) = &received {
+                self.report_bad_part(key, problem);
             }
             received?;
             self.bad_parts.lock().remove(&reads[position].key);

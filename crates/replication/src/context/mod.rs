@@ -145,6 +145,7 @@ impl Context {
         let mut published_settings =
             build_node_config_for_member_record(&config, config.settings.clone());
         published_settings.extend(retention_rules_fingerprint_setting(&config.retention_rules));
+        published_settings.extend(crate::node::cold::published_entry(config.uses_cold_storage));
         #[cfg(test)]
         let published_settings = if config.is_previous_version {
             config.settings.clone()

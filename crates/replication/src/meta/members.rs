@@ -40,6 +40,8 @@ const FORMAT_KEY: &str = "format";
 /// The key in a node's published configuration for the fingerprint of its retention rules, if it
 /// has any.
 const RETENTION_RULES_KEY: &str = "retention-rules";
+/// The key in a node's published configuration that is present while it moves days to cold storage.
+pub(crate) const COLD_STORAGE_KEY: &str = "cold-storage";
 
 /// Returns the entry that publishes retention rules in a node's configuration, or `None` without
 /// rules.

@@ -18,6 +18,7 @@ use crate::ReplicationError;
 use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::size_limit::estimate_day_sizes;
+use crate::meta::members::COLD_STORAGE_KEY;
 use crate::shard::LocalShards;
 
 /// The file in which a snapshot lists its cold objects while it is being created.
@@ -73,10 +74,22 @@ pub struct ColdUsage {
     pub installs: u64,
 }
 
-/// Returns whether this node frees space by moving days to cold storage, and so deletes nothing for
-/// `retention-size`. Deleting a cold day would free almost nothing.
+/// Returns the entry that announces cold storage in a node's published configuration.
+pub(crate) fn published_entry(is_enabled: bool) -> Option<(String, String)> {
+    is_enabled.then(|| (COLD_STORAGE_KEY.to_owned(), "true".to_owned()))
+}
+
+pub(super) fn is_enabled_on_any_member(context: &Context) -> bool {
+    let cluster = context.cluster.load();
+    let mut members = cluster.iter().flat_map(|cluster| cluster.members.values());
+    members.any(|member| member.node_config.contains_key(COLD_STORAGE_KEY))
+}
+
+/// Returns whether this node deletes nothing for `retention-size`, because days move to cold storage
+/// instead. A deletion applies to the whole cluster, so one member with cold storage is enough.
 pub(crate) fn is_size_limit_left_to_cold_storage(local: &LocalShards) -> bool {
     local.context.cold.is_enabled()
+        || is_enabled_on_any_member(&local.context)
         || (local.ready_shards().iter()).any(|(_, handle)| handle.shard.has_cold_days())
 }
 
@@ -167,7 +180,26 @@ impl Replication {
 
     /// Records whether this node moves days to cold storage.
     pub fn set_cold_storage_enabled(&self, is_enabled: bool) {
-        (self.parts.context.cold.is_enabled).store(is_enabled, Ordering::Relaxed);
+        let context = &self.parts.context;
+        if context.cold.is_enabled.swap(is_enabled, Ordering::Relaxed) != is_enabled {
+            let mut published = context.published_settings.lock();
+            published.remove(COLD_STORAGE_KEY);
+            published.extend(published_entry(is_enabled));
+            drop(published);
+            self.parts.membership.trigger_member_record_update();
+        }
+    }
+
+    /// Returns whether this is a storage node without cold storage, although another member has it.
+    pub fn lacks_cold_storage_of_cluster(&self) -> bool {
+        let context = &self.parts.context;
+        let cluster = context.cluster.load();
+        let mut members = cluster.iter().flat_map(|cluster| &cluster.members);
+        context.config.is_storage_node
+            && !context.cold.is_enabled()
+            && members.any(|(node, member)| {
+                *node != context.node && member.node_config.contains_key(COLD_STORAGE_KEY)
+            })
     }
 
     /// Sets the problems of cold storage that the status shows.
@@ -209,17 +241,10 @@ impl Replication {
         Ok(std::fs::remove_file(path).map_err(failed)?)
     }
 
-    /// Returns the storage of this node's ready replicas, each with whether it is the leader.
-    pub fn ready_shard_storage(&self) -> Vec<(Arc<Shard>, bool)> {
+    /// Returns the storage of this node's ready replicas.
+    pub fn ready_shard_storage(&self) -> Vec<Arc<Shard>> {
         let ready = self.parts.local.ready_shards().into_iter();
-        ready
-            .map(|(_, handle)| {
-                (
-                    Arc::clone(&handle.shard),
-                    handle.group.leader_term().is_some(),
-                )
-            })
-            .collect()
+        ready.map(|(_, handle)| Arc::clone(&handle.shard)).collect()
     }
 
     /// Returns the ids and names of the members that store data.

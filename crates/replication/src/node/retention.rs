@@ -29,6 +29,9 @@ impl Replication {
         let mut requested =
             build_node_config_for_member_record(&self.parts.context.config, requested);
         requested.extend(retention_rules_fingerprint_setting(&retention_rules));
+        requested.extend(super::cold::published_entry(
+            self.parts.context.cold.is_enabled(),
+        ));
         *self.parts.context.retention_rules.lock() = retention_rules;
         let mut current = self.parts.context.published_settings.lock();
         if *current != requested {

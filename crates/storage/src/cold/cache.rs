@@ -185,7 +185,9 @@ impl RangeCache {
         let name = file_name(key, end);
         let mut options = File::options();
         let file = options.create(true).truncate(false).write(true);
-        if let Err(error) = (file.open(dir.join(&name))).and_then(|f| f.write_all_at(bytes, 0)) {
+        // An operator may have removed the directory to free space.
+        let opened = fs::create_dir_all(dir).and_then(|()| file.open(dir.join(&name)));
+        if let Err(error) = opened.and_then(|f| f.write_all_at(bytes, 0)) {
             tracing::warn!(%error, "failed to write to the cold cache");
             return self.remove_files([name]);
         }

@@ -25,7 +25,7 @@ impl Shard {
         request: &SelectRequest,
         limit: usize,
     ) -> Result<Vec<Labels>, Failure> {
-        let _selection = self.selection_lock.read();
+        let selection = self.selection_lock.read();
         let mut selected = self.select_series(request, None, &Projection::default())?;
         let label_bytes: u64 = selected
             .iter()
@@ -43,6 +43,8 @@ impl Shard {
                 .filter(|series| !series.has_samples_for_certain)
                 .flat_map(SelectedSeries::all_sample_locations);
             let mut samples = self.sample_reader(unconfirmed.copied(), request, charge)?;
+            // The reads may wait for cold storage.
+            drop(selection);
             let mut kept = Vec::with_capacity(selected.len());
             for series in selected {
                 if limit != 0 && kept.len() == limit {

@@ -296,6 +296,18 @@ fn a_rewritten_cold_day_equals_that_of_a_replica_without_cold_storage() {
 }
 
 #[test]
+fn a_write_that_cannot_be_compared_with_a_cold_day_keeps_its_samples() {
+    let (mut cold, _) = ColdNode::with_cold_days(1);
+    let mut local = node_with_day_files(1, STEP_MS);
+    change_first_day(|batch| cold.node.write_batch(batch));
+    change_first_day(|batch| local.write_batch(batch));
+    assert!(cold.requests() == 0 && cold.node.shard.files.cold.unchecked_samples.get() > 0);
+    assert_eq!(read_all_samples(&cold.node), read_all_samples(&local));
+    cold.settle().unwrap();
+    assert_eq!(read_all_samples(&cold.node), read_all_samples(&local));
+}
+
+#[test]
 fn deleting_all_series_of_a_day_gives_up_its_lost_object() {
     let (mut cold, mut expected) = ColdNode::with_cold_days(2);
     cold.bucket.parts.lock().pop_first();
