@@ -223,6 +223,28 @@ fn backups_of_earlier_versions_restore() -> Result<()> {
 }
 
 #[test]
+fn cold_days_of_data_format_4_are_read_from_their_bucket() -> Result<()> {
+    let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored");
+    let dir = tempfile::tempdir()?;
+    unpack_data_dir_archive(&stored.join("format-4"), "cold", dir.path())?;
+    let bucket = dir.path().join("bucket");
+    let bucket = serde_json::json!({"type": "FILESYSTEM", "config": {"directory": bucket}});
+    std::fs::write(dir.path().join("bucket.yml"), bucket.to_string())?;
+    let config = dir.path().join("config.yml");
+    let section = "isobar: {cold_storage: {objstore_config_file: bucket.yml, after: 1d}}";
+    std::fs::write(&config, section)?;
+
+    let config = format!("--config.file={}", config.display());
+    let node = Node::start(&dir.path().join("data"), &[&config, FLAGS[1]])?;
+    check_queries_match_recorded_results(&node, &stored.join("7f01253.json"))?;
+    let (_, metrics) = node.http_get("/metrics")?;
+    let reads = "isobar_cold_storage_requests_total{operation=\"get\"} ";
+    let reads = metrics.lines().find_map(|line| line.strip_prefix(reads));
+    ensure!(reads.is_some_and(|reads| reads != "0"), "no day was cold");
+    Ok(())
+}
+
+#[test]
 fn cluster_data_directories_of_earlier_versions_open_without_loss() -> Result<()> {
     for results in recorded_query_result_files_of_all_versions()? {
         let dir = tempfile::tempdir()?;

@@ -37,7 +37,7 @@ fn an_error_and_a_crash_at_each_kind_of_request_lose_nothing_and_leave_no_object
     node.stop()?;
 
     // A move writes the marker, uploads the file, reads it back, and probes it before the swap.
-    node.configure_cold_storage("after: 1d")?;
+    node.configure_cold_storage(ON)?;
     for operation in [
         Operation::WriteMarker,
         Operation::Upload,
@@ -46,7 +46,6 @@ fn an_error_and_a_crash_at_each_kind_of_request_lose_nothing_and_leave_no_object
     ] {
         fail_and_crash_at(&mut node, &bucket, operation, "moving")?;
     }
-    node.configure_cold_storage(ON)?;
     node.start(&["a"])?;
     node.wait_for_cold_files(FILES)?;
     node.wait_until("each file has one object", |_| {

@@ -58,8 +58,14 @@ fn days_move_to_s3_outlast_an_outage_and_come_back_with_identical_results() -> R
 }
 
 impl Scenario {
-    fn requests(&self) -> i64 {
-        i64::MAX - self.s3.requests_left.load(Ordering::SeqCst)
+    /// Returns the number of requests for day files since the nodes started.
+    fn requests(&self) -> Result<i64> {
+        let mut requests = 0.0;
+        for node in self.cluster.nodes.values() {
+            requests += cold_metric(node, "requests_total{operation=\"get\"}")?;
+            requests += cold_metric(node, "requests_total{operation=\"put\"}")?;
+        }
+        Ok(requests as i64)
     }
 
     /// Returns the path of a query that reads the gauges of the `nth` day.
@@ -76,7 +82,8 @@ impl Scenario {
 
         // The boundary is at noon of the last day, so that midnight does not move it.
         let after = SystemClock::new().now_ms() - self.history.start - 5 * DAY_MS / 2;
-        (self.cluster).configure_cold_storage(&format!("after: {}s", after / 1000))?;
+        (self.cluster)
+            .configure_cold_storage(&format!("after: {}s, deletion_delay: 1s", after / 1000))?;
         (self.cluster)
             .wait_on_all_nodes("the days cannot move", |node| has_problem(node, "moving"))?;
         let status = run_cluster_command(self.cluster.node(), &["status"])?;
@@ -84,7 +91,7 @@ impl Scenario {
         for name in ["a", "b", "c"] {
             ensure!(self.cluster.data_format(name)? == 3, "{name}");
         }
-        ensure!(self.requests() == 0);
+        ensure!(self.s3.requests_left.load(Ordering::SeqCst) == i64::MAX);
 
         self.cluster.take_node("c")?.stop()?;
         self.cluster.start(&["c"])?;
@@ -99,28 +106,26 @@ impl Scenario {
     }
 
     fn count_requests_of_queries(&mut self) -> Result<()> {
-        self.cluster.stop()?;
-        let before = self.requests();
-        self.cluster.start(&["a", "b", "c"])?;
+        self.cluster.restart()?;
         self.cluster.wait_for_cold_files(OLDER_FILES)?;
-        ensure!(self.requests() == before, "requests at startup");
+        ensure!(self.requests()? == 0, "requests at startup");
 
         let node = self.cluster.node();
         let start = self.history.start / 1000;
         let days = format!("start={start}&end={}.999", start + 2 * 86_400 - 1);
         let values = node.get_api_data(&format!("/api/v1/label/instance/values?{days}"))?;
         ensure!(values.as_array().map(Vec::len) == Some(6), "{values}");
-        ensure!(self.requests() == before, "requests for label values");
+        ensure!(self.requests()? == 0, "requests for label values");
 
         let statistics = |node: &Node, day| {
             let mut data = node.get_api_data(&self.day_query(day))?;
             ensure!(data["result"].get(0).is_some(), "{data}");
             anyhow::Ok(data["stats"]["isobar"]["coldStorage"].take())
         };
-        ensure!(statistics(node, 2)?.is_null() && self.requests() == before);
+        ensure!(statistics(node, 2)?.is_null() && self.requests()? == 0);
         let cold = statistics(node, 0)?;
         let requests = cold["requests"].as_i64().context("no statistics")?;
-        ensure!(requests == self.requests() - before, "{cold}");
+        ensure!(requests == self.requests()?, "{cold}");
         ensure!(requests <= 4, "two for each shard at most: {cold}");
         let mut bytes = 0.0;
         for node in self.cluster.nodes.values() {
@@ -129,9 +134,9 @@ impl Scenario {
         ensure!(cold["bytes"].as_f64() == Some(bytes), "{cold}: {bytes}");
 
         self.cluster.verify_results(&self.history, &self.expected)?;
-        let before = self.requests();
+        let before = self.requests()?;
         self.cluster.verify_results(&self.history, &self.expected)?;
-        ensure!(self.requests() == before, "requests for cached queries");
+        ensure!(self.requests()? == before, "requests for cached queries");
         Ok(())
     }
 
@@ -141,7 +146,7 @@ impl Scenario {
         self.cluster.stop()?;
         self.s3.requests_left.store(0, Ordering::SeqCst);
         self.cluster.write_rules(RULES)?;
-        self.cluster.configure_cold_storage("after: 1d")?;
+        self.cluster.configure_cold_storage(ON)?;
         self.cluster.start(&["a", "b", "c"])?;
 
         let node = self.cluster.node();

@@ -10,3 +10,4 @@ mod mock;
 mod objects;
 mod ownership;
 mod providers;
+mod repair;
