@@ -50,8 +50,8 @@ lint_scripts() {
 lint_web_ui() {
     local tools typed status=0
     command -v node >/dev/null || { skip lint "Node.js is not installed"; return; }
-    if grep -n '"resolved":' scripts/lint/package-lock.json; then
-        echo "scripts/lint/package-lock.json must not name a registry"
+    if grep -n '"resolved":' scripts/{lint,azurite}/package-lock.json; then
+        echo "a package-lock.json must not name a registry"
         return 1
     fi
     tools=$(scripts/node-tools.sh) || { skip lint "failed to install ESLint, TypeScript and Prettier"; return; }
