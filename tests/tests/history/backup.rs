@@ -248,8 +248,8 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
         "no complete backup called none",
     )?;
 
-    for kind in ["days", "records"] {
-        let object = std::fs::read_dir(dir.path().join("backups/groups/2").join(kind))?
+    for kind in ["2/days", "3/records"] {
+        let object = std::fs::read_dir(dir.path().join("backups/groups").join(kind))?
             .next()
             .context("an object")??;
         let bytes = std::fs::read(object.path())?;

@@ -823,10 +823,10 @@ mod tests {
             );
         }
 
-        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 4")).unwrap();
+        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 5")).unwrap();
         assert!(
             open_data_dir_expecting_error(temp.path(), None)
-                .contains("has format 4, this binary reads up to 3")
+                .contains("has format 5, this binary reads up to 4")
         );
 
         std::fs::remove_file(&path).unwrap();

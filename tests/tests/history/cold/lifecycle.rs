@@ -86,8 +86,10 @@ impl Scenario {
             .configure_cold_storage(&format!("after: {}s, deletion_delay: 1s", after / 1000))?;
         (self.cluster)
             .wait_on_all_nodes("the days cannot move", |node| has_problem(node, "moving"))?;
-        let status = run_cluster_command(self.cluster.node(), &["status"])?;
-        ensure!(status.contains("--storage.format"), "{status}");
+        self.cluster
+            .wait_until("the status has the reason", |node| {
+                Ok(run_cluster_command(node, &["status"])?.contains("--storage.format"))
+            })?;
         for name in ["a", "b", "c"] {
             ensure!(self.cluster.data_format(name)? == 3, "{name}");
         }
