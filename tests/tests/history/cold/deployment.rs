@@ -168,6 +168,9 @@ impl Deployment {
     /// Stops the running nodes, empties their caches, and returns their names.
     pub(super) fn stop(&mut self) -> Result<Vec<&'static str>> {
         let names = Vec::from_iter(self.nodes.keys().copied());
+        // A query makes each replica apply its log. One that applied old samples only after the
+        // restart would wait ten minutes for further ones before it seals their days.
+        (self.nodes.values()).try_for_each(|node| node.query_value("none", None).map(drop))?;
         (self.nodes.values()).try_for_each(|node| node.send_signal("TERM"))?;
         for (name, mut node) in std::mem::take(&mut self.nodes) {
             let (status, log) = node.wait_for_exit()?;
