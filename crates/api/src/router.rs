@@ -36,8 +36,8 @@ use alerting::{add_alerting_routes, add_alertmanager_routes};
 use parameters::{
     BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, FEDERATE, ID, INSTANT,
     LABEL_NAMES, LABEL_VALUES, LIMIT, METADATA, MOVE, NO_PARAMETERS, NODE, OWN_REGION_ONLY, POOL,
-    PROFILE, RANGE, REBALANCE, RECOVER, RELABEL, RULES, SEARCH, SEARCH_VALUES, SERIES, SETTINGS,
-    SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER,
+    PROFILE, RANGE, REBALANCE, RECOVER, RELABEL, RELEASE_SNAPSHOT, RULES, SEARCH, SEARCH_VALUES,
+    SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER,
 };
 
 /// Builds the router of the whole HTTP interface. Must be called inside a Tokio runtime.
@@ -727,6 +727,14 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             ResponseMedia::Json,
             "Allows an empty node with the same name to replace a lost node (--web.enable-admin-api)",
             post(cluster::replace_node),
+        )
+        .add_route(
+            "/api/v1/cluster/release_snapshot",
+            POST,
+            RELEASE_SNAPSHOT,
+            ResponseMedia::Json,
+            "Stops keeping objects in cold storage for a discarded snapshot (--web.enable-admin-api)",
+            post(cluster::release_snapshot),
         )
 }
 

@@ -150,6 +150,14 @@ enum ClusterSubcommand {
         /// Name or ID of the node.
         node: String,
     },
+    /// Stop keeping objects in cold storage for a snapshot that is no longer needed. Its cold days
+    /// may become unreadable.
+    ReleaseSnapshot {
+        #[command(flatten)]
+        at: ServerFlags,
+        /// Name of the snapshot, as `isobar cluster status` lists it.
+        name: String,
+    },
     /// Recover from the permanent loss of nodes. With --lost, the running cluster continues from
     /// its surviving replicas; without it, a stopped node becomes a single-node cluster. Data that
     /// only the other nodes had is lost.
@@ -368,6 +376,13 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             .await?;
             Ok(format!(
                 "{node} is considered lost: a node that joins with an empty data directory and --node.name={node} replaces it\n"
+            ))
+        }
+        ClusterSubcommand::ReleaseSnapshot { at: server, name } => {
+            let form = format!("name={}", percent_encode(name));
+            request_api_data(server, &Method::POST, "cluster/release_snapshot", &form).await?;
+            Ok(format!(
+                "cold storage no longer keeps objects for the snapshot {name}\n"
             ))
         }
         ClusterSubcommand::Recover {

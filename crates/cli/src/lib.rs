@@ -48,7 +48,8 @@ isobar query instant SERVER EXPR   evaluate an expression (also: range, series, 
 isobar query compare OLD NEW FILE  compare the results of rule files or dashboards on two servers
 isobar alert query                 show alerts (also: silence, routes, add, log, check-config; amtool's arguments)
 isobar cluster status              show nodes, shards, leaders and lag (also: targets, settings, transfer-leader, move,
-                                   drain, undrain, rebalance, maintenance, replace, remove, recover, create-secret)
+                                   drain, undrain, rebalance, maintenance, replace, remove, recover, create-secret,
+                                   release-snapshot)
 isobar federation status           show the regions that a node queries, and their availability
 isobar check config FILE...        check configuration files (also: web-config, rules, slos, metrics, healthy, ready)
 isobar test rules FILE...          run unit tests of rules

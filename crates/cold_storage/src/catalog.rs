@@ -7,6 +7,7 @@
 //! | `cold/OWNER/files/SHARD/DAY/HASH` | an [`Entry`] as JSON |
 //! | `cold/OWNER/tokens` | the latest contents of the marker; see `marker` |
 //! | `cold/OWNER/rounds` | the interval of the collector, and the earliest time of a deletion, in ms as a JSON array |
+//! | `cold/OWNER/snapshots/NAME` | the hashes of a snapshot's files, which `replication` writes |
 //!
 //! A restored cluster inherits the entries of another owner, and ignores them.
 

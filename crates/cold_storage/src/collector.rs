@@ -129,9 +129,12 @@ async fn collect(
     }
     let now = cold.now_ms();
     let earliest = marker::earliest_deletion_time(&catalog, round_interval(delay_ms), now).await?;
-    marker::check_sole_ownership(&catalog, client).await?;
+    marker::renew_token(&catalog, client).await?;
 
-    let needed = match survey(cold).await {
+    // A node that has yet to write `conflict` does not complete the survey, so this order misses none.
+    let surveyed = survey(cold).await;
+    marker::check_sole_ownership(&catalog, client).await?;
+    let needed = match surveyed {
         Ok(needed) => needed,
         Err(failure) => return Ok(Some(failure)),
     };

@@ -5,7 +5,8 @@
 //! cluster with the same id, such as one that was started from copies of the disks. It then writes
 //! `conflict`, which keeps both from deleting anything. Several rounds pass between the release of an
 //! object and its deletion, so the original notices a copy before that can delete what it needs. A copy
-//! with shorter rounds first waits for those of the original.
+//! with shorter rounds first waits for those of the original. A stopped original writes no token, so
+//! a cluster whose data directories are copies writes `conflict` at once.
 
 use std::time::Duration;
 
@@ -97,11 +98,30 @@ pub(crate) async fn earliest_deletion_time(
     }
 }
 
-/// Renews the token, and fails unless this cluster alone uses its objects.
-pub(crate) async fn check_sole_ownership(
+/// Writes `conflict` if this cluster was started from copies of the directories of one with objects.
+pub(crate) async fn record_copy_of_cluster(
+    replication: &Replication,
     catalog: &Catalog,
     client: &BucketClient,
 ) -> Result<(), Failure> {
+    if !replication.is_copy_of_cluster()? {
+        return Ok(());
+    }
+    if !catalog.list()?.is_empty() {
+        read_or_create_marker(catalog, client).await?;
+        write_conflict(catalog, client).await?;
+    }
+    replication.forget_copy_of_cluster()
+}
+
+async fn write_conflict(catalog: &Catalog, client: &BucketClient) -> Result<(), Failure> {
+    let key = ColdObject::key_prefix(catalog.owner) + CONFLICT;
+    let text = "A copy of the cluster with this id has used this prefix. Nothing is deleted while this object exists.\n";
+    client.put_marker(&key, text.to_owned()).await
+}
+
+/// Writes a new token to the marker, and `conflict` if the former one is not this cluster's.
+pub(crate) async fn renew_token(catalog: &Catalog, client: &BucketClient) -> Result<(), Failure> {
     let prefix = ColdObject::key_prefix(catalog.owner);
     let tokens_key = format!("cold/{:016x}/tokens", catalog.owner).into_bytes();
     let found = read_or_create_marker(catalog, client).await?;
@@ -128,18 +148,22 @@ pub(crate) async fn check_sole_ownership(
         return Err(unavailable("another node is collecting too"));
     }
 
-    let conflict = format!("{prefix}{CONFLICT}");
     if !is_own {
-        let text = "Two clusters with the same id have used this prefix. Neither deletes anything while this object exists.\n";
-        client.put_marker(&conflict, text.to_owned()).await?;
+        write_conflict(catalog, client).await?;
     }
-    client
-        .put_marker(&format!("{prefix}{MARKER}"), token)
-        .await?;
+    client.put_marker(&(prefix + MARKER), token).await
+}
+
+/// Fails while `conflict` exists.
+pub(crate) async fn check_sole_ownership(
+    catalog: &Catalog,
+    client: &BucketClient,
+) -> Result<(), Failure> {
+    let conflict = ColdObject::key_prefix(catalog.owner) + CONFLICT;
     match client.get_marker(&conflict).await? {
         None => Ok(()),
         Some(_) => Err(unavailable(format!(
-            "a copy of this cluster has used {}, so nothing is deleted there; once only one of them runs, delete {conflict}",
+            "a copy of this cluster has used {}, so nothing is deleted there; once the original or the copy is discarded for good, delete {conflict}",
             client.name()
         ))),
     }

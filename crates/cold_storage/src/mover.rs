@@ -83,10 +83,14 @@ async fn move_files(
     let replication = Arc::clone(&cold.replication);
     // A node that has just started is not in the cluster yet, which is no problem of cold storage.
     let shards = replication.ready_shard_storage();
-    if shards.is_empty() || !replication.is_caught_up() {
+    if !replication.is_caught_up() {
         return Ok(0);
     }
     let catalog = Catalog::open(&replication)?;
+    marker::record_copy_of_cluster(&replication, &catalog, client).await?;
+    if shards.is_empty() {
+        return Ok(0);
+    }
     catalog.add_restored_objects(&replication).await?;
     let room = run_blocking(move || replication.measure_disk_room()).await?;
 

@@ -245,6 +245,19 @@ pub(crate) async fn replace_node(
     Ok(success_response(|out| out.push_str("{}")))
 }
 
+/// `POST cluster/release_snapshot?name=NAME`: stops keeping cold objects for a snapshot.
+pub(crate) async fn release_snapshot(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin_enabled)?;
+    state
+        .cluster
+        .release_snapshot(params.get("name").to_owned())
+        .await?;
+    Ok(success_response(|out| out.push_str("{}")))
+}
+
 /// `POST cluster/recover?lost=NAME,NAME&accept_data_loss=BOOL&allow_empty_shards=BOOL`: recovers
 /// the cluster from the permanent loss of nodes.
 pub(crate) async fn recover_cluster(

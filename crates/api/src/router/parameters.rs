@@ -164,6 +164,10 @@ pub(super) const TRANSFER: &[Parameter] = &[
     required_query_param("node", "n1"),
 ];
 pub(super) const NODE: &[Parameter] = &[required_query_param("node", "n2")];
+pub(super) const RELEASE_SNAPSHOT: &[Parameter] = &[required_query_param(
+    "name",
+    "20260101T000000Z-0123456789abcdef",
+)];
 pub(super) const MOVE: &[Parameter] = &[
     required_query_param("shard", "1"),
     required_query_param("from", "n1"),

@@ -512,6 +512,8 @@ async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
         ("/api/v1/cluster/remove?node=n1", 400),
         ("/api/v1/cluster/replace?node=n2", 200),
         ("/api/v1/cluster/replace?node=n1", 400),
+        ("/api/v1/cluster/release_snapshot?name=2026", 200),
+        ("/api/v1/cluster/release_snapshot?name=other", 400),
         ("/api/v1/cluster/recover?lost=n2,n3", 200),
         ("/api/v1/cluster/recover?lost=n2,", 400),
     ];

@@ -440,6 +440,14 @@ impl ClusterView for Cluster {
         vec!["the certificate of n2 runs out".into()]
     }
 
+    fn release_snapshot(&self, name: String) -> BoxFuture<'_, Result<(), Failure>> {
+        let result = match name.starts_with("2026") {
+            true => Ok(()),
+            false => Err(Failure::invalid("no objects are kept for it")),
+        };
+        Box::pin(std::future::ready(result))
+    }
+
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         let result = if node == "n2" {
             Ok(())

@@ -245,4 +245,11 @@ pub trait ClusterView: Send + Sync {
         let reason = format!("this node cannot replace {node:?}");
         Box::pin(std::future::ready(Err(Failure::invalid(reason))))
     }
+
+    /// Stops keeping objects in cold storage for the snapshot `name`. Fails with
+    /// [`crate::Code::Invalid`] if none are kept for it.
+    fn release_snapshot(&self, name: String) -> BoxFuture<'_, Result<(), Failure>> {
+        let _ = name;
+        unsupported_feature_error_future("snapshots")
+    }
 }

@@ -146,7 +146,7 @@ pub(crate) fn retention_status_messages(local: &LocalShards) -> Vec<String> {
         .map(PendingDeletion::format_warning_with_time_left)
         .collect();
     notes.extend(retention_size_status_message(&cluster.settings, &state));
-    notes.extend(crate::node::cold::pins_status_message(context));
+    notes.extend(crate::node::snapshot_pins::pins_status_message(context));
 
     let outdated_nodes = context
         .members_rejecting_data_format(crate::config::DATA_FORMAT)

@@ -34,6 +34,7 @@ use crate::membership::Membership;
 use crate::messages::{PeerRecord, ReplicaRecord, Request, Response};
 use crate::meta::members::Member;
 use crate::meta::{self, Cluster};
+use crate::node::cold::mark_cluster_as_copy;
 use crate::raft::command::Command;
 use crate::raft::log_store::GroupLog;
 use crate::raft::target::Target;
@@ -307,6 +308,13 @@ pub(super) async fn verify_data_dir(
             .await;
         }
         tracing::info!("this data directory was copied; no node knows of a newer one");
+        // Of a cluster of copies, at least the first node to get here has only copies as peers.
+        let has_original_peer = records.iter().any(|(node, record)| {
+            !record.is_possibly_stale && members.get(node).is_some_and(Member::is_storage_node)
+        });
+        if !has_original_peer {
+            mark_cluster_as_copy(&membership.context)?;
+        }
         membership
             .context
             .data_dir
@@ -404,6 +412,9 @@ async fn request_replacement_of_stale_replicas(
     let history = context.data_dir.logical_age_and_was_copied();
     if local.is_sole_meta_voter {
         tracing::error!(error = %evidence, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
+        if history.is_copy {
+            mark_cluster_as_copy(context)?;
+        }
         return context
             .data_dir
             .set_logical_age_and_was_copied(DataDirHistory {

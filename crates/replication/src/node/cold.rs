@@ -15,19 +15,18 @@ use storage::cold::{ColdAccess, ColdObject};
 
 use super::Replication;
 use crate::ReplicationError;
+use crate::config::COLD_DATA_FORMAT;
 use crate::context::Context;
+use crate::data_dir::replace_file_durably;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::size_limit::estimate_day_sizes;
 use crate::meta::members::COLD_STORAGE_KEY;
 use crate::shard::LocalShards;
 
-/// The file in which a snapshot lists its cold objects while it is being created.
-pub(super) const PINS_FILE: &str = "COLD_FILES";
-/// The directory with such a list for each snapshot, whose objects are kept. It is outside the
-/// snapshots, because those are moved to other disks.
-const PINS_DIR: &str = "cold-pins";
 /// The file in a restored directory that lists the objects that the restore has uploaded.
 pub(super) const UPLOADS_FILE: &str = "COLD_UPLOADS";
+/// The file that marks a directory whose cluster may be a copy of another one with the same objects.
+const COPY_FILE: &str = "COLD_COPY";
 
 /// The state that cold storage shares with retention.
 #[derive(Debug, Default)]
@@ -111,7 +110,7 @@ pub(super) fn write_object_list(
         .map_err(ReplicationError::io(path.display().to_string(), "write"))
 }
 
-fn read_object_list(path: &Path) -> io::Result<Vec<ColdObject>> {
+pub(super) fn read_object_list(path: &Path) -> io::Result<Vec<ColdObject>> {
     let parse = |line| {
         ColdObject::from_line(line)
             .ok_or_else(|| io::Error::other(format!("invalid line {line:?}")))
@@ -119,52 +118,16 @@ fn read_object_list(path: &Path) -> io::Result<Vec<ColdObject>> {
     std::fs::read_to_string(path)?.lines().map(parse).collect()
 }
 
-/// Keeps the cold objects of the new snapshot `name` in `dir`, if it has any.
-pub(super) fn pin_objects_of_snapshot(context: &Context, dir: &Path, name: &str) -> io::Result<()> {
-    if !dir.join(PINS_FILE).try_exists()? {
+/// Records that the data directory is a copy which no original node has confirmed. The original
+/// cluster may then still exist, and need the same objects.
+pub(crate) fn mark_cluster_as_copy(context: &Context) -> Result<(), ReplicationError> {
+    if context.data_dir.data_format() < COLD_DATA_FORMAT {
         return Ok(());
     }
-    let pins = context.data_dir.dir().join(PINS_DIR);
-    std::fs::create_dir_all(&pins)?;
-    std::fs::rename(dir.join(PINS_FILE), pins.join(name))?;
-    File::open(&pins)?.sync_all()?;
-    tracing::warn!(
-        pin = %pins.join(name).display(),
-        "the snapshot depends on cold storage; its objects are kept until you delete this file"
-    );
-    File::open(context.data_dir.dir())?.sync_all()
-}
-
-fn list_pin_files(context: &Context) -> io::Result<Vec<PathBuf>> {
-    match std::fs::read_dir(context.data_dir.dir().join(PINS_DIR)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
-    }
-}
-
-fn read_pinned_objects(context: &Context, hashes: &mut BTreeSet<u128>) -> io::Result<()> {
-    for path in list_pin_files(context)? {
-        hashes.extend(
-            read_object_list(&path)?
-                .iter()
-                .map(|object| object.file.hash),
-        );
-    }
-    Ok(())
-}
-
-/// Returns a note for the status if snapshots keep objects in the bucket.
-pub(crate) fn pins_status_message(context: &Context) -> Option<String> {
-    let node = context.node_name(context.node);
-    match list_pin_files(context).map(|pins| pins.len()) {
-        Ok(0) => None,
-        Ok(count) => Some(format!(
-            "{count} snapshots keep their days in cold storage; when you discard one, delete its file in {PINS_DIR}/ of node {node}"
-        )),
-        Err(error) => Some(format!(
-            "failed to list {PINS_DIR}/ of node {node}: {error}"
-        )),
-    }
+    let dir = context.data_dir.dir();
+    let path = dir.join(COPY_FILE);
+    replace_file_durably(dir, &path, b"")
+        .map_err(ReplicationError::io(path.display().to_string(), "write"))
 }
 
 impl Replication {
@@ -241,6 +204,21 @@ impl Replication {
         Ok(std::fs::remove_file(path).map_err(failed)?)
     }
 
+    /// Returns whether the whole cluster was started from copies of its data directories, until
+    /// [`Replication::forget_copy_of_cluster`].
+    pub fn is_copy_of_cluster(&self) -> Result<bool, Failure> {
+        let path = self.parts.context.data_dir.dir().join(COPY_FILE);
+        let failed = ReplicationError::io(path.display().to_string(), "read");
+        Ok(path.try_exists().map_err(failed)?)
+    }
+
+    /// Removes the mark of a copied cluster.
+    pub fn forget_copy_of_cluster(&self) -> Result<(), Failure> {
+        let path = self.parts.context.data_dir.dir().join(COPY_FILE);
+        let failed = ReplicationError::io(path.display().to_string(), "remove");
+        Ok(std::fs::remove_file(path).map_err(failed)?)
+    }
+
     /// Returns the storage of this node's ready replicas.
     pub fn ready_shard_storage(&self) -> Vec<Arc<Shard>> {
         let ready = self.parts.local.ready_shards().into_iter();
@@ -284,6 +262,11 @@ impl Replication {
         if self.parts.snapshot_lock.try_lock().is_err() {
             return Err(busy("it is taking a snapshot".to_owned()));
         }
+        if self.is_copy_of_cluster()? {
+            let reason =
+                "its data directory is a copy, which it has not recorded in the bucket yet";
+            return Err(busy(reason.to_owned()));
+        }
         for (shard, replica, _) in cluster.replicas_on(context.node) {
             let is_idle = local.ready_replica(shard).is_some_and(|handle| {
                 handle.group.id.0 == replica.0 && handle.group.catch_up_lock().try_lock().is_ok()
@@ -293,13 +276,11 @@ impl Replication {
             }
         }
 
-        let mut hashes = BTreeSet::new();
+        let mut hashes = super::snapshot_pins::pinned_hashes(context)?;
         for (_, handle) in local.ready_shards() {
             let objects = handle.shard.cold_objects_in_use();
             hashes.extend(objects.iter().map(|object| object.file.hash));
         }
-        read_pinned_objects(context, &mut hashes)
-            .map_err(ReplicationError::io(PINS_DIR.to_owned(), "read"))?;
 
         let mut placement = xxhash_rust::xxh3::Xxh3::new();
         let replicas = cluster.replicas.values().flat_map(|placed| placed.keys());

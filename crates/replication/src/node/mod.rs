@@ -69,6 +69,7 @@ mod salvage;
 mod seams;
 mod shutdown;
 mod snapshot;
+pub(crate) mod snapshot_pins;
 mod status;
 
 pub use backup::BackupTrigger;

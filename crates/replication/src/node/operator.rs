@@ -10,7 +10,7 @@ use model::{Failure, ShardId};
 use crate::error::RETRY_AFTER;
 use crate::maintenance::retention_report::retention_status_messages;
 use crate::meta::replace_cluster_settings;
-use crate::node::Replication;
+use crate::node::{Replication, snapshot_pins};
 
 /// The number of attempts for a change that conflicts with concurrent changes, and the delay
 /// between them.
@@ -122,6 +122,10 @@ impl ClusterView for Operator {
 
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         self.0.replace_node(node)
+    }
+
+    fn release_snapshot(&self, name: String) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { snapshot_pins::release_objects(&self.0.parts.context, &name).await })
     }
 
     fn start_replica_move(

@@ -23,7 +23,7 @@ use prometheus_client::registry::Registry;
 use storage::{CheckedUpTo, IncomingState, Store, Subject};
 
 use super::new_cluster::{NewNode, RestorePart, ShardLocation};
-use super::{NodeParts, Replication};
+use super::{NodeParts, Replication, snapshot_pins};
 use crate::ReplicationError;
 use crate::context::Context;
 use crate::data_dir::{
@@ -82,20 +82,16 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
 
     let partial_dir = snapshots_dir.join(format!("{name}.part"));
     let final_dir = snapshots_dir.join(&name);
-    let result = build_cluster_snapshot(local, cluster, read_indexes, &partial_dir)
-        .await
-        .and_then(|()| {
-            super::cold::pin_objects_of_snapshot(context, &partial_dir, &name)
-                .and_then(|()| std::fs::rename(&partial_dir, &final_dir))
-                .and_then(|()| File::open(&snapshots_dir)?.sync_all())
-                .map_err(ReplicationError::io(
-                    final_dir.display().to_string(),
-                    "rename snapshot",
-                ))?;
-            Ok(())
-        });
+    let result = async {
+        build_cluster_snapshot(local, cluster, read_indexes, &partial_dir).await?;
+        snapshot_pins::pin_objects(context, &partial_dir, &name).await?;
+        let failed = ReplicationError::io(final_dir.display().to_string(), "rename snapshot");
+        std::fs::rename(&partial_dir, &final_dir)
+            .and_then(|()| File::open(&snapshots_dir)?.sync_all())
+            .map_err(|error| Failure::from(failed(error)))
+    };
 
-    if let Err(failure) = result {
+    if let Err(failure) = result.await {
         // Remove the partial snapshot, and report the original failure even if the cleanup fails.
         let _ = remove_partial_snapshots(&snapshots_dir);
         return Err(failure);
@@ -266,7 +262,7 @@ fn write_snapshot_data_directory(
     let (node, membership_state) = NewNode {
         original: cluster,
         id: random_nonzero_id(),
-        cold_object_list: super::cold::PINS_FILE,
+        cold_object_list: snapshot_pins::OBJECT_LIST_FILE,
         member,
         part: RestorePart::default(),
         mode: RestoreMode::Hold,

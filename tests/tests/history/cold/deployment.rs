@@ -253,14 +253,19 @@ impl Deployment {
         })
     }
 
-    /// Waits until a single node has had enough collections to delete what it does not need.
-    pub(super) fn wait_for_collections(&mut self) -> Result<()> {
+    /// Waits until the cluster has had enough collections to delete what it does not need.
+    pub(super) fn wait_for_collections(&self) -> Result<()> {
         // A collection sends up to four such requests, and deletes in its second round.
-        let requests = |node: &Node| cold_metric(node, "requests_total{operation=\"marker\"}");
-        let before = requests(self.node())?;
-        self.wait_until("the collector has run", |node| {
-            Ok(requests(node)? >= before + 12.0)
-        })
+        let requests = |node| cold_metric(node, "requests_total{operation=\"marker\"}");
+        let total = || self.nodes.values().map(requests).sum::<Result<f64>>();
+        let before = total()?;
+        for _ in 0..CLUSTER_TIMEOUT.as_secs() * 10 {
+            if total()? >= before + 12.0 {
+                return Ok(());
+            }
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+        anyhow::bail!("the collector has not run")
     }
 
     /// Removes deleted samples on all nodes. The request gets 503 while cold days still hold some.

@@ -10,6 +10,8 @@ use super::objects::{day_objects_in_directory, directory_config};
 use crate::backup::format_server_url_flag;
 use crate::support::*;
 
+const COPY_PROBLEM: &str = "a copy of this cluster has used";
+
 fn copy_directory(from: &Path, to: &Path) -> Result<()> {
     let status = Command::new("cp").arg("-a").args([from, to]).status()?;
     ensure!(status.success(), "cp: {status}");
@@ -98,13 +100,21 @@ fn nothing_is_deleted_by_a_copy_of_the_disks_or_in_a_wrong_bucket() -> Result<()
     let key = objects.keys().next().context("an object")?;
     let prefix = String::from_iter(key.split_inclusive('/').take(2));
 
+    // The stopped original writes no token, so only the copied directory gives the copy away.
     original.stop()?;
     copy_directory(&original.data_dir("a"), &copy.data_dir("a"))?;
-    original.start(&["a"])?;
-    original.wait_for_collections()?;
     copy.configure_cold_storage(ON)?;
     copy.start(&["a"])?;
-    switch_off_and_expect_problem(&mut copy, "a copy of this cluster has used")?;
+    switch_off_and_expect_problem(&mut copy, COPY_PROBLEM)?;
+    ensure!(day_objects_in_directory(&bucket)? == objects);
+
+    // Like a clone of the block device, the copy no longer knows that it is one.
+    copy.stop()?;
+    original.start(&["a"])?;
+    original.wait_for_collections()?;
+    std::fs::remove_file(bucket.join(&prefix).join("conflict"))?;
+    copy.start(&["a"])?;
+    switch_off_and_expect_problem(&mut copy, COPY_PROBLEM)?;
     drop(copy);
     ensure!(day_objects_in_directory(&bucket)? == objects);
     original.verify_results_from_bucket(&history, &expected)?;
@@ -128,4 +138,32 @@ fn nothing_is_deleted_by_a_copy_of_the_disks_or_in_a_wrong_bucket() -> Result<()
         Ok(day_objects_in_directory(&bucket)?.is_empty())
     })?;
     original.verify_results(&history, &expected)
+}
+
+#[test]
+fn moving_one_node_is_no_conflict_but_copying_all_of_them_is() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (history, bucket) = (History::new(DAYS), dir.path().join("bucket"));
+    let mut cluster = Deployment::cluster(&dir.path().join("nodes"), &directory_config(&bucket))?;
+    cluster.start_with_cold_history(&history)?;
+    let objects = day_objects_in_directory(&bucket)?;
+    let key = objects.keys().next().context("an object")?;
+    let conflict = bucket.join(String::from_iter(key.split_inclusive('/').take(2)) + "conflict");
+    let replace_by_copy = |data: &Path| -> Result<()> {
+        let original = data.with_extension("original");
+        std::fs::rename(data, &original)?;
+        copy_directory(&original, data)?;
+        Ok(std::fs::remove_dir_all(original)?)
+    };
+
+    cluster.take_node("c")?.kill()?;
+    replace_by_copy(&cluster.data_dir("c"))?;
+    cluster.start(&["c"])?;
+    cluster.wait_for_collections()?;
+    ensure!(!conflict.try_exists()?);
+
+    let names = cluster.stop()?;
+    (names.iter()).try_for_each(|name| replace_by_copy(&cluster.data_dir(name)))?;
+    cluster.start(&names)?;
+    cluster.wait_until("the copy is recorded", |_| Ok(conflict.try_exists()?))
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use tests::cluster::run_cluster_command;
 use tests::remote_write::Series;
 
 use super::deployment::*;
@@ -57,19 +58,26 @@ fn a_truncated_object_is_reported_stops_no_write_and_is_repaired_from_a_backup()
 }
 
 #[test]
-fn a_moved_snapshot_keeps_its_objects_until_its_pin_is_deleted() -> Result<()> {
+fn a_snapshot_keeps_its_objects_without_its_node_until_it_is_released() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (history, bucket) = (History::new(DAYS), dir.path().join("bucket"));
-    let prepare =
-        |name| Deployment::single_node(&dir.path().join(name), &directory_config(&bucket));
-    let (mut original, mut restored) = (prepare("original")?, prepare("restored")?);
+    let config = directory_config(&bucket);
+    let mut original = Deployment::cluster(&dir.path().join("original"), &config)?;
+    let mut restored = Deployment::single_node(&dir.path().join("restored"), &config)?;
     let expected = original.start_with_cold_history(&history)?;
     let objects = day_objects_in_directory(&bucket)?;
 
-    post_json(original.node(), "/api/v1/admin/tsdb/snapshot", "")?;
-    let mut snapshots = std::fs::read_dir(original.data_dir("a").join("snapshots"))?;
+    let lost = original.take_node("c")?;
+    post_json(&lost, "/api/v1/admin/tsdb/snapshot", "")?;
+    lost.kill()?;
+    let mut snapshots = std::fs::read_dir(original.data_dir("c").join("snapshots"))?;
     let snapshot = snapshots.next().context("a snapshot")??;
+    let name = snapshot.file_name().to_string_lossy().into_owned();
     std::fs::rename(snapshot.path(), restored.data_dir("a"))?;
+    std::fs::remove_dir_all(original.data_dir("c"))?;
+    original.spawn("c", &["--cluster.replace"])?;
+    original.wait_until_healthy()?;
+
     original.configure_cold_storage(OFF)?;
     original.wait_for_cold_files(0)?;
     original.restart()?;
@@ -84,10 +92,12 @@ fn a_moved_snapshot_keeps_its_objects_until_its_pin_is_deleted() -> Result<()> {
     })?;
     restored.wait_for_cold_files(FILES)?;
 
-    let pins = original.data_dir("a").join("cold-pins");
-    std::fs::remove_file(pins.join(snapshot.file_name()))?;
-    original.wait_until("its objects are deleted", |node| {
-        Ok(cold_metric(node, "deleted_objects_total")? == FILES as f64)
+    let unknown = run_cluster_command(original.node(), &["release-snapshot", "other"]);
+    ensure_error_message_contains(unknown, &name)?;
+    run_cluster_command(original.node(), &["release-snapshot", &name])?;
+    original.wait_until("its objects are deleted", |_| {
+        let left = day_objects_in_directory(&bucket)?;
+        Ok(left.len() == FILES && !objects.keys().any(|key| left.contains_key(key)))
     })?;
     restored.verify_results_from_bucket(&history, &expected)
 }
