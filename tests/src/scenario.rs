@@ -285,7 +285,7 @@ pub fn shard_for_instance_label(instance: &str) -> Result<ShardId> {
         ("job", "oracle"),
     ])?;
     Ok(ShardMap::new_with_equal_key_ranges(SHARDS)
-        .route_sample(placement_key(&TenantId::anonymous(), &labels), 0))
+        .shard_for_key(placement_key(&TenantId::anonymous(), &labels)))
 }
 
 /// Returns an `instance` label value whose series all belong to `shard` and are distinct from those

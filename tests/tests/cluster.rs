@@ -161,14 +161,12 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     )?;
 
     // Manually transfer the leadership of a shard to the restarted node. Then check that changing
-    // an immutable cluster setting is rejected.
+    // to fewer shards is rejected.
     run_cluster_command(&nodes[0], &["transfer-leader", "1", name])?;
-    let result = run_cluster_command(&nodes[0], &["settings", "shards=9"]);
+    let result = run_cluster_command(&nodes[0], &["settings", "shards=1"]);
     ensure!(
-        result.is_err_and(|e| e
-            .to_string()
-            .contains("fixed when the cluster is bootstrapped")),
-        "shards are fixed"
+        result.is_err_and(|e| e.to_string().contains("shards cannot be merged")),
+        "fewer shards are rejected"
     );
 
     for writer in &writers {

@@ -11,6 +11,8 @@ mod deletion;
 mod restored;
 #[path = "history/s3.rs"]
 mod s3;
+#[path = "history/split.rs"]
+mod split;
 #[path = "history/support.rs"]
 mod support;
 

@@ -23,15 +23,14 @@ pub async fn repair_cold_object(
             "{key:?} is no key of cold storage, which has the form cold/ID/SHARD/DATE_HASH_NONCE.PART"
         ))
     })?;
-    let subject = Subject::Shard(object.shard);
-    let group = subject.raft_group_number();
-    let found = find_day_file(repository, group, object.file.hash).await?;
-    object.file = found.ok_or_else(|| {
+    let found = find_day_file(repository, object.file.hash).await?;
+    let group;
+    (group, object.file) = found.ok_or_else(|| {
         let name = &repository.name;
         Failure::invalid(format!("no backup in {name} has the day file of {key}"))
     })?;
 
-    let mut incoming = IncomingState::open(scratch, subject)?;
+    let mut incoming = IncomingState::open(scratch, Subject::Shard(object.shard))?;
     for (key, offset) in Content::DayFile(group, object.file).object_keys_and_offsets() {
         let bytes = repository.get_object(&key).await?;
         let bytes =
@@ -41,20 +40,17 @@ pub async fn repair_cold_object(
     cold.upload_again(&incoming, object).await
 }
 
+/// Returns a group whose backup has the file. After a split, that is a child of the object's shard.
 async fn find_day_file(
     repository: &Repository,
-    group: u64,
     hash: u128,
-) -> Result<Option<FileId>, Failure> {
+) -> Result<Option<(u64, FileId)>, Failure> {
     for name in repository.list_backups().await?.iter().rev() {
         if let StoredManifest::Intact(manifest) = repository.read_manifest(name).await? {
-            let groups = manifest
-                .groups
-                .iter()
-                .filter(|listed| listed.group == group);
-            let mut days = groups.flat_map(|group| &group.days);
-            if let Some(day) = days.find(|day| day.0.hash == hash) {
-                return Ok(Some(day.0));
+            for group in &manifest.groups {
+                if let Some(day) = group.days.iter().find(|day| day.0.hash == hash) {
+                    return Ok(Some((group.group, day.0)));
+                }
             }
         }
     }

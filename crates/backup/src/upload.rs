@@ -171,17 +171,57 @@ impl Upload<'_, '_> {
     async fn upload_raft_groups_and_manifest(
         &mut self,
         mut manifest: Manifest,
-        groups: Vec<u64>,
+        mut groups: Vec<u64>,
+    ) -> Result<(), Failure> {
+        // The meta group's state must list exactly the shards of the backup. After a split, the
+        // children therefore replace their parent, and the meta group is exported again.
+        loop {
+            let uploaded = self.upload_missing_groups(&mut manifest, &groups).await;
+            let current = match (self.fetch_groups(uploaded.is_ok()).await, uploaded) {
+                (Ok(current), _) if current != groups => current,
+                (fetched, uploaded) => break uploaded.and(fetched.map(drop))?,
+            };
+            tracing::info!("a shard was split during the backup; exporting its children");
+            let meta = Subject::Meta.raft_group_number();
+            (manifest.groups).retain(|it| it.group != meta && current.contains(&it.group));
+            self.progress.groups = (manifest.groups.len(), current.len());
+            groups = current;
+        }
+        self.upload_manifest(manifest).await
+    }
+
+    async fn fetch_groups(&mut self, retries: bool) -> Result<Vec<u64>, Failure> {
+        let mut delays = RETRY_DELAYS_SECONDS.into_iter().filter(|_| retries);
+        loop {
+            let plan = self.source.fetch_cluster_identity_and_raft_groups().await;
+            match (plan, delays.next()) {
+                (Err(failure), Some(seconds)) if failure.code == Code::Unavailable => {
+                    tracing::warn!(error = %failure, "failed to list the shards; retrying in {seconds}s");
+                    tokio::time::sleep(Duration::from_secs(seconds)).await;
+                }
+                (plan, _) => return Ok(plan?.groups),
+            }
+        }
+    }
+
+    /// Uploads the `groups` that `manifest` lacks, and verifies all.
+    async fn upload_missing_groups(
+        &mut self,
+        manifest: &mut Manifest,
+        groups: &[u64],
     ) -> Result<(), Failure> {
         for group in groups {
-            let uploaded = self.upload_raft_group_with_retries(group).await?;
+            if manifest.groups.iter().any(|it| it.group == *group) {
+                continue;
+            }
+            let uploaded = self.upload_raft_group_with_retries(*group).await?;
             self.progress.groups.0 += 1;
             self.progress.day_files.1 += uploaded.days.len();
             manifest.groups.push(uploaded);
         }
 
         for attempt in 0..=REPAIR_ATTEMPTS {
-            self.corrupt = self.find_corrupt_backup_objects(&manifest).await?;
+            self.corrupt = self.find_corrupt_backup_objects(manifest).await?;
             let Some(first) = self.corrupt.iter().next() else {
                 break;
             };
@@ -191,9 +231,12 @@ impl Upload<'_, '_> {
                     .repository
                     .operation_error("store", &first.to_string(), &reason));
             }
-            self.reupload_corrupt_raft_groups(&mut manifest).await?;
+            self.reupload_corrupt_raft_groups(manifest).await?;
         }
+        Ok(())
+    }
 
+    async fn upload_manifest(&mut self, manifest: Manifest) -> Result<(), Failure> {
         // Verify the uploaded manifest by reading it back, because older backups are deleted once
         // it exists.
         let key = manifest::backup_manifest_key(&self.progress.name);

@@ -107,11 +107,6 @@ impl Explorer {
             .request_permit(&tenant)
             .wait_until_granted()
             .await;
-        let shards = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
-            .shard_map()
-            .load()
-            .candidate_shards(&tenant, &matchers, range);
-
         let request = ShardRequest {
             shard: 0,
             tenant: tenant.to_string(),
@@ -128,6 +123,23 @@ impl Explorer {
             },
         };
 
+        let map = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.shard_map();
+        loop {
+            let planned = map.load_full();
+            let shards = planned.candidate_shards(&tenant, &matchers, range);
+            let report = self.count_series_in_shards(shards, &request).await;
+            // A shard that has been split meanwhile fails, and is replaced by its children.
+            if report.is_ok() || map.load().epoch() == planned.epoch() {
+                return report;
+            }
+        }
+    }
+
+    async fn count_series_in_shards(
+        &self,
+        shards: Vec<ShardId>,
+        request: &ShardRequest,
+    ) -> Result<CardinalityReport, Failure> {
         let count_shard = |shard: ShardId| {
             self.count_series_on_any_replica(ShardRequest {
                 shard: shard.0,

@@ -289,6 +289,9 @@ impl Limiter {
         if ledger.term < term {
             *ledger = Ledger::new(term, self.clock.monotonic_time());
         }
+        let map = replication.shard_map().load_full();
+        let is_split = |shard| map.is_retired(ShardId(shard));
+        ledger.remove_split_shards(is_split, self.clock.monotonic_time());
         Ok(ledger)
     }
 

@@ -83,7 +83,7 @@ pub struct ServeFlags {
     pub scrub_interval: Millis,
     /// Newest data format that this node agrees to. While any node has 2, an upgraded cluster can
     /// be rolled back.
-    #[arg(long = "storage.format", value_name = "N", default_value = "4", value_parser = clap::value_parser!(u32).range(2..=4))]
+    #[arg(long = "storage.format", value_name = "N", default_value = "5", value_parser = clap::value_parser!(u32).range(2..=5))]
     pub storage_format: u32,
     /// Caches, buffers and thread pools.
     #[command(flatten)]

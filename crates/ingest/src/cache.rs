@@ -42,12 +42,8 @@ struct Entry {
     /// The index of the entry that was looked up right after this one last time. It predicts the
     /// next lookup.
     next: u32,
-    /// The low 32 bits of the epoch (revision number) of the shard map from which `shard` was
-    /// resolved.
+    /// The low 32 bits of the epoch of the shard map from which `shard` was resolved.
     epoch: u32,
-    /// The index of the shard map version (the routing for a range of sample times) from which
-    /// `shard` was resolved.
-    version: u16,
     is_recently_used: bool,
     /// The aging period in which the entry was last used. The counter wraps around.
     last_used_period: u8,
@@ -63,9 +59,8 @@ pub(crate) struct CacheHit {
     pub(crate) labels_hash: u128,
     /// The shard that assigned the series ref.
     pub(crate) shard: ShardId,
-    /// The index of the shard map version (the routing for a range of sample times) that routes the
-    /// series to `shard`; `None` if the shard map has changed since the entry was cached.
-    pub(crate) version: Option<u16>,
+    /// Whether the shard map is unchanged since `shard` was resolved.
+    pub(crate) is_shard_current: bool,
     /// The series ref in `shard`; `None` if it has been invalidated.
     pub(crate) series_ref: Option<SeriesRef>,
     /// The HA replica that the labels of the series identify.
@@ -86,7 +81,6 @@ pub(crate) struct CacheUpdate {
     pub(crate) labels_hash: u128,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
-    pub(crate) version: u16,
     pub(crate) incarnation: u64,
     pub(crate) series_ref: SeriesRef,
     pub(crate) replica: Option<Arc<HaReplica>>,
@@ -101,7 +95,6 @@ impl CacheUpdate {
             labels_hash: 0,
             shard: NO_SHARD,
             epoch: Epoch(0),
-            version: 0,
             incarnation: 0,
             series_ref: SeriesRef(0),
             replica: None,
@@ -218,7 +211,7 @@ impl Cache {
                 key: entry.placement_key,
                 labels_hash: join_u128(entry.labels_hash),
                 shard: entry.shard,
-                version: (entry.epoch == epoch.0 as u32).then_some(entry.version),
+                is_shard_current: entry.epoch == epoch.0 as u32,
                 series_ref: (entry.incarnation == last_shard.1).then_some(entry.series_ref),
                 replica: entry.replica.clone(),
             }));
@@ -241,7 +234,6 @@ impl Cache {
             shard: update.shard,
             next: NO_ENTRY,
             epoch: update.epoch.0 as u32,
-            version: update.version,
             is_recently_used: false,
             last_used_period: self.period,
         };
@@ -343,7 +335,6 @@ mod tests {
             labels_hash: u128::from(number) << 70 | 1,
             shard: ShardId(number as u32 % 3),
             epoch: Epoch(7),
-            version: 2,
             incarnation,
             series_ref: SeriesRef(number + 1000),
             replica: None,
@@ -399,8 +390,8 @@ mod tests {
         );
         let hit = hits[3].as_ref().unwrap();
         assert_eq!(
-            (hit.key, hit.shard, hit.version, hit.series_ref),
-            (4, ShardId(1), Some(2), Some(SeriesRef(1004)))
+            (hit.key, hit.shard, hit.is_shard_current, hit.series_ref),
+            (4, ShardId(1), true, Some(SeriesRef(1004)))
         );
         assert_eq!(
             hit.labels_hash,
@@ -432,7 +423,10 @@ mod tests {
         assert_eq!(series_ref_at(&hits, 0), None);
         assert_eq!(series_ref_at(&hits, 1), Some(1003));
         assert_eq!(series_ref_at(&hits, 2), Some(1001));
-        assert_eq!(hits[1].as_ref().unwrap().version, None, "the epoch differs");
+        assert!(
+            !hits[1].as_ref().unwrap().is_shard_current,
+            "the epoch differs"
+        );
 
         cache.invalidate_series_refs_of_shard(ShardId(0));
         assert_eq!(

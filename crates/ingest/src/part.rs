@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use model::ShardId;
 use model::seam::{ShardBatch, Shared};
+use topology::ShardMap;
 
 /// The series, samples and metadata of a write batch that go to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
     pub(crate) shard: ShardId,
+    /// The map by which the part was routed.
+    pub(crate) map: Arc<ShardMap>,
     pub(crate) batch: Arc<ShardBatch>,
     /// For each series of `batch`, its index in the original write batch and how it was routed.
     pub(crate) origins: Shared<SeriesOrigin>,
@@ -22,6 +25,4 @@ pub(crate) struct SeriesOrigin {
     pub(crate) key: u64,
     /// The index of the series in the write batch.
     pub(crate) series: u32,
-    /// The shard map version by which the series was routed.
-    pub(crate) version: u16,
 }

@@ -1,9 +1,5 @@
-//! Splits a batch into parts, usually one per shard. Each sample goes to the shard that owns its
-//! placement key at its timestamp.
-//!
-//! Cached series are sent as refs, others with their labels. In the common case, all samples of a
-//! batch fall into one version of the shard map and the cached shard is correct. The rest of the
-//! code handles the exceptions.
+//! Splits a batch into parts, usually one per shard. Each series goes to the shard that owns its
+//! placement key. Cached series are sent as refs, others with their labels.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -11,7 +7,7 @@ use std::sync::Arc;
 
 use model::seam::{Counts, HaConfig, HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
 use model::{
-    Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId, TimeRange,
+    Epoch, Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId,
 };
 use topology::{ShardMap, metric_metadata_placement_key, placement_key};
 
@@ -85,18 +81,15 @@ impl Ingest {
             self.unmerged
                 .record_ha_replica_seen(&batch.tenant, replica, now);
         }
-        planner.route_metric_metadata(&batch.metadata, now);
+        planner.route_metric_metadata(&batch.metadata);
 
         if let Some(mark) = batch.scrape {
-            let owners = map.shards_in_time_range(TimeRange::from_inclusive_bounds(
-                mark.timestamp,
-                mark.timestamp,
-            ));
+            let owners = map.all_shards();
             let touched =
                 self.targets
                     .lock()
                     .shards_to_notify_of_scrape(&batch.tenant, mark.target, &owners);
-            planner.mark_batches_as_complete_scrape(mark, &owners, &touched);
+            planner.mark_batches_as_complete_scrape(mark, &touched);
         }
 
         let parts = planner.into_shard_batches()?;
@@ -116,7 +109,7 @@ impl Ingest {
         &self,
         batch: &WriteBatch,
         settings: &Settings,
-        map: &ShardMap,
+        map: &Arc<ShardMap>,
     ) -> Option<Vec<Part>> {
         let mark = batch.scrape?;
         let scrape_plan = self
@@ -138,9 +131,7 @@ impl Ingest {
         Some(parts)
     }
 
-    /// Splits the per-shard batch `part` again by the current shard map. The new batches are not
-    /// marked as a complete scrape (which makes missing series stale), because the shard that now
-    /// owns them may have received other series of the target in another batch.
+    /// Splits `part` again by the current shard map.
     pub(crate) fn reroute_shard_batch(
         &self,
         batch: &WriteBatch,
@@ -187,7 +178,16 @@ impl Ingest {
             start = end;
         }
 
-        planner.route_metric_metadata(&old.metadata, now);
+        planner.route_metric_metadata(&old.metadata);
+        // The children of the part's shard get no other part of the scrape, so theirs are complete.
+        // That does not hold for the shards that replace those of a placeholder map.
+        let keys = (part.map.keys_of_shard(part.shard)).filter(|_| old.epoch > Epoch(0));
+        if let Some((mark, (first, last))) = old.scrape.zip(keys) {
+            planner.mark_batches_as_complete_scrape(mark, &map.shards_in_key_range(first, last));
+        }
+        for builder in &mut planner.parts {
+            builder.batch.is_relayed = old.is_relayed;
+        }
         planner.into_shard_batches()
     }
 }
@@ -233,7 +233,7 @@ struct SeriesToRoute<'a> {
 #[derive(Clone, Copy)]
 struct CachedSeries {
     shard: ShardId,
-    version: Option<u16>,
+    is_shard_current: bool,
     series_ref: Option<SeriesRef>,
     labels_hash: u128,
 }
@@ -243,12 +243,9 @@ struct Planner<'a> {
     settings: &'a Settings,
     /// The HA settings of the batch's tenant.
     ha: Cow<'a, HaConfig>,
-    map: &'a ShardMap,
+    map: &'a Arc<ShardMap>,
     incarnations: HashMap<ShardId, u64>,
     timestamp_bounds: (i64, i64),
-    /// The shard map version that applies to timestamps within `version_range`.
-    version: usize,
-    version_range: TimeRange,
     parts: Vec<PartBuilder>,
     /// The index in `parts` of the most recently used per-shard batch.
     last_part: usize,
@@ -272,11 +269,10 @@ impl<'a> Planner<'a> {
     fn new(
         batch: &'a WriteBatch,
         settings: &'a Settings,
-        map: &'a ShardMap,
+        map: &'a Arc<ShardMap>,
         now: i64,
         incarnations: HashMap<ShardId, u64>,
     ) -> Self {
-        let (version, range) = map.map_version_at_timestamp(now);
         Self {
             batch,
             settings,
@@ -284,8 +280,6 @@ impl<'a> Planner<'a> {
             map,
             incarnations,
             timestamp_bounds: settings.limits.timestamp_bounds(now),
-            version,
-            version_range: range,
             parts: Vec::new(),
             last_part: 0,
             builder: LabelsBuilder::new(),
@@ -330,7 +324,7 @@ impl<'a> Planner<'a> {
             Some(hit) => {
                 let cached = CachedSeries {
                     shard: hit.shard,
-                    version: hit.version,
+                    is_shard_current: hit.is_shard_current,
                     series_ref: hit.series_ref,
                     labels_hash: hit.labels_hash,
                 };
@@ -477,109 +471,12 @@ impl<'a> Planner<'a> {
         valid
     }
 
-    /// Adds a series to the batch for its shard. Its samples are split if they span several shard
-    /// map versions.
+    /// Adds a series to the batch for its shard.
     fn route_series(&mut self, item: SeriesToRoute<'_>) {
-        if self.try_select_single_map_version(&item) {
-            self.append_series_to_shard_batch(item);
-            return;
-        }
-
-        let timestamps = item.samples.iter().map(|s| s.timestamp);
-        let timestamps = timestamps.chain(item.histograms.iter().map(|(t, _)| *t));
-        let mut versions: Vec<usize> = timestamps
-            .chain(item.exemplars.iter().map(|e| e.timestamp))
-            .map(|t| self.map.map_version_at_timestamp(t).0)
-            .collect();
-        versions.sort_unstable();
-        versions.dedup();
-
-        for version in versions {
-            let is_in_version =
-                |timestamp: i64| self.map.map_version_at_timestamp(timestamp).0 == version;
-            let kept: Vec<usize> = (0..item.samples.len())
-                .filter(|i| is_in_version(item.samples[*i].timestamp))
-                .collect();
-            let samples: Vec<Sample> = kept.iter().map(|i| item.samples[*i]).collect();
-            let starts: Vec<i64> = kept
-                .iter()
-                .filter_map(|i| item.starts.get(*i).copied())
-                .collect();
-
-            let kept: Vec<usize> = (0..item.histograms.len())
-                .filter(|i| is_in_version(item.histograms[*i].0))
-                .collect();
-            let histograms: Vec<_> = kept.iter().map(|i| item.histograms[*i].clone()).collect();
-            let histogram_starts: Vec<i64> = kept
-                .iter()
-                .filter_map(|i| item.histogram_starts.get(*i).copied())
-                .collect();
-            let exemplars: Vec<_> = item
-                .exemplars
-                .iter()
-                .filter(|e| is_in_version(e.timestamp))
-                .cloned()
-                .collect();
-
-            self.version = version;
-            self.append_series_to_shard_batch(SeriesToRoute {
-                labels: item.labels.clone(),
-                replica: item.replica.clone(),
-                samples: &samples,
-                starts: &starts,
-                histograms: &histograms,
-                histogram_starts: &histogram_starts,
-                exemplars: &exemplars,
-                ..item
-            });
-        }
-
-        // Invalidate the cached shard map version by emptying its time range, so that the version
-        // is looked up again for the next series.
-        self.version_range = TimeRange {
-            after: i64::MAX,
-            until: i64::MIN,
-        };
-    }
-
-    /// Returns whether one shard map version covers all timestamps of the series `item`, and if so
-    /// selects that version for routing.
-    fn try_select_single_map_version(&mut self, item: &SeriesToRoute<'_>) -> bool {
-        let mut is_first = true;
-        let mut is_covered = |planner: &mut Self, timestamp: i64| {
-            if !planner.version_range.contains(timestamp) {
-                let (version, range) = planner.map.map_version_at_timestamp(timestamp);
-                if !is_first && version != planner.version {
-                    return false;
-                }
-                (planner.version, planner.version_range) = (version, range);
-            }
-            is_first = false;
-            true
-        };
-
-        item.samples
-            .iter()
-            .all(|sample| is_covered(self, sample.timestamp))
-            && item
-                .histograms
-                .iter()
-                .all(|(timestamp, _)| is_covered(self, *timestamp))
-            && item
-                .exemplars
-                .iter()
-                .all(|exemplar| is_covered(self, exemplar.timestamp))
-    }
-
-    /// Appends a series to the batch for the shard that owns it in the planner's current shard map
-    /// version.
-    fn append_series_to_shard_batch(&mut self, item: SeriesToRoute<'_>) {
-        let version = self.version;
         let shard = match item.cached {
-            Some(known) if known.version.is_some_and(|v| usize::from(v) == version) => known.shard,
-            _ => self.map.versions()[version].shard_for_key(item.placement_key),
+            Some(known) if known.is_shard_current => known.shard,
+            _ => self.map.shard_for_key(item.placement_key),
         };
-
         let known = item
             .cached
             .filter(|known| known.shard == shard)
@@ -639,11 +536,9 @@ impl<'a> Planner<'a> {
             part.batch.histograms.len() as u32,
         ));
 
-        let version = u16::try_from(version).unwrap_or(u16::MAX);
         part.origins.push(SeriesOrigin {
             key: item.placement_key,
             series: item.series_index,
-            version,
         });
     }
 
@@ -663,9 +558,7 @@ impl<'a> Planner<'a> {
                 Some(index) => index,
                 None => {
                     // Preallocate for an even distribution of the series over the shards.
-                    let expected_series = self.batch.series.len()
-                        / self.map.versions()[self.version].key_ranges().len()
-                        + 1;
+                    let expected_series = self.batch.series.len() / self.map.key_ranges().len() + 1;
                     let expected_series = expected_series.min(MAX_PART_SERIES);
                     self.parts.push(PartBuilder {
                         shard,
@@ -691,13 +584,11 @@ impl<'a> Planner<'a> {
         &mut self.parts[self.last_part]
     }
 
-    /// Routes each metadata entry to the shard that owns its metric family at `now`.
-    fn route_metric_metadata(&mut self, entries: &[model::MetricMetadata], now: i64) {
+    /// Routes each metadata entry to the shard that owns its metric family.
+    fn route_metric_metadata(&mut self, entries: &[model::MetricMetadata]) {
         for entry in entries.iter().filter(|entry| !entry.family.is_empty()) {
-            let shard = self.map.route_sample(
-                metric_metadata_placement_key(&self.batch.tenant, &entry.family),
-                now,
-            );
+            let key = metric_metadata_placement_key(&self.batch.tenant, &entry.family);
+            let shard = self.map.shard_for_key(key);
             self.get_or_create_shard_batch(shard)
                 .batch
                 .metadata
@@ -705,23 +596,18 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Marks the batches for the shards in `owners` as a complete scrape, so that those shards
-    /// write staleness markers for missing series. First creates an empty batch for each shard in
-    /// `touched` (the shards that may hold earlier series of the target) that has no batch yet.
+    /// Marks the batches as a complete scrape, so that their shards write staleness markers for
+    /// missing series. First creates an empty batch for each shard in `touched` (the shards that may
+    /// hold earlier series of the target) that has no batch yet.
     fn mark_batches_as_complete_scrape(
         &mut self,
         mark: model::seam::ScrapeMark,
-        owners: &[ShardId],
         touched: &[ShardId],
     ) {
         for shard in touched {
             self.get_or_create_shard_batch(*shard);
         }
-        for part in self
-            .parts
-            .iter_mut()
-            .filter(|part| owners.contains(&part.shard))
-        {
+        for part in &mut self.parts {
             part.batch.scrape = Some(mark);
         }
     }
@@ -745,6 +631,7 @@ impl<'a> Planner<'a> {
             let origins = builder.origins.into();
             Part {
                 shard,
+                map: Arc::clone(self.map),
                 batch: Arc::new(builder.batch),
                 origins,
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use model::seam::{
     BatchSeries, ScrapeMark, ShardBatch, ShardSeries, Shared, WeakSeriesRef, WriteBatch,
 };
-use model::{Epoch, Sample, SeriesRef, ShardId, TimeRange};
+use model::{Epoch, Sample, SeriesRef, ShardId};
 use topology::ShardMap;
 
 use crate::Settings;
@@ -18,9 +18,6 @@ pub(crate) struct CachedScrapePlan {
     series: WeakSeriesRef,
     /// The epochs of the ingestion settings and of the shard map when this routing plan was built.
     epochs: (u64, Epoch),
-    /// The time range in which the shard map version that this routing plan was built from is
-    /// valid. Scrapes with a timestamp in this range go to the same shards.
-    range: TimeRange,
     parts: Vec<CachedPart>,
 }
 
@@ -74,7 +71,6 @@ impl CachedScrapePlan {
         Some(Self {
             series: batch.weak_series_ref(),
             epochs: (settings.epoch, map.epoch()),
-            range: map.map_version_at_timestamp(mark.timestamp).1,
             parts: parts.iter().map(to_cached_part).collect::<Option<_>>()?,
         })
     }
@@ -96,12 +92,11 @@ impl CachedScrapePlan {
         batch: &WriteBatch,
         mark: ScrapeMark,
         settings: &Settings,
-        map: &ShardMap,
+        map: &Arc<ShardMap>,
         now: i64,
     ) -> Option<Vec<Part>> {
         let is_reusable = batch.has_same_series(&self.series)
             && self.epochs == (settings.epoch, map.epoch())
-            && self.range.contains(mark.timestamp)
             && has_one_float_per_series_at_scrape_time(batch, mark);
         if !is_reusable {
             return None;
@@ -136,6 +131,7 @@ impl CachedScrapePlan {
             };
             Part {
                 shard: cached.shard,
+                map: Arc::clone(map),
                 batch: Arc::new(part),
                 origins: cached.origins.clone(),
             }

@@ -181,7 +181,8 @@ impl Ingest {
                 Err(ShardWriteError::WrongOwner { epoch }) => {
                     if self.map.load().epoch() > part.batch.epoch {
                         self.metrics.record_retry(RetryCause::WrongOwner);
-                        pending.extend(self.reroute_shard_batch(batch, settings, &part)?);
+                        let parts = self.reroute_shard_batch(batch, settings, &part)?;
+                        pending.extend(parts.into_iter().rev());
                         continue;
                     }
                     let reason = format!(
@@ -323,7 +324,6 @@ impl Ingest {
                 labels_hash: labels.hash128(),
                 shard: part.shard,
                 epoch: part.batch.epoch,
-                version: origin.version,
                 incarnation: report.incarnation,
                 series_ref: *series_ref,
                 replica: part.batch.replicas.get(index).cloned().flatten(),

@@ -82,14 +82,14 @@ impl Targets {
         target: u64,
         owners: &[ShardId],
     ) -> Vec<ShardId> {
-        match self.by_key.get(&(tenant.clone(), target)) {
-            Some(state) => owners
-                .iter()
-                .copied()
-                .filter(|shard| state.shards_with_series.contains(shard))
-                .collect(),
-            None => owners.to_vec(),
-        }
+        // The children of a shard that has been split are not known here.
+        let state = self.by_key.get(&(tenant.clone(), target));
+        let known = state
+            .map(|state| &state.shards_with_series)
+            .filter(|shards| shards.iter().all(|shard| owners.contains(shard)));
+        let mut shards = owners.to_vec();
+        shards.retain(|shard| known.is_none_or(|known| known.contains(shard)));
+        shards
     }
 
     /// Records that a scrape is about to write series to `shards`. They are assumed to have series

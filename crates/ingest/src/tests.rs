@@ -19,8 +19,7 @@ use model::{
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use proptest::prelude::*;
-use topology::shard_map::{DAY_MS, SCHEME};
-use topology::{KeyRange, MapVersion, ShardMap, metric_metadata_placement_key, placement_key};
+use topology::{ShardMap, metric_metadata_placement_key, placement_key};
 
 use super::*;
 
@@ -295,8 +294,8 @@ fn labels_with_name_and_instance(name: &str, instance: &str) -> Labels {
     Labels::from_pairs([("__name__", name), ("instance", instance), ("job", "j")]).unwrap()
 }
 
-fn shard_for_series(map: &ShardMap, labels: &Labels, timestamp: i64) -> u32 {
-    map.route_sample(placement_key(&TenantId::anonymous(), labels), timestamp)
+fn shard_for_series(map: &ShardMap, labels: &Labels) -> u32 {
+    map.shard_for_key(placement_key(&TenantId::anonymous(), labels))
         .0
 }
 
@@ -550,100 +549,59 @@ async fn shard_write_fails_when_the_retry_buffer_is_full() {
     assert_eq!(fixture.ingest.retry_memory.reserved_bytes(), 0);
 }
 
-/// Returns a shard map with shards 1 to 4 until today, and shards 5 and 6 from tomorrow.
-fn shard_map_with_new_shards_from_tomorrow(epoch: u64) -> ShardMap {
-    let tomorrow = topology::day_of_timestamp(NOW) + 1;
-    let old = ShardMap::new_with_equal_key_ranges(4).versions()[0].clone();
-    let new = vec![
-        KeyRange {
-            first: 0,
-            shard: ShardId(5),
-        },
-        KeyRange {
-            first: 1 << 63,
-            shard: ShardId(6),
-        },
-    ];
-    ShardMap::new(
-        Epoch(epoch),
-        SCHEME,
-        vec![old, MapVersion::new(tomorrow, new)],
-    )
-    .unwrap()
-}
-
-#[tokio::test(start_paused = true)]
-async fn samples_are_routed_by_timestamp() {
-    let limits = Limits {
-        max_ahead: Duration::ZERO,
-        ..Limits::default()
-    };
-    let fixture = Fixture::with_shard_map(shard_map_with_new_shards_from_tomorrow(1), limits, true);
-    let labels = labels_with_name_and_instance("up", "a:80");
-    let boundary = (topology::day_of_timestamp(NOW) + 1) * DAY_MS;
-    let samples = [
-        (boundary - 1, 1.0),
-        (boundary, 2.0),
-        (boundary - 2, 0.5),
-        (boundary + 1, 3.0),
-    ];
-
-    for round in 0..2 {
-        let report = fixture
-            .write_batch(build_write_batch(&[(labels.clone(), &samples)]))
-            .await
-            .unwrap();
-        assert_eq!(report.written.samples, 4, "round {round}");
-    }
-
-    let shards = fixture.shards.shards.lock();
-    for (timestamp, _) in samples {
-        let shard = &shards[&ShardId(shard_for_series(
-            &shard_map_with_new_shards_from_tomorrow(1),
-            &labels,
-            timestamp,
-        ))];
-        assert!(shard.stored.contains_key(&(labels.clone(), timestamp)));
-    }
-    assert_eq!(
-        shards
-            .values()
-            .map(|shard| shard.stored.len())
-            .sum::<usize>(),
-        4
-    );
+/// Returns a map of four shards after shard 2 has been split into 5 and 6.
+fn shard_map_after_split() -> ShardMap {
+    let split = ShardMap::new_with_equal_key_ranges(4).split(ShardId(2));
+    split.unwrap().0
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_is_rerouted_by_newer_shard_map() {
-    let limits = Limits {
-        max_ahead: Duration::ZERO,
-        ..Limits::default()
-    };
-    let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), limits, true);
-    fixture
-        .write_batch(batch_of_up_samples(40, NOW))
-        .await
-        .unwrap();
+    let fixture = Fixture::new(Limits::default());
+    let write = |time| fixture.write_batch(batch_of_up_samples(80, time));
+    write(NOW - 1).await.unwrap();
 
-    *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
-    let tomorrow = NOW + DAY_MS;
-    let report = fixture
-        .write_batch(batch_of_up_samples(40, tomorrow))
-        .await
-        .unwrap();
-    assert_eq!(report.written.samples, 40);
+    *fixture.shards.map.lock() = shard_map_after_split();
+    assert_eq!(write(NOW).await.unwrap().written.samples, 80);
     assert_eq!(fixture.ingest.map.load().epoch(), Epoch(2));
 
     let shards = fixture.shards.shards.lock();
-    for i in 0..40 {
+    assert!(shards.contains_key(&ShardId(5)) && shards.contains_key(&ShardId(6)));
+    for i in 0..80 {
         let labels = labels_with_name_and_instance("up", &format!("host-{i}:80"));
-        let shard = &shards[&ShardId(shard_for_series(
-            &shard_map_with_new_shards_from_tomorrow(2),
-            &labels,
-            tomorrow,
-        ))];
-        assert!(shard.stored.contains_key(&(labels, tomorrow)));
+        let shard = &shards[&ShardId(shard_for_series(&shard_map_after_split(), &labels))];
+        assert!(shard.stored.contains_key(&(labels, NOW)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_children_of_a_split_shard_learn_that_a_target_has_lost_its_series() {
+    let map = ShardMap::new_with_equal_key_ranges(4);
+    let mut hosts = (0..).map(|host| labels_with_name_and_instance("up", &host.to_string()));
+    let labels = hosts.find(|it| shard_for_series(&map, it) == 2).unwrap();
+    let scrape = |timestamp, series: &[(Labels, &[(i64, f64)])]| WriteBatch {
+        scrape: Some(ScrapeMark {
+            target: 7,
+            timestamp,
+        }),
+        ..build_write_batch(series)
+    };
+
+    for router_knows_split in [false, true] {
+        let fixture = Fixture::new(Limits::default());
+        let first = scrape(NOW - 1, &[(labels.clone(), &[(NOW - 1, 1.0)])]);
+        fixture.write_batch(first).await.unwrap();
+        *fixture.shards.map.lock() = shard_map_after_split();
+        if router_knows_split {
+            (fixture.shards.routers_map).store(Arc::new(shard_map_after_split()));
+        }
+        fixture.write_batch(scrape(NOW, &[])).await.unwrap();
+
+        let shards = fixture.shards.shards.lock();
+        for child in [5, 6] {
+            let marks = shards[&ShardId(child)].writes.iter().map(|it| it.scrape);
+            assert_eq!(Vec::from_iter(marks), [scrape(NOW, &[]).scrape]);
+        }
     }
 }
 
@@ -654,13 +612,13 @@ async fn write_waits_for_newer_shard_map() {
         Limits::default(),
         false,
     );
-    *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
+    *fixture.shards.map.lock() = shard_map_after_split();
     let publish = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         fixture
             .shards
             .routers_map
-            .store(Arc::new(shard_map_with_new_shards_from_tomorrow(2)));
+            .store(Arc::new(shard_map_after_split()));
     };
     let (report, ()) = tokio::join!(fixture.write_batch(batch_of_up_samples(40, NOW)), publish);
     assert_eq!(report.unwrap().written.samples, 40);
@@ -670,7 +628,7 @@ async fn write_waits_for_newer_shard_map() {
         Limits::default(),
         false,
     );
-    *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
+    *fixture.shards.map.lock() = shard_map_after_split();
     let failure = fixture
         .write_batch(batch_of_up_samples(1, NOW))
         .await
@@ -904,7 +862,7 @@ async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_tar
         let mut hosts = (0..).map(|index| format!("h{index}"));
         hosts
             .find(|host| {
-                shard_for_series(&map, &labels_with_name_and_instance("up", host), NOW) == wanted
+                shard_for_series(&map, &labels_with_name_and_instance("up", host)) == wanted
             })
             .unwrap()
     };
@@ -987,7 +945,7 @@ async fn metric_metadata_is_routed_to_a_shard_by_its_family_name() {
         for entry in shard.writes.iter().flat_map(|batch| &batch.metadata) {
             let key = metric_metadata_placement_key(&TenantId::anonymous(), &entry.family);
             assert_eq!(
-                ShardMap::new_with_equal_key_ranges(4).route_sample(key, NOW),
+                ShardMap::new_with_equal_key_ranges(4).shard_for_key(key),
                 *id,
                 "{}",
                 entry.family
@@ -1076,7 +1034,7 @@ proptest! {
 
             for (round, (samples, faults, restarts)) in rounds.iter().enumerate() {
                 if round == grow_at {
-                    *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
+                    *fixture.shards.map.lock() = shard_map_after_split();
                 }
                 for shard in restarts {
                     fixture.shards.shards.lock().entry(ShardId(*shard)).or_default().restart_leader();
@@ -1088,10 +1046,8 @@ proptest! {
                 let series: Vec<(Labels, [(i64, f64); 1])> = samples
                     .iter()
                     .map(|(host, time, value)| {
-                        // Keep samples before the day boundary until the map changes: a new shard
-                        // map version only takes effect at a boundary that no accepted sample has
-                        // passed.
-                        let timestamp = if round < grow_at { NOW - time * 1_000 } else { NOW + time * DAY_MS / 2 };
+                        // A child of a mock shard does not inherit its samples.
+                        let timestamp = if round < grow_at { NOW - time * 1_000 } else { NOW + 1 + time };
                         (labels_with_name_and_instance("up", &format!("h{host}")), [(timestamp, *value as f64)])
                     })
                     .collect();

@@ -11,6 +11,7 @@ use crate::ShardId;
 
 /// Marks a failure of cold storage. It has no [`Code`] of its own, which earlier versions would reject.
 const FROM_COLD_STORAGE: &str = " from cold storage: ";
+const WAS_SPLIT: &str = " has been split";
 
 /// The category of a failure, on which local and remote callers base their handling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -27,7 +28,7 @@ pub enum Code {
     /// A dependency is temporarily unavailable (no leader, full disk, overload); a retry may
     /// succeed.
     Unavailable,
-    /// The shard is owned by another node, or the request was routed by an old epoch.
+    /// The shard is owned by another node, or has been split.
     WrongOwner,
     /// The request's deadline passed before it completed.
     Timeout,
@@ -96,6 +97,16 @@ impl Failure {
     /// Whether this node or another one has failed to read from cold storage.
     pub fn is_from_cold_storage(&self) -> bool {
         self.code == Code::Unavailable && self.message.contains(FROM_COLD_STORAGE)
+    }
+
+    /// Creates the [`Code::WrongOwner`] failure of a request to a shard that two others have replaced.
+    pub fn shard_was_split(shard: ShardId) -> Self {
+        Self::new(Code::WrongOwner, format!("shard {shard}{WAS_SPLIT}"))
+    }
+
+    /// Whether the request must be planned again with a newer shard map.
+    pub fn is_from_split_shard(&self) -> bool {
+        self.code == Code::WrongOwner && self.message.contains(WAS_SPLIT)
     }
 
     /// Whether an HTTP server rejected the request with a status from 400 to 409.

@@ -22,7 +22,9 @@ use tokio::time::Instant;
 use self::distributed::LocatedBatch;
 use self::time_slice::evaluate_within_time_slice;
 use crate::distributed::candidates::{self, SelectorScope};
-use crate::distributed::fan_out::{are_all_shards_local, is_cross_region_reader};
+use crate::distributed::fan_out::{
+    are_all_shards_local, failed_due_to_shard_split, is_cross_region_reader,
+};
 use crate::distributed::snapshot;
 use crate::distributed::union::ShardUnion;
 use crate::error::QueryError;
@@ -238,7 +240,11 @@ impl Frontend {
                 call.deadline,
                 &inner.metrics,
             )
-            .await?;
+            .await;
+            if failed_due_to_shard_split(reader, epoch, &snapshots) {
+                return Ok(SharedAttempt::without_results(texts.len()));
+            }
+            let snapshots = snapshots?;
 
             let source = |(shards, overlapping): (Vec<ShardId>, bool)| {
                 let snapshot_of = |shard| {

@@ -715,19 +715,26 @@ impl Frontend {
         call: &CallContext,
     ) -> Result<ShardUnion, QueryError> {
         let reader = self.shard_reader();
-        let shards = candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
-        let overlapping = shards.len() > 1
-            && reader.series_may_span_shards(candidates::time_range_covering_selectors(scopes));
-        let has_replicas = shards
-            .iter()
-            .any(|shard| reader.may_share_series_with_other_shards(*shard));
-        let mut union = self
-            .take_shard_snapshots(&shards, overlapping || has_replicas, call)
-            .await?;
-        union.spans_regions = shards
-            .iter()
-            .any(|shard| reader.region_of_shard(*shard).is_some());
-        Ok(union)
+        loop {
+            let epoch = reader.shard_map_epoch();
+            let shards = candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
+            let overlapping = shards.len() > 1
+                && reader.series_may_span_shards(candidates::time_range_covering_selectors(scopes));
+            let has_replicas = shards
+                .iter()
+                .any(|shard| reader.may_share_series_with_other_shards(*shard));
+            let union = self
+                .take_shard_snapshots(&shards, overlapping || has_replicas, call)
+                .await;
+            if crate::distributed::fan_out::failed_due_to_shard_split(reader, epoch, &union) {
+                continue;
+            }
+            let mut union = union?;
+            union.spans_regions = shards
+                .iter()
+                .any(|shard| reader.region_of_shard(*shard).is_some());
+            return Ok(union);
+        }
     }
 
     pub(crate) async fn take_shard_snapshots(

@@ -13,6 +13,8 @@ use storage::{SelectorTable, StoreConfig};
 pub const DATA_FORMAT: u32 = 3;
 /// The format with skeletons of day files. A cluster switches to it only when it uses cold storage.
 pub const COLD_DATA_FORMAT: u32 = 4;
+/// The format with shards that were split. A cluster switches to it at its first split.
+pub const SPLIT_DATA_FORMAT: u32 = 5;
 
 /// The source of the shared secret with which nodes prove that they belong to the cluster.
 #[derive(Clone, Default)]
@@ -155,7 +157,7 @@ pub struct ReplicationConfig {
     /// below its default value. Default false.
     pub log_follows_disk: bool,
     /// `--storage.format`: the newest data format that this node accepts. Default
-    /// [`COLD_DATA_FORMAT`].
+    /// [`SPLIT_DATA_FORMAT`].
     pub format: u32,
     /// Whether cold storage is enabled at the start, so that `retention-size` deletes nothing.
     /// Default false.
@@ -213,7 +215,7 @@ impl Default for ReplicationConfig {
             flush_bytes: 64 << 20,
             log_bytes: 512 << 20,
             log_follows_disk: false,
-            format: COLD_DATA_FORMAT,
+            format: SPLIT_DATA_FORMAT,
             uses_cold_storage: false,
             retention_rules: SelectorTable::default(),
             settings: BTreeMap::new(),

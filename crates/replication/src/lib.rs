@@ -18,6 +18,7 @@
 //! | `shard` | the local replicas of shards: write, read, catch up, compare, quarantine |
 //! | [`coordination`] | leases and the coordination store |
 //! | `maintenance` | flush, compaction, retention |
+//! | `split` | replacing a shard by two |
 //! | `membership` | bootstrapping and joining a cluster, following its state |
 //! | [`node`] | the whole node, as other crates see it |
 //!
@@ -114,6 +115,7 @@ mod raft;
 mod shard;
 #[cfg(test)]
 mod sim;
+mod split;
 #[cfg(test)]
 mod stall_test;
 mod timeouts;

@@ -75,10 +75,20 @@ pub(crate) fn run_async_test<F: Future<Output = ()>>(test: F) {
         .block_on(test);
 }
 
+/// From this number on, each series has a target of its own, so that they spread over the shards.
+pub(crate) const FIRST_SPREAD_SERIES: usize = 100_000;
+
+pub(crate) fn placement_key_of_series(series: usize) -> u64 {
+    topology::placement_key(&TenantId::anonymous(), &series_labels(series))
+}
+
 fn series_labels(series: usize) -> Labels {
     let mut builder = model::LabelsBuilder::default();
     builder.set("__name__", "m");
-    builder.set("instance", "a");
+    match series.checked_sub(FIRST_SPREAD_SERIES) {
+        Some(target) => builder.set("instance", &target.to_string()),
+        None => builder.set("instance", "a"),
+    };
     builder.set("job", "j");
     builder.set("n", &series.to_string());
     builder.build().unwrap()
@@ -86,7 +96,10 @@ fn series_labels(series: usize) -> Labels {
 
 pub(crate) const START_MS: i64 = 1_700_000_000_000;
 
-pub(crate) fn build_test_write_batch(series: std::ops::Range<usize>, step: i64) -> Arc<ShardBatch> {
+pub(crate) fn build_test_write_batch(
+    series: impl IntoIterator<Item = usize>,
+    step: i64,
+) -> Arc<ShardBatch> {
     let mut batch = ShardBatch {
         tenant: Some(TenantId::anonymous()),
         epoch: model::Epoch(1),

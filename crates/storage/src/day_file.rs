@@ -13,6 +13,7 @@
 //! | `write.rs` | series → a file, in bounded memory |
 //! | `read.rs` | a file → the samples of a series; all series in order |
 //! | `skeleton.rs`, `fetch.rs` | files whose samples are in cold storage |
+//! | `inherited.rs` | files that a split has handed down, which also have the sibling's series |
 //! | `cache.rs` | the node's caches of indexes and blocks |
 //! | `salvage.rs` | rewrites a corrupt file with what is intact |
 
@@ -20,6 +21,7 @@ mod boundaries;
 mod cache;
 mod fetch;
 pub(crate) mod fuzz;
+mod inherited;
 mod layout;
 mod read;
 pub(crate) mod salvage;
@@ -58,6 +60,8 @@ pub(crate) const SUFFIX: &str = ".day";
 const VERSION: u8 = 1;
 /// The version of the file record of a skeleton, which exists from data format 4 on.
 const COLD_RECORD_VERSION: u8 = 2;
+/// The version of the record of an inherited file, which exists from data format 5 on.
+const INHERITED_RECORD_VERSION: u8 = 3;
 
 /// Locates a series within a shard: the id of its source (usually a scrape target), its slot
 /// (position) among that source's series, and its series ref.
@@ -104,6 +108,9 @@ pub(crate) struct FileRecord {
     pub(crate) sequence: u64,
     /// Set if the local file is a skeleton.
     pub(crate) cold: Option<ColdRecord>,
+    /// Set if a split has handed the file down, so that it may have series of other shards. Holds
+    /// the shard in the key of its cold object.
+    pub(crate) inherited: Option<ShardId>,
 }
 
 impl FileRecord {
@@ -111,27 +118,38 @@ impl FileRecord {
         let mut out = Vec::new();
         self.id.encode_into(&mut out);
         put_varint(&mut out, self.sequence);
-        let Some(cold) = self.cold else {
-            return encode_checksummed_record(VERSION, &out);
+        if let Some(shard) = self.inherited {
+            put_varint(&mut out, shard.0.into());
+        }
+        if let Some(cold) = self.cold {
+            cold.encode_into(&mut out);
+        }
+        let version = match (self.inherited, self.cold) {
+            (Some(_), _) => INHERITED_RECORD_VERSION,
+            (None, Some(_)) => COLD_RECORD_VERSION,
+            (None, None) => VERSION,
         };
-        cold.encode_into(&mut out);
-        encode_checksummed_record(COLD_RECORD_VERSION, &out)
+        encode_checksummed_record(version, &out)
     }
 
     pub(crate) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
-        let is_cold = record.first() == Some(&COLD_RECORD_VERSION);
-        let version = if is_cold {
-            COLD_RECORD_VERSION
-        } else {
-            VERSION
+        let version = match record.first() {
+            Some(&version @ (COLD_RECORD_VERSION | INHERITED_RECORD_VERSION)) => version,
+            _ => VERSION,
         };
         let mut reader = Reader::new(decode_checksummed_record(version, record)?);
+        let (id, sequence) = (FileId::decode_from(&mut reader)?, reader.read_varint()?);
+        let inherited = (version == INHERITED_RECORD_VERSION)
+            .then(|| reader.read_varint32("shard").map(ShardId))
+            .transpose()?;
+        let is_cold = version == COLD_RECORD_VERSION || inherited.is_some() && !reader.is_empty();
         Ok(Self {
-            id: FileId::decode_from(&mut reader)?,
-            sequence: reader.read_varint()?,
+            id,
+            sequence,
             cold: is_cold
                 .then(|| ColdRecord::decode_from(&mut reader))
                 .transpose()?,
+            inherited,
         })
     }
 }
@@ -177,6 +195,8 @@ pub(crate) struct ShardFiles {
     pub(crate) cold: Arc<ColdAccess>,
     /// The day and hash of each skeleton whose file must be downloaded to be rewritten.
     pub(crate) wanted_whole: Mutex<BTreeSet<(i64, u128)>>,
+    /// The series that the shard owns in its inherited files. `None` if it was not made by a split.
+    owned: Mutex<Option<Arc<inherited::OwnedSeries>>>,
     corruptions: Counter,
     /// The first corruption that was found in the replica outside its day files.
     pub(crate) corruption: Mutex<Option<String>>,
@@ -201,6 +221,7 @@ impl ShardFiles {
             cache,
             cold,
             wanted_whole: Mutex::default(),
+            owned: Mutex::default(),
             corruptions,
             corruption: Mutex::default(),
             corrupt_files: Mutex::default(),

@@ -89,8 +89,8 @@ pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::{
-    CheckedUpTo, CleanupStats, CorruptDayFile, DayFileHandle, Digest, DigestBuilder, FlushStats,
-    MaintenanceProgress, Plan, PlannedBatch, Shard,
+    CheckedUpTo, ChildShard, ChildStart, CleanupStats, CorruptDayFile, DayFileHandle, Digest,
+    DigestBuilder, FlushStats, MaintenanceProgress, Plan, PlannedBatch, Shard,
 };
 pub use status::StatusSum;
 pub use store::{Store, StoreConfig};

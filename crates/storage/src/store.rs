@@ -22,6 +22,7 @@ use crate::metrics::Metrics;
 use crate::out_of_order::OutOfOrderPolicy;
 use crate::shard::{PageCache, Shard, SharedCompaction};
 use crate::transfer::{IncomingState, Subject};
+use crate::{ChildShard, ChildStart};
 use crate::{MetaTable, StatusSum, StorageError};
 
 /// Settings of [`Store::open`].
@@ -290,6 +291,7 @@ impl Store {
             });
         }
 
+        crate::shard::discard_prepared_child(&*self.kv, shard)?;
         let handle = Arc::new(Shard::open(
             shard,
             replica,
@@ -300,6 +302,54 @@ impl Store {
             .lock()
             .insert(shard, (replica, Arc::clone(&handle)));
         Ok(handle)
+    }
+
+    /// Runs `work` while neither of `children` can be opened or installed. Returns `None` instead if
+    /// one of them exists on this node.
+    fn while_children_are_absent<T>(
+        &self,
+        children: &[ChildShard; 2],
+        work: impl FnOnce() -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        let locks = children.map(|child| self.shard_load_lock(child.id));
+        let _guards = locks.each_ref().map(|lock| lock.lock());
+        for child in children {
+            if self.local_replica_id(child.id)?.is_some() {
+                return Ok(None);
+            }
+        }
+        work().map(Some)
+    }
+
+    /// Copies about `max_bytes` of the stored data of `parent` to its `children`, and pauses its
+    /// maintenance until [`Shard::cancel_split_preparation`]. Returns the percentage that is copied,
+    /// or `None` if a child exists already. Further calls copy what was flushed meanwhile.
+    pub fn prepare_split(
+        &self,
+        parent: &Shard,
+        children: &[ChildShard; 2],
+        max_bytes: u64,
+    ) -> Result<Option<u8>, StorageError> {
+        self.while_children_are_absent(children, || parent.prepare_split(children, max_bytes))
+    }
+
+    /// Stores both `children` of the frozen `parent`, atomically and durably. Returns false if one
+    /// exists already. Can be repeated after a failure or a crash.
+    pub fn build_children(
+        &self,
+        parent: &Shard,
+        children: &[ChildShard; 2],
+        starts: &[ChildStart; 2],
+    ) -> Result<bool, StorageError> {
+        let build = || parent.build_children(children, starts);
+        Ok(self.while_children_are_absent(children, build)?.is_some())
+    }
+
+    /// Deletes what an unfinished split has prepared for the shard `child`, if anything.
+    pub fn discard_prepared_child(&self, child: ShardId) -> Result<(), StorageError> {
+        let load_lock = self.shard_load_lock(child);
+        let _guard = load_lock.lock();
+        crate::shard::discard_prepared_child(&*self.kv, child)
     }
 
     /// Returns the shard and replica id of each open replica.

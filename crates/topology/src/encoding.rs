@@ -1,32 +1,32 @@
 //! The binary encoding of the shard map, for the meta group's key-value state. The caller adds a
 //! version byte and a checksum.
 //!
-//! The fields are, in order: epoch, scheme, number of versions; for each version its day (zigzag)
-//! and number of ranges; for each range the delta from the previous range's first key, and the
-//! shard. All fields are LEB128 varints.
+//! The fields are, in order: epoch, scheme, 1, the zigzag of `i64::MIN`, the number of ranges; for
+//! each range the delta from the previous range's first key, and the shard. All are LEB128 varints.
 
 use model::{Epoch, ShardId, varint};
 
 use crate::TopologyError;
-use crate::shard_map::{KeyRange, MapVersion, ShardMap};
+use crate::shard_map::{KeyRange, SCHEME, ShardMap};
+
+/// Two constant fields, which every version expects before the ranges.
+const RESERVED: [u64; 2] = [1, u64::MAX];
 
 /// Encodes `map` as a sequence of varints, in the format described in the module documentation.
 pub fn encode_shard_map(map: &ShardMap) -> Vec<u8> {
     let mut out = Vec::new();
     varint::push_varint(&mut out, map.epoch().0);
-    varint::push_varint(&mut out, u64::from(map.placement_key_version()));
-    varint::push_varint(&mut out, map.versions().len() as u64);
+    varint::push_varint(&mut out, u64::from(SCHEME));
+    for field in RESERVED {
+        varint::push_varint(&mut out, field);
+    }
+    varint::push_varint(&mut out, map.key_ranges().len() as u64);
 
-    for version in map.versions() {
-        let day = version.valid_from_day();
-        varint::push_varint(&mut out, varint::zigzag(day));
-        varint::push_varint(&mut out, version.key_ranges().len() as u64);
-        let mut previous = 0;
-        for range in version.key_ranges() {
-            varint::push_varint(&mut out, range.first - previous);
-            varint::push_varint(&mut out, u64::from(range.shard.0));
-            previous = range.first;
-        }
+    let mut previous = 0;
+    for range in map.key_ranges() {
+        varint::push_varint(&mut out, range.first - previous);
+        varint::push_varint(&mut out, u64::from(range.shard.0));
+        previous = range.first;
     }
     out
 }
@@ -37,35 +37,35 @@ pub fn decode_shard_map(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
     let mut offset = 0;
     let epoch = Epoch(read_varint(bytes, &mut offset)?);
     let scheme = read_varint_u32(bytes, &mut offset)?;
-    let n_versions = read_varint(bytes, &mut offset)?;
-
-    let mut versions = Vec::new();
-    for _ in 0..n_versions {
-        let day = read_varint(bytes, &mut offset)?;
-        let day = varint::unzigzag(day);
-        let n_ranges = read_varint(bytes, &mut offset)?;
-
-        let mut ranges = Vec::new();
-        let mut previous = 0u64;
-        for _ in 0..n_ranges {
-            let start = offset;
-            let delta = read_varint(bytes, &mut offset)?;
-            let first = previous
-                .checked_add(delta)
-                .ok_or(TopologyError::Corrupt(start))?;
-            ranges.push(KeyRange {
-                first,
-                shard: ShardId(read_varint_u32(bytes, &mut offset)?),
-            });
-            previous = first;
+    if scheme != SCHEME {
+        return Err(TopologyError::UnknownScheme(scheme));
+    }
+    for field in RESERVED {
+        let start = offset;
+        if read_varint(bytes, &mut offset)? != field {
+            return Err(TopologyError::Corrupt(start));
         }
-        versions.push(MapVersion::new(day, ranges));
+    }
+
+    let mut ranges = Vec::new();
+    let mut previous = 0u64;
+    for _ in 0..read_varint(bytes, &mut offset)? {
+        let start = offset;
+        let delta = read_varint(bytes, &mut offset)?;
+        let first = previous
+            .checked_add(delta)
+            .ok_or(TopologyError::Corrupt(start))?;
+        ranges.push(KeyRange {
+            first,
+            shard: ShardId(read_varint_u32(bytes, &mut offset)?),
+        });
+        previous = first;
     }
 
     if offset < bytes.len() {
         return Err(TopologyError::TrailingBytes(bytes.len() - offset));
     }
-    ShardMap::new(epoch, scheme, versions)
+    ShardMap::new(epoch, ranges)
 }
 
 fn read_varint(bytes: &[u8], offset: &mut usize) -> Result<u64, TopologyError> {

@@ -1,11 +1,11 @@
-//! Placement: the placement key of a series, the source of its rows, and the shard map from key and
-//! sample time to shard. It also decides which nodes get replicas, votes, leaderships and scrape
+//! Placement: the placement key of a series, the source of its rows, and the shard map from key to
+//! shard. It also decides which nodes get replicas, votes, leaderships and scrape
 //! targets.
 //!
 //! The crate consists of pure functions and depends on neither Raft nor the network. Other crates
 //! store and distribute the shard map and carry out placements.
 //!
-//! Reading order: [`placement`] (labels to key), [`shard_map`] (key and time to shard),
+//! Reading order: [`placement`] (labels to key), [`shard_map`] (key to shard),
 //! [`encoding`] (the map as bytes), [`replicas`] (shards to nodes), [`moves`] (moving replicas
 //! between nodes), [`space`] (disk space for replicas), [`buckets`] (scrape targets to nodes).
 
@@ -21,7 +21,7 @@ pub use placement::{
     Placement, SourceKey, compute_shard_and_scrape_source_keys, metric_metadata_placement_key,
     placement_key, scrape_source_key_of_series,
 };
-pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of_timestamp};
+pub use shard_map::{KeyRange, MAX_SHARDS, ShardMap};
 
 /// An error from validating or decoding a shard map.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,16 +35,8 @@ pub enum TopologyError {
     /// The map uses a placement scheme that this build does not support.
     #[error("unknown placement scheme {0}, this binary supports {known}", known = shard_map::SCHEME)]
     UnknownScheme(u32),
-    /// The shard map's list of versions is empty, is not ascending by first day, or does not start
-    /// at day `i64::MIN`.
-    #[error("shard map version {0} is out of order")]
-    VersionOrder(usize),
-    /// The key ranges of a shard map version do not begin at key 0 or are not strictly ascending.
-    #[error("key range {range} of shard map version {version} is out of order")]
-    RangeOrder {
-        /// The index of the shard map version that has the invalid range.
-        version: usize,
-        /// The index of the invalid key range within its shard map version.
-        range: usize,
-    },
+    /// The key ranges do not begin at key 0 or are not strictly ascending. Holds the position of the
+    /// first invalid one.
+    #[error("key range {0} of the shard map is out of order")]
+    RangeOrder(usize),
 }

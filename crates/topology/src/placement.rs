@@ -42,7 +42,7 @@ pub struct SourceKey(pub u128);
 /// its source (usually a scrape target).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The hash that selects the series' shard, as passed to [`crate::ShardMap::route_sample`].
+    /// The hash that selects the series' shard, as passed to [`crate::ShardMap::shard_for_key`].
     pub key: u64,
     /// The key of the source that the series belongs to, which is usually its scrape target.
     pub source: SourceKey,

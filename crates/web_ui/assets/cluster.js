@@ -82,6 +82,7 @@ function draw(cluster, usage) {
       table(["Node", "State", "Meta group", "#Replicas", "#Leaders", "Zone", "Peer address"], nodeRows)),
     usage,
     coldStorageCard(nodes),
+    cluster.splits ? el("div", { class: "card" }, el("h2", {}, "Shard splits"), el("p", {}, cluster.splits)) : null,
     cluster.moves.length ? underWay(cluster.moves) : null,
     el("div", { class: "card shards" }, el("h2", {}, "Shard replicas by node"), table(["Shard", ...storing.map((node) => node.name)], shardRows)),
     el("div", { class: "card" }, el("h2", {}, `Cluster settings, version ${cluster.settingsVersion}`), pairs(cluster.settings)),

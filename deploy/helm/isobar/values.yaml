@@ -51,7 +51,7 @@ fullnameOverride: ""
 cluster:
   # A DNS name. It cannot change after bootstrap.
   name: isobar
-  # Used only at bootstrap.
+  # Used only at bootstrap. `isobar cluster settings shards=auto` splits shards as pods are added.
   shards: 8
   # Replicas per shard at bootstrap: 1, 3, 5, or auto, which is 1 until there are three nodes and then 3.
   replicationFactor: auto

@@ -147,6 +147,7 @@ fn push_cluster_status_json(out: &mut String, status: &ClusterStatus, notes: &[S
         .count();
     push_json_number_field(out, "underReplicatedShards", under_replicated as u64);
     push_json_string_field(out, "scrub", &status.scrub);
+    push_json_string_field(out, "splits", &status.splits);
 
     push_json_number_field(out, "settingsVersion", status.settings_version);
     out.push_str(",\"settings\":{");

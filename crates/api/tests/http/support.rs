@@ -400,6 +400,7 @@ impl ClusterView for Cluster {
             }],
             settings_version: 2,
             settings: BTreeMap::from([("replication-factor".to_owned(), "3".to_owned())]),
+            splits: String::new(),
             scrub: "1 of 2 parts read".into(),
         }))
     }

@@ -69,6 +69,17 @@ impl Ledger {
         }
     }
 
+    /// Forgets the shards that have been split. Their children then get as long to report as the
+    /// shards of a new ledger.
+    pub(super) fn remove_split_shards(&mut self, is_split: impl Fn(u32) -> bool, now: Duration) {
+        for (shard, _) in self.shard_terms.extract_if(|shard, _| is_split(*shard)) {
+            self.started_at = now;
+            for account in self.tenants.values_mut() {
+                account.shards.remove(&shard);
+            }
+        }
+    }
+
     fn reject_stale_shard_leader_term(&mut self, (shard, term): ShardTerm) -> Result<(), Failure> {
         let latest_term = self.shard_terms.entry(shard).or_default();
         *latest_term = term.max(*latest_term);

@@ -21,7 +21,7 @@ impl SeriesOrigins {
     /// Returns the key under which the series origins of `shard` are saved in the coordination
     /// store.
     pub(super) fn coordination_store_key(shard: ShardId) -> Vec<u8> {
-        format!("limits/origins/{}", shard.0).into_bytes()
+        replication::coordination::series_origins_key(shard)
     }
 
     pub(super) fn write_origin_of_series(&self, series_ref: u64) -> WriteOrigin {

@@ -272,6 +272,10 @@ pub(super) fn render_cluster_status(status: &Value) -> String {
     }
     out.push('\n');
 
+    let splits = json_str_field(status, "splits");
+    if !splits.is_empty() {
+        out += &format!("splits: {splits}\n");
+    }
     let scrub = json_str_field(status, "scrub");
     if !scrub.is_empty() {
         out += &format!(

@@ -18,7 +18,6 @@ fn inject_shard_write_fault(fixture: &Fixture, fault: Fault) {
         shard_for_series(
             &ShardMap::new_with_equal_key_ranges(1),
             &labels_with_name_and_instance("up", "a"),
-            NOW,
         ),
         [fault],
     );
@@ -132,8 +131,7 @@ async fn scrape_timestamp_and_metadata_missed_by_an_unavailable_shard_are_sent_w
 {
     let fixture = Fixture::new(Limits::default());
     let labels = labels_with_name_and_instance("up", "a");
-    let other_shard =
-        shard_for_series(&ShardMap::new_with_equal_key_ranges(4), &labels, NOW) % 4 + 1;
+    let other_shard = shard_for_series(&ShardMap::new_with_equal_key_ranges(4), &labels) % 4 + 1;
     let scrape = |timestamp: i64| WriteBatch {
         scrape: Some(ScrapeMark {
             target: 7,

@@ -109,7 +109,7 @@ proptest! {
                             fixture.shards.shards.lock().entry(ShardId(shard)).or_default().restart_leader();
                         }
                         shard @ 5..=8 => fixture.inject_faults(shard - 4, [Fault::UnknownRefs]),
-                        9 => *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2),
+                        9 => *fixture.shards.map.lock() = shard_map_after_split(),
                         _ => {}
                     }
                 }

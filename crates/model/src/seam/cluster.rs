@@ -151,6 +151,9 @@ pub struct ClusterStatus {
     pub shards: Vec<ShardStatus>,
     /// The replica moves in progress.
     pub moves: Vec<MoveStatus>,
+    /// The human-readable progress of shard splits, or the reason why they wait; empty if none is
+    /// due.
+    pub splits: String,
     /// The version of the cluster-wide settings, starting at 1.
     pub settings_version: u64,
     /// The cluster-wide settings by key.

@@ -326,8 +326,8 @@ pub trait ShardReader: Send + Sync {
     }
 
     /// Returns the version of the shard map that [`ShardReader::shards_for_selector`] and
-    /// [`ShardReader::group_shards_by_node`] use. A query fragment carries this version, and the
-    /// node that runs the fragment compares it with its own.
+    /// [`ShardReader::group_shards_by_node`] use. It is 0 until the node has learned the
+    /// map. A query whose shard has failed is planned again if the version has changed.
     fn shard_map_epoch(&self) -> Epoch {
         Epoch(0)
     }
@@ -406,9 +406,9 @@ pub trait FragmentRunner: Send + Sync {
     /// its partial result, or the result of a label lookup. Dropping the future stops the work at
     /// its next cancellation check.
     ///
-    /// Fails with [`Code::WrongOwner`] if the requester's shard map has a different epoch than this
-    /// node's, and with [`Code::Unavailable`] if a shard cannot be read here; in both cases, retry
-    /// with a fresh placement within the deadline. Fails with [`Code::Invalid`] if the bytes are
+    /// Fails with [`Code::WrongOwner`] if one of its shards has been split, and with
+    /// [`Code::Unavailable`] if a shard cannot be read here; in both cases, retry with a fresh
+    /// placement within the deadline. Fails with [`Code::Invalid`] if the bytes are
     /// not a fragment of a supported version, and otherwise with the error of the evaluation.
     fn run_encoded_fragment(&self, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 

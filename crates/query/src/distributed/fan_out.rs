@@ -86,6 +86,16 @@ pub(crate) fn failed_due_to_shard_move<T>(
         && !are_all_shards_local(&reader.group_shards_by_node(shards))
 }
 
+/// Whether a `read` that was planned with the shard map of `epoch` has failed, and a shard has been
+/// split since, so that it must be planned again.
+pub(crate) fn failed_due_to_shard_split<T>(
+    reader: &dyn ShardReader,
+    epoch: Epoch,
+    read: &Result<T, QueryError>,
+) -> bool {
+    matches!(read, Err(QueryError::Unavailable { .. })) && reader.shard_map_epoch() != epoch
+}
+
 fn region_may_duplicate_other_regions_series(
     reader: &dyn ShardReader,
     (_, shards): &NodeShards,
@@ -365,8 +375,8 @@ impl FanOut<'_> {
                     self.metrics.snapshot_retries.inc();
                     network.retries += 1;
                     // Look up the nodes again only for the shards of the failed request. Regrouping
-                    // all shards could merge requests that must stay separate: a query that spans
-                    // several shard map versions sends one request per shard.
+                    // all shards could merge requests that must stay separate, because their shards
+                    // overlap.
                     let groups = self.reader.group_shards_by_node(&shards);
                     pending.extend(
                         groups

@@ -159,9 +159,11 @@ impl Leaf {
         }
     }
 
+    /// Fails if only one of the two nodes has learned the cluster's shard map. Other differences
+    /// do not matter, because a shard id always means the same series.
     pub(super) fn check_shard_map_epoch(&self, requested: Epoch) -> Result<(), Failure> {
         let local = self.frontend.shard_reader().shard_map_epoch();
-        if local == requested {
+        if (local == Epoch(0)) == (requested == Epoch(0)) {
             return Ok(());
         }
         Err(Failure::new(

@@ -113,7 +113,7 @@ async fn take_shard_read_snapshot_with_retries(
             }
         };
 
-        if !is_shard_read_failure_retryable(&failure) {
+        if !is_shard_read_failure_retryable(&failure) || failure.is_from_split_shard() {
             return Err(failure.into());
         }
         if Instant::now() + backoff >= deadline {

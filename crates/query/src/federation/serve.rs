@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use engine::StepCounts;
 use engine::distribute::Fragment;
-use model::{Failure, TenantId, TimeRange};
+use model::{TenantId, TimeRange};
 
 use super::missing_regions::Warnings;
 use super::view::View;
@@ -247,12 +247,6 @@ impl Frontend {
         warnings: &'f Warnings,
     ) -> Result<(Vec<NodeShards>, FanOut<'f>), QueryError> {
         let reader = self.shard_reader();
-        if reader.series_may_span_shards(TimeRange::ALL) {
-            let message =
-                "this region was resharded and cannot yet serve a query across all its shards";
-            return Err(Failure::new(model::Code::Unimplemented, message).into());
-        }
-
         let fan_out = FanOut {
             label: label.clone(),
             warnings: Some(warnings),

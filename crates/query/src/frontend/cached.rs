@@ -15,7 +15,9 @@ use tokio::time::Instant;
 
 use super::{CallContext, Frontend, Options, QueryTimes};
 use crate::distributed::candidates::{SelectorScope, selector_matchers_and_time_ranges};
-use crate::distributed::fan_out::{FanOut, are_all_shards_local, is_cross_region_reader};
+use crate::distributed::fan_out::{
+    FanOut, are_all_shards_local, failed_due_to_shard_split, is_cross_region_reader,
+};
 use crate::distributed::lookup::{LookupRequest, LookupResponse, versions_to_pairs};
 use crate::error::QueryError;
 use crate::result_cache::cost::{Cost, CostLimits};
@@ -380,7 +382,11 @@ impl Frontend {
 
         if are_all_shards_local(&groups) {
             let shards = Vec::from_iter(groups.into_iter().flat_map(|(_, shards)| shards));
-            let source = self.take_shard_snapshots(&shards, false, call).await?;
+            let source = self.take_shard_snapshots(&shards, false, call).await;
+            if failed_due_to_shard_split(self.shard_reader(), query.key.epoch, &source) {
+                return Ok(None);
+            }
+            let source = source?;
             let request = ChangesRequest {
                 tenant: &call.tenant,
                 metrics: metrics.as_deref(),

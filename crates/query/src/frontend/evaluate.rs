@@ -9,7 +9,9 @@ use promql::ast::Expr;
 use tokio::time::Instant;
 
 use super::{CallContext, Frontend, Options, QueryTimes};
-use crate::distributed::fan_out::{are_all_shards_local, failed_due_to_shard_move};
+use crate::distributed::fan_out::{
+    are_all_shards_local, failed_due_to_shard_move, failed_due_to_shard_split,
+};
 use crate::distributed::union::ShardUnion;
 use crate::error::QueryError;
 use crate::scheduler::pool::Permit;
@@ -89,7 +91,11 @@ impl Frontend {
                     groups.into_iter().flat_map(|(_, shards)| shards).collect();
                 let source = self
                     .take_shard_snapshots(&local_shards, overlapping, call)
-                    .await?;
+                    .await;
+                if failed_due_to_shard_split(self.shard_reader(), epoch, &source) {
+                    continue;
+                }
+                let source = source?;
                 let preparation_time = preparation_start.elapsed();
                 let evaluation_start = Instant::now();
                 let result = self
@@ -102,7 +108,9 @@ impl Frontend {
                         call,
                     )
                     .await;
-                if failed_due_to_shard_move(self.shard_reader(), &local_shards, &result) {
+                if failed_due_to_shard_move(self.shard_reader(), &local_shards, &result)
+                    || failed_due_to_shard_split(self.shard_reader(), epoch, &result)
+                {
                     continue;
                 }
                 break (

@@ -10,7 +10,8 @@ use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, Time
 use super::{CallContext, Frontend, Options, format_selectors};
 use crate::distributed::candidates::SelectorScope;
 use crate::distributed::fan_out::{
-    are_all_shards_local, failed_due_to_shard_move, keep_permit_for_fan_out,
+    are_all_shards_local, failed_due_to_shard_move, failed_due_to_shard_split,
+    keep_permit_for_fan_out,
 };
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::distributed::union::distinct_metadata;
@@ -253,7 +254,11 @@ impl Frontend {
                     groups.into_iter().flat_map(|(_, shards)| shards).collect();
                 let source = self
                     .take_shard_snapshots(&local_shards, overlapping, call)
-                    .await?;
+                    .await;
+                if failed_due_to_shard_split(self.shard_reader(), epoch, &source) {
+                    continue;
+                }
+                let source = source?;
                 let request = |matchers| SelectRequest {
                     tenant: call.tenant.clone(),
                     matchers,
@@ -280,7 +285,9 @@ impl Frontend {
                             .await
                     }
                 };
-                if failed_due_to_shard_move(self.shard_reader(), &local_shards, &found) {
+                if failed_due_to_shard_move(self.shard_reader(), &local_shards, &found)
+                    || failed_due_to_shard_split(self.shard_reader(), epoch, &found)
+                {
                     continue;
                 }
                 return found;

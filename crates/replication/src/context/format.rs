@@ -1,12 +1,13 @@
 //! Upgrades of the cluster's on-disk data format. The meta group records a format once all members
 //! accept it, and never downgrades. Until then no node writes anything that the previous version
-//! cannot read. Format 3 is recorded automatically, and format 4 once cold storage needs it.
+//! cannot read. Format 3 is recorded automatically, and later ones once cold storage or a
+//! split needs them.
 
 use model::Failure;
 use storage::MetaWrite;
 
 use super::Context;
-use crate::config::{COLD_DATA_FORMAT, DATA_FORMAT};
+use crate::config::DATA_FORMAT;
 use crate::error::RETRY_AFTER;
 use crate::meta::members::node_accepts_data_format;
 use crate::raft::command::Command;
@@ -81,17 +82,18 @@ impl Context {
         Ok(())
     }
 
-    /// Switches the cluster and this node's directory to the format of cold storage. Fails, with
-    /// the reason, until that is possible.
-    pub(crate) async fn upgrade_to_cold_data_format(&self) -> Result<(), Failure> {
+    /// Switches the cluster and this node's directory to `format`, unless they have a later one.
+    /// Fails, with the reason, until that is possible.
+    pub(crate) async fn upgrade_to_data_format(&self, format: u32) -> Result<(), Failure> {
         let not_yet = |reason: String| Err(Failure::unavailable(reason, RETRY_AFTER));
-        if self.config.format < COLD_DATA_FORMAT {
+        if self.config.format < format {
             let format = self.config.format;
             return not_yet(format!("this node runs with --storage.format={format}"));
         }
-        if self.recorded_data_format() < Some(COLD_DATA_FORMAT) {
+        let recorded = self.recorded_data_format();
+        if recorded < Some(format) {
             self.cluster_state()?;
-            let outdated = self.members_rejecting_data_format(COLD_DATA_FORMAT);
+            let outdated = self.members_rejecting_data_format(format);
             if !outdated.is_empty() {
                 return not_yet(format!(
                     "these nodes must first run this version without --storage.format: {}",
@@ -101,22 +103,19 @@ impl Context {
             let command = Command {
                 conditions: vec![(
                     FORMAT_KEY.to_vec(),
-                    self.store.meta_table().get(FORMAT_KEY)?,
+                    recorded.map(|format| format.to_string().into_bytes()),
                 )],
                 writes: vec![MetaWrite::Put {
                     key: FORMAT_KEY.to_vec(),
-                    value: COLD_DATA_FORMAT.to_string().into_bytes(),
+                    value: format.to_string().into_bytes(),
                 }],
             };
             if self.commit_meta_command(&command).await? {
-                tracing::info!(
-                    format = COLD_DATA_FORMAT,
-                    "switched to the data format of cold storage"
-                );
-            } else if self.recorded_data_format() < Some(COLD_DATA_FORMAT) {
+                tracing::info!(format, "switched to a newer data format");
+            } else if self.recorded_data_format() < Some(format) {
                 return not_yet("the data format is being changed".to_owned());
             }
         }
-        Ok(self.data_dir.upgrade_format(COLD_DATA_FORMAT)?)
+        Ok(self.data_dir.upgrade_format(format)?)
     }
 }

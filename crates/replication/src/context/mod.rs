@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use model::seam::Clock;
-use model::{Epoch, Failure, NodeId, ReplicaId, ShardId};
+use model::{Failure, NodeId, ReplicaId, ShardId};
 use parking_lot::{Mutex, RwLock};
 use rpc::{AdmissionKind, Identity as PeerIdentity, PeerError};
 use storage::log::Wal;
@@ -169,15 +169,7 @@ impl Context {
             return Err(ReplicationError::Meta(reason.to_owned()));
         }
 
-        let placeholder_map = ShardMap::new(
-            Epoch(0),
-            topology::shard_map::SCHEME,
-            ShardMap::new_with_equal_key_ranges(config.shards)
-                .versions()
-                .to_vec(),
-        );
-        let placeholder_map =
-            placeholder_map.map_err(|error| ReplicationError::Meta(error.to_string()))?;
+        let placeholder_map = ShardMap::new_placeholder(config.shards);
 
         Ok(Arc::new(Self {
             node,

@@ -28,6 +28,7 @@ use storage::{MetaPair, MetaWrite};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+pub use self::keys::series_origins_key;
 use crate::cluster_time::AgreedClock;
 use crate::context::Context;
 use crate::error::RETRY_AFTER;
@@ -36,6 +37,7 @@ use state::{CoordinationState, LeaseHolder, NodePresence, lease_key, node_presen
 
 const DATA_PREFIX: &[u8] = b"duty/data/";
 
+mod keys;
 mod quorum;
 mod state;
 

@@ -823,10 +823,10 @@ mod tests {
             );
         }
 
-        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 5")).unwrap();
+        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 6")).unwrap();
         assert!(
             open_data_dir_expecting_error(temp.path(), None)
-                .contains("has format 5, this binary reads up to 4")
+                .contains("has format 6, this binary reads up to 5")
         );
 
         std::fs::remove_file(&path).unwrap();

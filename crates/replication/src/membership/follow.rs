@@ -167,6 +167,7 @@ impl Membership {
                 .then(|| initial_raft_members(cluster, shard, replica.0));
             let membership = Arc::clone(self);
             self.context.raft.data_runtime.spawn(async move {
+                crate::split::wait_until_replica_is_built(&membership.local, shard, replica).await;
                 fetch_state::fetch_shard_snapshot_if_needed(&membership, shard, replica).await;
                 while let Err(error) =
                     start_shard(&membership.local, shard, replica, founders.clone()).await

@@ -24,10 +24,9 @@ pub(super) fn delete_replicas_moved_off_this_node(membership: &Arc<Membership>) 
         return;
     };
     let local_replicas = cluster.replicas_on(context.node);
-    let elsewhere = cluster
-        .map
-        .all_shards()
-        .into_iter()
+    // This includes the shards that have been split.
+    let elsewhere = (1..=cluster.map.newest_shard().0)
+        .map(ShardId)
         .filter(|shard| local_replicas.iter().all(|(id, ..)| id != shard));
     // Consider stored data only of shards that are no longer placed on this node, because a new
     // replica of the same shard takes over the data of the removed one (see `fetch_state`). A

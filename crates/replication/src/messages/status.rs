@@ -30,6 +30,20 @@ const CORRUPT: u8 = SNAPSHOT_PROGRESS | 3;
 /// and the others hold the next bytes of the encoded state.
 const COLD_STORAGE: u8 = SNAPSHOT_PROGRESS | 8;
 const COLD_BYTES_PER_ROW: usize = 16;
+/// The flag bits of the row with a [`SplitReport`], which only a cluster of data format 5 sends. Its
+/// fields are the parent above a byte with the percentage, the missing bytes and the files.
+const SPLIT: u8 = SNAPSHOT_PROGRESS | 9;
+
+/// A node's part in shard splits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SplitReport {
+    /// The shard whose split the node is preparing, and the percentage that is done.
+    pub(crate) prepared: Option<(ShardId, u8)>,
+    /// The free disk space that the node lacks for the next split, in bytes.
+    pub(crate) missing_bytes: u64,
+    /// The number of its local day files that two shards still share.
+    pub(crate) untrimmed_files: u64,
+}
 
 /// The size and free space of a data directory's file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +71,7 @@ pub(crate) struct NodeStatus {
     pub(crate) corrupt_shards: BTreeSet<ShardId>,
     /// The node's cold storage. `None` if it uses none.
     pub(crate) cold_storage: Option<ColdStorageStatus>,
+    pub(crate) split: SplitReport,
 }
 
 /// Encodes the state of cold storage, padded to whole rows.
@@ -115,7 +130,17 @@ impl NodeStatus {
             .corrupt_shards
             .iter()
             .map(|shard| ([0, u64::from(shard.0), 0], CORRUPT));
-        for (numbers, flags) in corrupt.chain(disk) {
+        let split = (self.split != SplitReport::default()).then(|| {
+            let (shard, percent) = self.split.prepared.unwrap_or((ShardId(0), 0));
+            let prepared = u64::from(shard.0) << 8 | u64::from(percent);
+            let numbers = [
+                prepared,
+                self.split.missing_bytes,
+                self.split.untrimmed_files,
+            ];
+            (numbers, SPLIT)
+        });
+        for (numbers, flags) in corrupt.chain(disk).chain(split) {
             numbers.into_iter().for_each(|number| out.write_u64(number));
             out.write_u8(flags);
         }
@@ -212,6 +237,15 @@ impl NodeStatus {
                     .insert(ShardId(u32::try_from(applied).ok()?));
                 continue;
             }
+            if flags == SPLIT {
+                let shard = ShardId(u32::try_from(replica >> 8).ok()?);
+                status.split = SplitReport {
+                    prepared: (shard.0 > 0).then_some((shard, replica as u8)),
+                    missing_bytes: applied,
+                    untrimmed_files: committed,
+                };
+                continue;
+            }
             if flags == COLD_STORAGE {
                 cold_storage.write_u64(applied);
                 cold_storage.write_u64(committed);
@@ -297,6 +331,11 @@ mod tests {
             incoming_snapshots,
             disk,
             corrupt_shards,
+            split: SplitReport {
+                prepared: Some((ShardId(7), 42)),
+                missing_bytes: 1 << 33,
+                untrimmed_files: 800,
+            },
             cold_storage: Some(ColdStorageStatus {
                 files: 400,
                 bytes: 1 << 40,

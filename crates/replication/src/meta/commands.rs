@@ -10,9 +10,9 @@ use topology::moves::ReplicaChange;
 use topology::replicas::{Site, place_missing_replicas};
 
 use super::{
-    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, cluster_member_storage_key,
-    drained_node_storage_key, encode_replica_placement, lost_node_storage_key,
-    removed_node_storage_key, replica_placement_storage_key,
+    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, SPLIT,
+    cluster_member_storage_key, drained_node_storage_key, encode_replica_placement,
+    lost_node_storage_key, removed_node_storage_key, replica_placement_storage_key,
 };
 use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::meta::settings::{ClusterSettings, KEYS};
@@ -324,8 +324,7 @@ pub(crate) fn update_member(
         .node_config
         .iter()
         .filter(|(key, value)| {
-            old.node_config.get(*key) != Some(value)
-                && KEYS.iter().any(|(setting, _)| setting == key)
+            old.node_config.get(*key) != Some(value) && KEYS.contains(&(key.as_str(), true))
         })
         .map(|(key, _)| key.clone())
         .collect();
@@ -504,7 +503,7 @@ pub(crate) fn remove_lost_members(
 }
 
 /// Returns the command precondition that no replica id was issued since `cluster` was read.
-fn no_new_replicas_precondition(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
+pub(super) fn no_new_replicas_precondition(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
     (
         NEXT_REPLICA.to_vec(),
         Some(cluster.next_replica.to_le_bytes().to_vec()),
@@ -656,6 +655,7 @@ pub(crate) fn meta_writes_to_become_single_node(
             .iter()
             .map(|node| drained_node_storage_key(*node)),
     );
+    obsolete_keys.push(SPLIT.to_vec());
     for (shard, shard_replicas) in &cluster.replicas {
         obsolete_keys.extend(
             shard_replicas

@@ -14,6 +14,7 @@
 //! | `next-replica` | the next replica id to issue; none below is issued again |
 //! | `replica/SHARD/REPLICA` | its node, whether it is an initial replica of the shard, and whether it is leaving |
 //! | `settings` | the settings document |
+//! | `split` | the shard split in progress |
 //!
 //! Submodules: [`commands`], [`members`] and [`settings`].
 
@@ -35,6 +36,7 @@ pub(crate) mod restored;
 #[cfg(test)]
 mod scale_test;
 pub mod settings;
+pub(crate) mod split;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -50,14 +52,16 @@ pub(crate) const CLUSTER: &[u8] = b"cluster";
 const MAP: &[u8] = b"map";
 const NEXT_REPLICA: &[u8] = b"next-replica";
 pub(crate) const SETTINGS: &[u8] = b"settings";
+const SPLIT: &[u8] = b"split";
 
 /// The key prefixes of the cluster state in the meta group's key-value table. The table also holds
 /// the keys of the coordination store, which may be many and change often.
-const CLUSTER_STATE_PREFIXES: [&[u8]; 9] = [
+const CLUSTER_STATE_PREFIXES: [&[u8]; 10] = [
     CLUSTER,
     MAP,
     NEXT_REPLICA,
     SETTINGS,
+    SPLIT,
     b"member/",
     b"removed/",
     b"lost/",
@@ -92,6 +96,8 @@ pub(crate) struct Cluster {
     pub(crate) replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, PlacedReplica>>,
     pub(crate) next_replica: u64,
     pub(crate) settings: ClusterSettings,
+    /// The split in progress. Once it is committed, its parent has replicas but is not in `map`.
+    pub(crate) split: Option<split::Split>,
 }
 
 impl Cluster {
@@ -211,7 +217,25 @@ impl Cluster {
         if factor != self.settings.replication_factor() && factor > members {
             return Err(SettingError::TooFewNodes { factor, members });
         }
+        let shards = self.map.key_ranges().len();
+        if new.shard_count() != self.settings.shard_count()
+            && new.shard_count().is_some_and(|count| count < shards)
+        {
+            return Err(SettingError::FewerShards(shards));
+        }
         Ok(new)
+    }
+
+    /// Returns the number of shards that the cluster has once no split is due.
+    pub(crate) fn wanted_shard_count(&self) -> usize {
+        let nodes = self.nodes_eligible_for_replicas().into_iter();
+        let nodes = nodes.filter(|site| !self.lost.contains(&site.node)).count();
+        (self.settings.wanted_shard_count(nodes)).max(self.map.key_ranges().len())
+    }
+
+    /// Returns the split in progress if its children have replaced their parent in the map.
+    pub(crate) fn committed_split(&self) -> Option<&split::Split> {
+        self.split.as_ref().filter(|split| split.is_committed())
     }
 
     /// Returns the replica of `shard` that starts the first election, chosen so that leaders are
@@ -392,6 +416,8 @@ fn parse_cluster_state(
         .map(u64::from_le_bytes)
         .map_err(|_| corrupt_record(NEXT_REPLICA))?;
     let settings = ClusterSettings::decode(pairs.get(SETTINGS).map_or(&[], Vec::as_slice))?;
+    let decode_split = |bytes| split::Split::decode(bytes).ok_or_else(|| corrupt_record(SPLIT));
+    let split = (pairs.get(SPLIT).map(Vec::as_slice).map(decode_split)).transpose()?;
     let name = name.to_owned();
 
     Ok(Some(Cluster {
@@ -405,5 +431,6 @@ fn parse_cluster_state(
         replicas,
         next_replica,
         settings,
+        split,
     }))
 }

@@ -115,7 +115,7 @@ fn assign_targets_to_shards(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
         buckets[usize::from(topology::buckets::scrape_target_bucket_of_placement_key(
             key,
         ))] += SERIES_PER_TARGET;
-        cluster.map.route_sample(key, 0)
+        cluster.map.shard_for_key(key)
     });
     (shards.collect(), buckets)
 }

@@ -9,6 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use model::{size, time};
+use topology::MAX_SHARDS;
 
 use crate::ReplicationError;
 
@@ -19,6 +20,12 @@ pub const DEFAULT_RETENTION_MS: i64 = 15 * 86_400_000;
 /// setting or disk, rather than by the passing of time, are delayed.
 pub const RETENTION_DELAY_MS: i64 = 86_400_000;
 
+/// The key of the wanted number of shards, and the value with which it follows the number of nodes.
+const SHARDS: &str = "shards";
+const AUTO: &str = "auto";
+/// The number of shards for each storage node with `shards=auto`.
+const AUTO_SHARDS_PER_NODE: usize = 2;
+
 /// The settings document: text lines `key value`, the version first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterSettings {
@@ -28,7 +35,8 @@ pub struct ClusterSettings {
     pub values: BTreeMap<String, String>,
 }
 
-/// The valid setting keys, each with whether an operator may change it after bootstrap.
+/// The valid setting keys, each with whether the nodes' flags change it after bootstrap. A split
+/// cannot be undone, so only a command starts one.
 pub const KEYS: [(&str, bool); 7] = [
     ("maintenance-until", true),
     ("replication-factor", true),
@@ -36,7 +44,7 @@ pub const KEYS: [(&str, bool); 7] = [
     ("retention", true),
     ("retention-delay", true),
     ("retention-size", true),
-    ("shards", false),
+    (SHARDS, false),
 ];
 
 /// The reason why a change of settings is rejected.
@@ -48,9 +56,9 @@ pub enum SettingError {
          retention-delay, retention-size, shards"
     )]
     Unknown(String),
-    /// The setting cannot be changed after bootstrap.
-    #[error("setting {0} is fixed when the cluster is bootstrapped")]
-    Fixed(String),
+    /// The number of shards is lower than the cluster has.
+    #[error("setting shards: the cluster has {0} shards, and shards cannot be merged")]
+    FewerShards(usize),
     /// The value is invalid for the setting.
     #[error("setting {key}: {value:?} is not {expected}")]
     InvalidValue {
@@ -175,6 +183,19 @@ impl ClusterSettings {
             .unwrap_or(1)
     }
 
+    /// Returns the number of shards that the settings name, or `None` for `auto`.
+    pub(crate) fn shard_count(&self) -> Option<usize> {
+        self.values.get(SHARDS)?.parse().ok()
+    }
+
+    /// Returns the number of shards up to which a cluster with `nodes` storage nodes splits.
+    pub(crate) fn wanted_shard_count(&self, nodes: usize) -> usize {
+        match self.values.get(SHARDS) {
+            Some(value) if value == AUTO => (nodes * AUTO_SHARDS_PER_NODE).min(MAX_SHARDS),
+            _ => self.shard_count().unwrap_or(0),
+        }
+    }
+
     /// Returns the retention in ms (0 = forever), or `None` if it is not set.
     pub fn retention_ms(&self) -> Option<i64> {
         self.values
@@ -233,11 +254,8 @@ impl ClusterSettings {
         let mut new = self.clone();
         new.version += 1;
         for (key, value) in changes {
-            let Some((_, is_mutable)) = KEYS.iter().find(|(setting, _)| setting == key) else {
+            if !KEYS.iter().any(|(setting, _)| setting == key) {
                 return Err(SettingError::Unknown(key.clone()));
-            };
-            if !is_mutable && self.values.get(key).is_some_and(|current| current != value) {
-                return Err(SettingError::Fixed(key.clone()));
             }
 
             let invalid = |expected| SettingError::InvalidValue {
@@ -257,6 +275,10 @@ impl ClusterSettings {
                         ));
                     }
                     factor.to_string()
+                }
+                SHARDS if value != AUTO && self.values.get(key) != Some(value) => {
+                    let count = value.parse().ok().filter(|n| (1..=MAX_SHARDS).contains(n));
+                    (count.ok_or_else(|| invalid("a number up to 256, or auto"))?).to_string()
                 }
                 RestoreMode::SETTING if self.restore_mode() == Some(RestoreMode::Drill) => {
                     return Err(SettingError::Drill);
@@ -325,7 +347,11 @@ impl ClusterSettings {
     ) -> Vec<(String, String, String)> {
         let differs = node_config.iter().filter_map(|(key, node_value)| {
             let cluster_value = self.values.get(key)?;
-            (node_value != cluster_value)
+            // The flag names the number of shards at bootstrap, which splits may have raised.
+            let has_grown = key == SHARDS
+                && (self.shard_count())
+                    .is_none_or(|count| node_value.parse().is_ok_and(|flag: usize| flag < count));
+            (node_value != cluster_value && !has_grown)
                 .then(|| (key.clone(), node_value.clone(), cluster_value.clone()))
         });
         differs.collect()
@@ -420,6 +446,8 @@ mod tests {
             ("retention-delay", "-1d"),
             ("retention-size", "10"),
             ("retention-size", "101%"),
+            ("shards", "0"),
+            ("shards", "257"),
         ] {
             assert!(
                 matches!(
@@ -430,10 +458,12 @@ mod tests {
             );
         }
 
-        assert_eq!(
-            initial_cluster_settings_with_change("shards", "9"),
-            Err(SettingError::Fixed("shards".into()))
-        );
+        for (value, wanted) in [("09", 9), ("auto", 12)] {
+            let settings = initial_cluster_settings_with_change("shards", value).unwrap();
+            assert_eq!(settings.wanted_shard_count(6), wanted);
+            let flags = [("shards".to_owned(), "8".to_owned())];
+            assert_eq!(settings.find_settings_drift(&flags.into()), []);
+        }
         assert_eq!(
             initial_cluster_settings_with_change("colour", "red"),
             Err(SettingError::Unknown("colour".into()))
@@ -494,6 +524,7 @@ mod tests {
             drained: BTreeSet::new(),
             replicas: BTreeMap::from([(ShardId(0), BTreeMap::from([placed(1)]))]),
             next_replica: 9,
+            split: None,
             settings: initial_cluster_settings(),
         };
         let set_factor = |cluster: &Cluster, factor: &str| {

@@ -146,7 +146,7 @@ impl BackupSource for Replication {
     fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async {
             let context = &self.parts.context;
-            let cluster = context.cluster_state()?;
+            let cluster = crate::split::cluster_state_with_current_map(&self.parts.local).await?;
             Ok(BackupPlan {
                 cluster_id: get_or_create_cluster_id_for_backups(context, cluster.id).await?,
                 groups: groups_to_back_up(&cluster),

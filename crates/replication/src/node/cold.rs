@@ -178,7 +178,8 @@ impl Replication {
     /// Switches to the data format of cold storage. Fails, with the reason, until all members accept
     /// it.
     pub async fn upgrade_to_cold_data_format(&self) -> Result<(), Failure> {
-        self.parts.context.upgrade_to_cold_data_format().await
+        let context = &self.parts.context;
+        context.upgrade_to_data_format(COLD_DATA_FORMAT).await
     }
 
     /// Returns the id under which this cluster stores objects. A restored cluster has a new one.

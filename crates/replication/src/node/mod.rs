@@ -42,7 +42,7 @@ use crate::metrics::Metrics;
 use crate::node::peer_service::{PeerHandler, SharedFragmentRunner};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
-use crate::shard::leader::{self, route_request_to_shard_leader};
+use crate::shard::leader;
 use crate::shard::{LocalShards, ShardState, readiness, state_comparison};
 use crate::timeouts::Timeouts;
 use crate::{ReplicationError, coordination};
@@ -121,6 +121,7 @@ impl NodeParts {
         let start_tasks = move |membership: &Arc<Membership>| {
             let Membership { context, local, .. } = &**membership;
             reconcile::spawn_raft_group_reconciler(local);
+            crate::split::spawn_split_tasks(local);
             hibernate::spawn_hibernation_tasks(context);
             connectivity::spawn_connectivity_checks(local);
             restart::spawn_replica_supervisor(membership);
@@ -451,18 +452,11 @@ impl Replication {
             selectors: selectors.to_vec(),
             range,
         };
-        for shard in self.parts.context.shard_map.load().all_shards() {
-            route_request_to_shard_leader(
-                &self.parts.local,
-                shard,
-                &Request::Delete {
-                    shard,
-                    deletion: deletion.clone(),
-                },
-            )
-            .await?;
-        }
-        Ok(())
+        let request = |shard| Request::Delete {
+            shard,
+            deletion: deletion.clone(),
+        };
+        leader::route_request_to_all_shard_leaders(&self.parts.local, 1, request).await
     }
 
     /// Fences buckets of scrape targets when they pass to a new owner node. On return, every shard

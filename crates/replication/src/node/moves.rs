@@ -58,7 +58,8 @@ impl MoveScheduler {
         self.last_check = Some(now);
 
         let may_balance = cluster.supports_replica_moves()
-            && self.is_ready_to_rebalance_replicas(context, cluster, now);
+            && self.is_ready_to_rebalance_replicas(context, cluster, now)
+            && !crate::split::delays_rebalancing(local, cluster).await;
         if !may_balance && !replica_layout_from_cluster_state(cluster).needs_replica_changes() {
             return placement_report::store_shards_waiting_for_disk_space(context, &[]).await;
         }

@@ -117,6 +117,7 @@ impl ClusterView for Operator {
     fn admin_status_notices(&self) -> Vec<String> {
         let mut all_notes = ClusterView::admin_status_notices(&*self.0);
         all_notes.extend(retention_status_messages(&self.0.parts.local));
+        all_notes.extend(crate::split::describe_dominant_targets(&self.0.parts.local));
         all_notes
     }
 

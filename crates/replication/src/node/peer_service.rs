@@ -250,7 +250,7 @@ impl PeerService for PeerHandler {
                         .await?
                 }
             }
-            Ok(handle.shard.series_reader())
+            handle.series_reader(requirement)
         })
     }
 

@@ -157,6 +157,20 @@ fn replay_raft_logs_of_local_shards(
         .into_iter()
         .map(|(shard, replica, _)| (shard, replica))
         .collect();
+    if let Some(split) = cluster.committed_split()
+        && let Some(replica) = local_replicas.get(&split.parent)
+        && let Some(children) = split.replicas_to_build(cluster, identity.node)
+        && crate::split::is_unbuilt(store, log, split.children[0].id, children[0])
+    {
+        let parent = store.get_or_open_shard(split.parent, *replica)?;
+        let (target, name) = (
+            Target::Shard(Arc::clone(&parent)),
+            format!("shard {}", split.parent),
+        );
+        apply_unapplied_raft_log_entries(log, pool, &target, replica.0, &name)?;
+        crate::split::freeze_and_build_children(store, &parent, split, children)?;
+    }
+
     let mut report = Vec::new();
     let mut survivors = Vec::new();
     for shard in cluster.map.all_shards() {

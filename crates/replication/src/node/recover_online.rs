@@ -163,6 +163,29 @@ async fn resolve_lost_node_ids(
     Ok(lost)
 }
 
+/// Returns the shards of the map. While only the parent of a split has the data, it stands for its
+/// children, which its survivors build once it has a leader. They are recovered afterwards.
+fn shards_to_recover(cluster: &Cluster, logs: &[ReplicaLog]) -> Vec<ShardId> {
+    let mut shards = cluster.map.all_shards();
+    let Some(split) = cluster.committed_split() else {
+        return shards;
+    };
+    let can_build = logs.iter().any(|log| {
+        log.group == Subject::Shard(split.parent)
+            && log.last.index > 0
+            && split.replicas_to_build(cluster, log.node).is_some()
+    });
+    let is_unbuilt = |shard: &mut ShardId| {
+        can_build
+            && split.has_child(*shard)
+            && assess_group_for_recovery(logs, Subject::Shard(*shard)) == Assessment::NoSurvivor
+    };
+    if shards.extract_if(.., is_unbuilt).count() > 0 {
+        shards.push(split.parent);
+    }
+    shards
+}
+
 fn raft_group_display_name(group: Subject) -> String {
     match group {
         Subject::Meta => "the meta group".to_owned(),
@@ -183,10 +206,11 @@ impl Recovery {
             "this permanently removes {} from the cluster",
             self.options.lost.join(", ")
         )];
-        for group in [Subject::Meta]
-            .into_iter()
-            .chain(cluster.map.all_shards().into_iter().map(Subject::Shard))
-        {
+        for group in [Subject::Meta].into_iter().chain(
+            shards_to_recover(cluster, logs)
+                .into_iter()
+                .map(Subject::Shard),
+        ) {
             let name = raft_group_display_name(group);
             match assess_group_for_recovery(logs, group) {
                 Assessment::HasQuorum => {}
@@ -211,7 +235,7 @@ impl Recovery {
         let local = Arc::clone(&self.membership.local);
         let cluster = local.context.cluster_state()?;
         let logs = self.fetch_surviving_raft_logs(&cluster).await?;
-        let shards = cluster.map.all_shards();
+        let shards = shards_to_recover(&cluster, &logs);
 
         let mut empty = shards.clone();
         empty.retain(|shard| {
@@ -259,9 +283,8 @@ impl Recovery {
             .into_iter()
             .try_for_each(|promotion| promotion.map(|_| ()))?;
 
-        let probes: Vec<_> = shards
-            .iter()
-            .map(|shard| local.request_raft_read_index(*shard))
+        let probes: Vec<_> = (cluster.map.all_shards().into_iter())
+            .map(|shard| local.request_raft_read_index(shard))
             .collect();
         join_all(probes)
             .await

@@ -10,13 +10,13 @@ use crate::messages::{Replacement, Request};
 use crate::shard::leader::route_request_to_shard_leader;
 
 impl Replication {
-    /// Returns the shard that stores a series at `timestamp`.
-    pub fn shard_for_series(&self, tenant: &TenantId, labels: &Labels, timestamp: i64) -> ShardId {
+    /// Returns the shard that stores a series.
+    pub fn shard_for_series(&self, tenant: &TenantId, labels: &Labels) -> ShardId {
         self.parts
             .context
             .shard_map
             .load()
-            .route_sample(topology::placement_key(tenant, labels), timestamp)
+            .shard_for_key(topology::placement_key(tenant, labels))
     }
 
     /// Deletes the samples of `series` in `range` from `shard`, and then runs `write`. Queries see

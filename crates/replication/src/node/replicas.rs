@@ -60,6 +60,9 @@ impl Replication {
                 local.context.config.leader_wait,
             )
             .await?;
-        Ok(Arc::clone(&handle.shard))
+        match handle.shard.split_index() {
+            Some(_) => Err(Failure::shard_was_split(shard)),
+            None => Ok(Arc::clone(&handle.shard)),
+        }
     }
 }

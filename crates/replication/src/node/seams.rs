@@ -48,12 +48,8 @@ impl ShardReader for Replication {
         Box::pin(async move { self.parts.local.route_read(shard, level).await })
     }
 
-    fn series_may_span_shards(&self, range: TimeRange) -> bool {
-        let map = self.parts.context.shard_map.load();
-        // Shard map versions are in time order, and each applies until the next one begins.
-        map.map_version_at_timestamp(range.after.saturating_add(1))
-            .0
-            != map.map_version_at_timestamp(range.until).0
+    fn series_may_span_shards(&self, _: TimeRange) -> bool {
+        false
     }
 
     fn shard_map_epoch(&self) -> Epoch {

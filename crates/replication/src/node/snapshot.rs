@@ -83,7 +83,17 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
     let partial_dir = snapshots_dir.join(format!("{name}.part"));
     let final_dir = snapshots_dir.join(&name);
     let result = async {
+        let epoch = cluster.map.epoch();
         build_cluster_snapshot(local, cluster, read_indexes, &partial_dir).await?;
+        if crate::split::cluster_state_with_current_map(local)
+            .await?
+            .map
+            .epoch()
+            != epoch
+        {
+            let reason = "a shard was split during the snapshot; try again";
+            return Err(Failure::unavailable(reason, RETRY_AFTER));
+        }
         snapshot_pins::pin_objects(context, &partial_dir, &name).await?;
         let failed = ReplicationError::io(final_dir.display().to_string(), "rename snapshot");
         std::fs::rename(&partial_dir, &final_dir)

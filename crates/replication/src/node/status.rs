@@ -173,6 +173,7 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
             moves: Vec::new(),
             settings_version: 0,
             settings: BTreeMap::new(),
+            splits: String::new(),
             scrub: String::new(),
         };
     };
@@ -296,6 +297,13 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
         shards,
         settings_version: cluster.settings.version,
         settings: cluster.settings.values.clone(),
+        splits: crate::split::describe_splits(
+            context,
+            &cluster,
+            &(statuses.into_iter())
+                .filter_map(|(node, status)| Some((node, status?)))
+                .collect(),
+        ),
         scrub: scrub::describe_scrub_progress(local),
     }
 }

@@ -1,6 +1,7 @@
 //! Shard operations other than writes that run on the leader: leadership transfer, deletion,
 //! replacement and fencing. Any node may request them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -97,28 +98,39 @@ pub(crate) async fn fence_former_scrapers_on_all_shards(
     if !local.context.cluster_state()?.supports_replica_moves() {
         return Ok(());
     }
-    let requests =
-        local
-            .context
-            .shard_map
-            .load()
-            .all_shards()
-            .into_iter()
-            .map(|shard| async move {
-                route_request_to_shard_leader(
-                    local,
-                    shard,
-                    &Request::Fence {
-                        shard,
-                        fence: fence.clone(),
-                    },
-                )
-                .await
-            });
-    join_all(requests.collect::<Vec<_>>())
-        .await
-        .into_iter()
-        .collect()
+    let request = |shard| Request::Fence {
+        shard,
+        fence: fence.clone(),
+    };
+    route_request_to_all_shard_leaders(local, usize::MAX, request).await
+}
+
+/// Executes a request on the leader of every shard, `concurrency` at a time. If a shard is split
+/// meanwhile, both children get it too.
+pub(crate) async fn route_request_to_all_shard_leaders(
+    local: &LocalShards,
+    concurrency: usize,
+    request_for: impl Fn(ShardId) -> Request,
+) -> Result<(), Failure> {
+    let mut visited = BTreeSet::new();
+    let mut is_complete = false;
+    while !std::mem::replace(&mut is_complete, true) {
+        let mut shards = local.context.shard_map.load().all_shards();
+        shards.retain(|shard| visited.insert(*shard));
+        for shards in shards.chunks(concurrency) {
+            let requests = Vec::from_iter(shards.iter().map(|shard| {
+                let (shard, request) = (*shard, request_for(*shard));
+                async move { route_request_to_shard_leader(local, shard, &request).await }
+            }));
+            for result in join_all(requests).await {
+                match result {
+                    Err(failure) if failure.is_from_split_shard() => is_complete = false,
+                    result => result?,
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 /// If this node leads the shard, calls `plan` with the current time to build a Raft log entry, and
@@ -144,6 +156,10 @@ async fn propose_log_entry_as_shard_leader(
         .map_err(|error| LeaderError::Failed(error.into()))?;
     if !entry.is_empty() {
         handle.group.propose_entry(entry.into(), term).await?;
+    }
+    // The entry has had no effect if it followed that of a split.
+    if handle.shard.split_index().is_some() {
+        return Err(LeaderError::Failed(Failure::shard_was_split(shard)));
     }
     Ok(Response::Done)
 }
@@ -221,6 +237,7 @@ pub(crate) async fn route_request_to_shard_leader(
 ) -> Result<(), Failure> {
     let context = &local.context;
     if !context.cluster_state()?.replicas.contains_key(&shard) {
+        local.check_not_retired(shard)?;
         return Err(Failure::invalid(format!("there is no shard {shard}")));
     }
 

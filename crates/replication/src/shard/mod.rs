@@ -133,6 +133,7 @@ pub(crate) struct LocalShards {
     pub(crate) restarts: Restarts,
     pub(crate) rejected_replacement: placement_report::RejectedReplacement,
     pub(crate) disk_size: DiskSize,
+    pub(crate) split_report: parking_lot::Mutex<crate::messages::status::SplitReport>,
     pub(crate) unaffected_days: UnaffectedDays,
     pub(crate) admission: std::sync::OnceLock<Arc<dyn admission::SeriesAdmission>>,
     rejected_series: parking_lot::Mutex<late_admission::RejectedSeriesLog>,
@@ -166,6 +167,7 @@ impl LocalShards {
             restarts: Restarts::default(),
             rejected_replacement: placement_report::RejectedReplacement::default(),
             disk_size: DiskSize::default(),
+            split_report: parking_lot::Mutex::default(),
             unaffected_days: UnaffectedDays::default(),
             admission: std::sync::OnceLock::new(),
             rejected_series: parking_lot::Mutex::default(),
@@ -282,12 +284,15 @@ impl LocalShards {
             .unwrap_or_else(|_| timed_out())
     }
 
-    /// Returns the handles of all local replicas that are ready.
+    /// Returns the handles of all local replicas that are ready, except those of a frozen shard,
+    /// whose data its children have too.
     pub(crate) fn ready_shards(&self) -> Vec<(ShardId, Arc<ShardHandle>)> {
         let shards = self.shards.read();
         let ready = shards.iter().filter_map(|(id, state)| match state {
-            ShardState::Ready(handle) => Some((*id, Arc::clone(handle))),
-            ShardState::Starting | ShardState::Failed(_) => None,
+            ShardState::Ready(handle) if handle.shard.split_index().is_none() => {
+                Some((*id, Arc::clone(handle)))
+            }
+            _ => None,
         });
         ready.collect()
     }

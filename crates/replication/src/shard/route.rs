@@ -164,13 +164,29 @@ impl LocalShards {
                     Err(ShardWriteError::NotLeader { leader }) => {
                         AttemptOutcome::Retry(leader, no_shard_leader_error(shard))
                     }
+                    // The retries end once this node's map has the children.
+                    Err(ShardWriteError::Failed(failure)) if failure.is_from_split_shard() => {
+                        AttemptOutcome::Retry(None, failure)
+                    }
                     response => AttemptOutcome::Done(response),
                 }
             }
         });
-        routed
-            .await
-            .unwrap_or_else(|failure| Err(ShardWriteError::Failed(failure)))
+        routed.await.unwrap_or_else(|failure| {
+            if failure.is_from_split_shard() {
+                let epoch = self.context.shard_map.load().epoch();
+                return Err(ShardWriteError::WrongOwner { epoch });
+            }
+            Err(ShardWriteError::Failed(failure))
+        })
+    }
+
+    /// Fails if this node's map has replaced `shard` by its children.
+    pub(crate) fn check_not_retired(&self, shard: ShardId) -> Result<(), Failure> {
+        match self.context.shard_map.load().is_retired(shard) {
+            true => Err(Failure::shard_was_split(shard)),
+            false => Ok(()),
+        }
     }
 
     /// Commits a batch if this node leads the shard.
@@ -210,7 +226,8 @@ impl LocalShards {
         self.ensure_local_replica_is_healthy(shard)
             .map_err(ShardWriteError::from)?;
         let epoch = self.context.shard_map.load().epoch();
-        if batch.epoch != epoch && epoch != Epoch(0) {
+        // The shards of a placeholder map may have other keys than the cluster's.
+        if batch.epoch == Epoch(0) && epoch != Epoch(0) {
             return Err(ShardWriteError::WrongOwner { epoch });
         }
 
@@ -218,6 +235,9 @@ impl LocalShards {
             .wait_for_replica(shard)
             .await
             .map_err(ShardWriteError::Failed)?;
+        if handle.shard.split_index().is_some() {
+            return Err(handle.shard.split_write_error());
+        }
         let no_space = match self.context.disk_full_error(shard, &handle.group) {
             Some(failure) => failure,
             None => tokio::select! {
@@ -240,6 +260,9 @@ impl LocalShards {
             .wait_for_replica(shard)
             .await
             .map_err(LeaderError::Failed)?;
+        if handle.shard.split_index().is_some() {
+            return Err(LeaderError::Failed(Failure::shard_was_split(shard)));
+        }
         // Just after an election, wait until the leader has applied an entry of its own term.
         handle
             .group
@@ -251,8 +274,25 @@ impl LocalShards {
         }
     }
 
-    /// Returns a local or remote source for reading the shard, as fresh as `level` requires.
+    /// Returns a local or remote source for reading the shard, as fresh as `level` requires. If the
+    /// shard has been split, fails once this node's map has its children.
     pub(crate) async fn route_read(
+        self: &Arc<Self>,
+        shard: ShardId,
+        level: ReadLevel,
+    ) -> Result<Arc<dyn SeriesSource>, Failure> {
+        self.check_not_retired(shard)?;
+        let source = self.choose_replica_to_read(shard, level).await;
+        if source.as_ref().is_err_and(Failure::is_from_split_shard) {
+            let deadline = Instant::now() + self.context.config.leader_wait;
+            while self.check_not_retired(shard).is_ok() && Instant::now() < deadline {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+        source
+    }
+
+    async fn choose_replica_to_read(
         self: &Arc<Self>,
         shard: ShardId,
         level: ReadLevel,
@@ -266,7 +306,7 @@ impl LocalShards {
                         .await
                         .is_ok()
                 {
-                    return Ok(handle.shard.series_reader());
+                    return handle.series_reader(ReadRequirement::MaxStaleness(age));
                 }
                 ReadRequirement::MaxStaleness(age)
             }
@@ -276,7 +316,7 @@ impl LocalShards {
                     && self.ensure_local_replica_is_healthy(shard).is_ok()
                 {
                     self.context.metrics.reads.inc();
-                    return Ok(handle.shard.series_reader());
+                    return handle.series_reader(ReadRequirement::MaxStaleness(Duration::ZERO));
                 }
 
                 let index = match self.request_raft_read_index(shard).await {
@@ -290,7 +330,7 @@ impl LocalShards {
                         .await
                         .is_ok()
                 {
-                    return Ok(handle.shard.series_reader());
+                    return handle.series_reader(ReadRequirement::Applied(index));
                 }
                 ReadRequirement::Applied(index)
             }
@@ -312,7 +352,7 @@ impl LocalShards {
                         .await?
                 }
             }
-            return Ok(handle.shard.series_reader());
+            return handle.series_reader(requirement);
         }
         Ok(Arc::clone(&self.context.peers).remote_replica(
             &others,
@@ -331,7 +371,11 @@ impl LocalShards {
     ) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
         let mut assignments: Vec<(Option<NodeId>, Vec<ShardId>)> = Vec::new();
         for shard in shards {
-            let others = if self.ready_replica(*shard).is_some() {
+            // A list that mixes two maps may have both a parent and its children. Reading the parent
+            // here fails, whereas a node with the older map would return its series once more.
+            let others = if self.ready_replica(*shard).is_some()
+                || self.check_not_retired(*shard).is_err()
+            {
                 Vec::new()
             } else {
                 self.remote_replica_nodes(*shard)
@@ -524,6 +568,7 @@ impl LocalShards {
         let mut quorum_lost = std::pin::pin!(self.context.wait_for_quorum_loss(shard));
 
         loop {
+            self.check_not_retired(shard)?;
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
                 let reason = format!(

@@ -63,9 +63,9 @@ pub(crate) async fn start_replica(
             storage::Subject::Shard(shard),
             replica,
         )?;
-        store
-            .get_or_open_shard(shard, replica)
-            .map_err(ReplicationError::from)
+        let opened = store.get_or_open_shard(shard, replica)?;
+        crate::split::begin_log_of_built_replica(&context, &opened, replica)?;
+        Ok::<_, ReplicationError>(opened)
     });
     let opened = opened.await.map_err(|error| to_group_error(&error))??;
 

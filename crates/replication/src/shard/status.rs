@@ -156,6 +156,7 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
             .map(|(_, corrupt)| corrupt.shard)
             .collect(),
         cold_storage: local.context.cold.status.lock().clone(),
+        split: crate::split::local_split_report(local),
     }
 }
 

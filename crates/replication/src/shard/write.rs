@@ -15,10 +15,11 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{
-    BoxFuture, Clock, MAX_ENTRY_BYTES, ShardBatch, ShardReport, ShardSeries, ShardWriteError,
-    WriteOrigin,
+    BoxFuture, Clock, MAX_ENTRY_BYTES, RejectReason, SeriesSource, ShardBatch, ShardReport,
+    ShardSeries, ShardWriteError, WriteOrigin,
 };
 use model::{Code, Failure, ShardId};
+use rpc::ReadRequirement;
 use storage::{Plan, PlannedBatch, Shard};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
@@ -190,7 +191,27 @@ impl ShardHandle {
             })
             .await
             .map_err(|_| stopped())?;
-        response.await.unwrap_or_else(|_| Err(stopped()))
+        let result = response.await.unwrap_or_else(|_| Err(stopped()));
+        // An entry that follows the one of a split stores nothing, and reports its batches as fenced.
+        let is_fenced = |report: &ShardReport| report.rejected.contains_key(&RejectReason::Fenced);
+        if self.shard.split_index().is_some() && result.as_ref().is_ok_and(is_fenced) {
+            return Err(self.shard.split_write_error());
+        }
+        result
+    }
+
+    /// Returns a reader of the replica, which must meet `requirement`. Fails if the shard's children
+    /// may have acknowledged writes that the reader must see.
+    pub(crate) fn series_reader(
+        &self,
+        requirement: ReadRequirement,
+    ) -> Result<Arc<dyn SeriesSource>, Failure> {
+        match (self.shard.split_index(), requirement) {
+            (Some(split), ReadRequirement::Applied(index)) if index < split => {}
+            (Some(_), _) => return Err(Failure::shard_was_split(self.shard.id())),
+            (None, _) => {}
+        }
+        Ok(self.shard.series_reader())
     }
 
     /// Proposes a maintenance entry planned by `Shard` (retention, deletion and so on), unless it

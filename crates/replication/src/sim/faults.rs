@@ -58,10 +58,12 @@ pub(crate) enum FaultKind {
     /// A fault in which a node's disk is restored from an older backup. At most once per simulation
     /// run, because the data cannot be recovered if two nodes lose it.
     StaleDisk,
+    /// One more shard is requested.
+    Split,
 }
 
 impl FaultKind {
-    pub(crate) const ALL: [Self; 23] = [
+    pub(crate) const ALL: [Self; 24] = [
         Self::Kill,
         Self::KillAll,
         Self::PowerCut,
@@ -85,6 +87,7 @@ impl FaultKind {
         Self::MoveReplica,
         Self::Drain,
         Self::StaleDisk,
+        Self::Split,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -112,6 +115,7 @@ impl FaultKind {
             Self::MoveReplica => "replica move",
             Self::Drain => "drain",
             Self::StaleDisk => "stale disk",
+            Self::Split => "split",
         }
     }
 }
@@ -261,6 +265,7 @@ pub(crate) fn inject_simulated_fault(world: &mut World, kind: FaultKind, rng: &m
         FaultKind::PurgeLog => world.flush_and_purge_raft_logs(victim),
         FaultKind::MoveReplica => world.request_replica_move(victim, rng),
         FaultKind::Drain => world.toggle_node_drain(victim, other),
+        FaultKind::Split => world.request_one_more_shard(victim),
         FaultKind::StaleDisk => {
             if !world.back_up_or_restore_disk(victim, duration_ms) {
                 return;
@@ -301,7 +306,11 @@ pub(crate) fn crash_node(world: &mut World, node: usize, shutdown: ShutdownKind,
     }
 }
 
-fn cut_network_links_temporarily(world: &mut World, links: Vec<(usize, usize)>, duration_ms: u64) {
+pub(crate) fn cut_network_links_temporarily(
+    world: &mut World,
+    links: Vec<(usize, usize)>,
+    duration_ms: u64,
+) {
     for (from, to) in &links {
         world.net.set_link_partitioned(*from, *to, from != to);
     }

@@ -408,6 +408,7 @@ fn simulated_clusters_keep_their_promises() {
             "batches without space",
             "starts on a full disk",
             "lease handovers",
+            "completed splits",
         ]);
         let has_occurred = |name: &str| {
             total

@@ -6,18 +6,19 @@ mod operator;
 mod placement;
 mod recovery;
 mod scripted;
+mod splits;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use model::seam::ReadLevel;
 use model::{NodeId, ReplicaId, ShardId};
 use parking_lot::Mutex;
 #[cfg(feature = "seeded_bugs")]
 use storage::log::SeededBug;
+use topology::ShardMap;
 
-use super::client::{History, VisibleSamples, read_all_samples};
+use super::client::{History, Keys, VisibleSamples, read_all_samples, read_keys};
 use super::entropy::Rng;
 use super::faults::{self, FaultAction, FaultKind, ScheduledAction, inject_simulated_fault};
 use super::invariants::InvariantChecker;
@@ -166,6 +167,10 @@ impl RunOptions {
             kinds.retain(|kind| !matches!(kind, FaultKind::MoveReplica | FaultKind::Drain));
         }
 
+        if seed % 4 == 2 {
+            kinds.push(FaultKind::Split);
+        }
+
         let min_interval = rng.random_between(50, 800);
         Self {
             seed,
@@ -192,7 +197,7 @@ impl RunOptions {
 enum ClientResponse {
     Write(u64, bool),
     Read {
-        shard: ShardId,
+        keys: Keys,
         began: u64,
         samples: Option<VisibleSamples>,
     },
@@ -332,6 +337,8 @@ impl World {
             self.acknowledged_counts.lock().lease_handover_count(),
         );
         event_counts.insert("simulated ms", self.now);
+        let splits = self.cluster_state_on(0).map.epoch().0 - 1;
+        event_counts.insert("completed splits", splits);
         let compared = self
             .nodes
             .iter()
@@ -599,8 +606,11 @@ impl World {
             .is_some_and(|progress| progress.is_ready())
     }
 
-    fn shard_ids(&self) -> Vec<ShardId> {
-        (1..=self.options.shards).map(ShardId).collect()
+    /// Returns the keys of the shards with which the cluster was bootstrapped.
+    fn initial_key_ranges(&self) -> Vec<Keys> {
+        let map = ShardMap::new_with_equal_key_ranges(self.options.shards);
+        let shards = map.all_shards().into_iter();
+        shards.filter_map(|it| map.keys_of_shard(it)).collect()
     }
 
     /// Waits for the cluster to converge without faults, and verifies it: all nodes are ready, all
@@ -612,9 +622,13 @@ impl World {
             (0..count).all(|node_index| world.is_node_ready(node_index))
         })?;
 
-        for shard in self.shard_ids() {
+        self.wait_until("the splits are complete", |world| {
+            world.are_splits_settled()
+        })?;
+
+        for keys in self.initial_key_ranges() {
             for client in 0..self.options.clients {
-                self.send_write(shard, client, None);
+                self.send_write(keys, client, None);
             }
         }
         self.wait_until("every write is acknowledged", |world| {
@@ -630,11 +644,11 @@ impl World {
         }
 
         for node_index in 0..count {
-            for shard in self.shard_ids() {
+            for keys in self.initial_key_ranges() {
                 let before = self.history.reads;
                 let read = |world: &mut Self| {
                     if world.calls_in_flight.is_empty() {
-                        world.send_read(shard, Some(node_index));
+                        world.send_read(keys, Some(node_index));
                     }
                 };
                 self.wait_until_with_hook(
@@ -656,9 +670,13 @@ impl World {
 
                 let samples = read_all_samples(handle.shard.series_reader().as_ref())
                     .map_err(|error| format!("a replica cannot be read: {error}"))?;
-                let sent = self.history.sent_sample_count(shard);
+                let keys = match handle.shard.placement_key_range() {
+                    Some((_, first, last)) => (first, last),
+                    None => self.initial_key_ranges()[shard.0 as usize - 1],
+                };
+                let sent = self.history.sent_sample_count(keys);
                 let time_and_count = (self.now, samples.len());
-                self.history.verify_read_against_history(shard, self.now, self.now, &samples).map_err(
+                self.history.verify_read_against_history(keys, self.now, self.now, &samples).map_err(
                     |violation| {
                         format!(
                             "{violation}: replica of shard {shard} on node {} at {time_and_count:?}",
@@ -680,10 +698,6 @@ impl World {
 
     /// Whether the meta state of any node lists the replica as leaving or removed.
     fn is_leaving_or_removed(&self, replica: ReplicaId) -> bool {
-        let clusters = self
-            .nodes
-            .iter()
-            .filter_map(|node| node.running_node_components()?.context.cluster.load_full());
         let is_leaving = |cluster: &Cluster| {
             let placed = cluster
                 .replicas
@@ -691,7 +705,7 @@ impl World {
                 .find_map(|replicas| replicas.get(&replica));
             placed.is_some_and(|placed| placed.leaving) || cluster.is_replica_removed(replica)
         };
-        clusters.into_iter().any(|cluster| is_leaving(&cluster))
+        (self.cluster_states().iter()).any(|cluster| is_leaving(cluster))
     }
 
     /// Whether every shard has replicas, and all of them are ready with the same applied index and
@@ -711,7 +725,7 @@ impl World {
                 by_shard.entry(*shard).or_default().push((index.0, hash));
             }
         }
-        by_shard.len() == self.options.shards as usize
+        (self.cluster_states().iter()).all(|it| it.map.all_shards().iter().eq(by_shard.keys()))
             && by_shard
                 .values()
                 .all(|states| states.iter().all(|state| *state == states[0]))
@@ -719,39 +733,30 @@ impl World {
 
     /// Sends a new batch of the simulated client `client`, or resends the unacknowledged write
     /// `retry_id`.
-    fn send_write(&mut self, shard: ShardId, client: usize, retry_id: Option<u64>) {
+    fn send_write(&mut self, keys: Keys, client: usize, retry_id: Option<u64>) {
         let width = self.options.series_per_write;
         let write =
-            retry_id.unwrap_or_else(|| self.history.record_write_start(shard, client, width));
+            retry_id.unwrap_or_else(|| self.history.record_write_start(keys, client, width));
         let Some(pending) = self.history.unacknowledged.get_mut(&write) else {
             return;
         };
         pending.is_in_flight = true;
-        let batch = pending.to_shard_batch();
-        let shard = pending.shard;
+        let pending = pending.clone();
 
         let is_sent = self.start_client_call(None, Some(write), move |parts| async move {
-            let written = parts.local.route_write(shard, batch).await;
-            let is_rejected = written
-                .as_ref()
-                .is_ok_and(|report| !report.rejected.is_empty());
-            assert!(!is_rejected, "I4 a valid batch was rejected: {written:?}");
-            ClientResponse::Write(write, written.is_ok())
+            ClientResponse::Write(write, pending.send(&parts.local).await)
         });
         if !is_sent {
             self.history.record_unknown_write_outcome(write);
         }
     }
 
-    fn send_read(&mut self, shard: ShardId, node_index: Option<usize>) {
+    fn send_read(&mut self, keys: Keys, node_index: Option<usize>) {
         let began = self.now;
         self.start_client_call(node_index, None, move |parts| async move {
-            let source = parts.local.route_read(shard, ReadLevel::Linearizable).await;
-            let samples = source
-                .and_then(|source| read_all_samples(source.as_ref()))
-                .ok();
+            let samples = read_keys(&parts.local, keys).await.ok();
             ClientResponse::Read {
-                shard,
+                keys,
                 began,
                 samples,
             }
@@ -810,17 +815,17 @@ impl World {
                     self.history.record_unknown_write_outcome(write)
                 }
                 ClientResponse::Read {
-                    shard,
+                    keys,
                     began,
                     samples: Some(samples),
                 } => {
                     self.net.append_to_event_trace(&format!(
-                        "{} read {shard}: {}",
+                        "{} read {keys:x?}: {}",
                         self.now,
                         samples.len()
                     ));
                     self.history
-                        .verify_read_against_history(shard, began, self.now, &samples)?;
+                        .verify_read_against_history(keys, began, self.now, &samples)?;
                 }
                 ClientResponse::Read { samples: None, .. } => {}
             }
@@ -859,7 +864,8 @@ impl World {
                 .filter(|call| call.write.is_some())
                 .count();
             let max_in_flight = self.options.clients * 3;
-            let shard = ShardId(1 + self.rng.random_below(self.options.shards.into()) as u32);
+            let position = self.rng.random_below(self.options.shards.into());
+            let keys = self.initial_key_ranges()[position as usize];
             let retryable: Vec<u64> = self
                 .history
                 .unacknowledged
@@ -870,14 +876,14 @@ impl World {
 
             match self.rng.random_below(10) {
                 4..=5 if self.calls_in_flight.len() - writes <= max_in_flight => {
-                    self.send_read(shard, None)
+                    self.send_read(keys, None)
                 }
                 _ if writes > max_in_flight => {}
                 0..=2 if !retryable.is_empty() => {
-                    self.send_write(shard, client, retryable.first().copied())
+                    self.send_write(keys, client, retryable.first().copied())
                 }
-                3 => self.send_write(shard, client, self.rng.clone().choose_random(&retryable)),
-                _ if self.history.unacknowledged.len() < 40 => self.send_write(shard, client, None),
+                3 => self.send_write(keys, client, self.rng.clone().choose_random(&retryable)),
+                _ if self.history.unacknowledged.len() < 40 => self.send_write(keys, client, None),
                 _ => {}
             }
         }
@@ -968,8 +974,8 @@ impl World {
                 .unacknowledged
                 .iter()
                 .find(|(_, write)| !write.is_in_flight);
-            if let Some((write, shard)) = retryable.map(|(id, write)| (*id, write.shard)) {
-                self.send_write(shard, 0, Some(write));
+            if let Some((write, keys)) = retryable.map(|(id, write)| (*id, write.keys)) {
+                self.send_write(keys, 0, Some(write));
             }
         }
         Ok(())
@@ -1002,10 +1008,11 @@ impl World {
         let Some(to) = self.nodes[to].node_id() else {
             return;
         };
-        let shard = ShardId(1 + self.rng.random_below(self.options.shards.into()) as u32);
         let Some(parts) = self.nodes[via].running_node_components().cloned() else {
             return;
         };
+        let shards = parts.context.shard_map.load().all_shards();
+        let shard = shards[self.rng.random_below(shards.len() as u64) as usize];
         self.nodes[via].spawn_on_runtime(async move {
             // Ignore the result, because a leadership transfer may fail for many legitimate reasons
             // during faults.
@@ -1030,7 +1037,8 @@ impl World {
         let Some(cluster) = parts.context.cluster.load_full() else {
             return;
         };
-        let shard = ShardId(1 + rng.random_below(self.options.shards.into()) as u32);
+        let shards = cluster.map.all_shards();
+        let shard = shards[rng.random_below(shards.len() as u64) as usize];
         let replica_nodes: Vec<NodeId> = cluster
             .non_leaving_replicas(shard)
             .map(|(_, placed)| placed.node)

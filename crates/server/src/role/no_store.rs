@@ -115,6 +115,7 @@ impl ClusterView for NoStore {
             moves: Vec::new(),
             settings_version: 0,
             settings: BTreeMap::new(),
+            splits: String::new(),
             scrub: String::new(),
         }))
     }

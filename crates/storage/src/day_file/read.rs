@@ -22,7 +22,7 @@ const DIRECTORY_KEY: u64 = u64::MAX;
 const MAX_READAHEAD_BLOCKS: usize = 16;
 
 impl DayFile {
-    fn read_block_directory(&self) -> Result<FileDirectory, StorageError> {
+    pub(super) fn read_block_directory(&self) -> Result<FileDirectory, StorageError> {
         let end = self.whole_id().size.saturating_sub(TRAILER_BYTES as u64);
         let trailer = self.read_at(self.local_offset(end), TRAILER_BYTES, 0)?;
         let offset = layout::decode_day_file_trailer(&trailer)
@@ -42,7 +42,8 @@ impl DayFile {
             .indexes
             .get_or_load((self.record.id.hash, DIRECTORY_KEY), || {
                 let directory = self.read_block_directory()?;
-                if (directory.shard, directory.day) != (self.shard.shard.0, self.day) {
+                let is_own = directory.shard == self.shard.shard.0;
+                if directory.day != self.day || !(is_own || self.record.inherited.is_some()) {
                     return Err(self.report_corruption(&"it belongs to another shard or day"));
                 }
                 let bytes = directory.memory_bytes();
@@ -95,6 +96,22 @@ impl DayFile {
             .to_vec())
     }
 
+    /// Loads the page of the series table that is the record `record`.
+    pub(super) fn load_series_table_page(
+        &self,
+        directory: &FileDirectory,
+        record: u32,
+    ) -> Result<Arc<Vec<TableEntry>>, StorageError> {
+        let key = (self.record.id.hash, record.into());
+        self.shard.cache.blocks.get_or_load(key, || {
+            let bytes = self.read_single_record_block(directory, record)?;
+            let entries = layout::decode_series_table_page(&bytes);
+            let entries = entries.map_err(|error| self.report_corruption(&error))?;
+            let bytes = size_of_val(&*entries);
+            Ok((entries, bytes))
+        })
+    }
+
     /// Returns the numbers of the tenants that have series in the file.
     pub(crate) fn tenant_numbers(&self) -> Result<Vec<u32>, StorageError> {
         Ok(self
@@ -123,8 +140,9 @@ impl DayFile {
             return Ok(None);
         };
         let load = || {
-            let index = SealedIndex::open(self.read_single_record_block(&directory, record)?)
+            let mut index = SealedIndex::open(self.read_single_record_block(&directory, record)?)
                 .map_err(|error| self.report_corruption(&error))?;
+            self.hide_series_of_other_shards(&directory, tenant, &mut index)?;
             Ok(LoadedIndex {
                 index,
                 locations: Vec::new(),
@@ -134,7 +152,13 @@ impl DayFile {
         self.shard
             .cache
             .indexes
-            .get_or_load((self.record.id.hash, record.into()), load)
+            .get_or_load(
+                (
+                    self.record.id.hash,
+                    self.view_id() << 32 | u64::from(record),
+                ),
+                load,
+            )
             .map(Some)
     }
 
@@ -323,17 +347,7 @@ impl DayReader {
             let Some((_, record)) = directory.pages.get(page_index).copied() else {
                 return Ok(&[]);
             };
-            let entries = file.shard.cache.blocks.get_or_load(
-                (file.record.id.hash, record.into()),
-                || {
-                    let entries = layout::decode_series_table_page(
-                        &file.read_single_record_block(directory, record)?,
-                    );
-                    let entries = entries.map_err(|error| file.report_corruption(&error))?;
-                    let bytes = size_of_val(&*entries);
-                    Ok((entries, bytes))
-                },
-            )?;
+            let entries = file.load_series_table_page(directory, record)?;
             *page = Some((page_index, entries));
         }
         Ok(page.as_ref().map_or(&[], |(_, entries)| entries))
@@ -499,7 +513,7 @@ impl DayReader {
     }
 }
 
-/// Iterates over all series of a day file with their labels, in storage order: by source (the
+/// Iterates over the shard's series in a day file with their labels, in storage order: by source (the
 /// series of one target), then by slot (the index within the source).
 #[derive(Debug)]
 pub(crate) struct SeriesScan {
@@ -507,7 +521,8 @@ pub(crate) struct SeriesScan {
     /// The day file's label index of each tenant, with the tenant's number. The index that holds
     /// the most recently returned series comes first.
     indexes: Vec<(u32, Arc<LoadedIndex>)>,
-    ordinals: Range<u32>,
+    /// The ordinals of the remaining series, descending.
+    ordinals: Vec<u32>,
 }
 
 impl SeriesScan {
@@ -519,7 +534,7 @@ impl SeriesScan {
             indexes.extend(file.load_index(*tenant)?.map(|index| (*tenant, index)));
         }
         Ok(Self {
-            ordinals: 0..reader.series_count(),
+            ordinals: file.owned_ordinals()?.iter().rev().collect(),
             reader,
             indexes,
         })
@@ -529,10 +544,8 @@ impl SeriesScan {
     pub(crate) fn peek_next_series_location(
         &mut self,
     ) -> Result<Option<SeriesLocation>, StorageError> {
-        self.ordinals
-            .clone()
-            .next()
-            .map(|ordinal| self.reader.locate_series_by_ordinal(ordinal))
+        let next = self.ordinals.last();
+        next.map(|ordinal| self.reader.locate_series_by_ordinal(*ordinal))
             .transpose()
     }
 
@@ -542,7 +555,7 @@ impl SeriesScan {
         &mut self,
         out: &mut SeriesData,
     ) -> Result<Option<SeriesIdentity>, StorageError> {
-        let Some(ordinal) = self.ordinals.next() else {
+        let Some(ordinal) = self.ordinals.pop() else {
             return Ok(None);
         };
         let file = &self.reader.file;

@@ -153,15 +153,17 @@ pub(crate) fn find_day_files_missing_from_database(
                 size: kv.day_files().file_size(&name).map_err(list_error)?,
             };
             let cold = ColdRecord::read_from_skeleton(&*kv.day_files(), &name, id.size);
-            found.push((
-                shard,
-                day,
-                FileRecord {
-                    id,
-                    sequence: 0,
-                    cold,
-                },
-            ));
+            let mut record = FileRecord {
+                id,
+                sequence: 0,
+                cold,
+                inherited: None,
+            };
+            // A file with a corrupt directory is salvaged afterwards.
+            let directory = open_day_file(kv, (shard, day, record)).read_block_directory();
+            let writer = none_if_corrupt(directory)?.map(|directory| ShardId(directory.shard));
+            record.inherited = writer.filter(|writer| *writer != shard);
+            found.push((shard, day, record));
         }
     }
     Ok(found)

@@ -132,7 +132,7 @@ impl DayFile {
     pub(crate) fn cold_object(&self) -> Option<ColdObject> {
         self.record.cold.map(|cold| ColdObject {
             owner: cold.owner,
-            shard: self.shard.shard,
+            shard: self.record.inherited.unwrap_or(self.shard.shard),
             day: self.day,
             file: cold.whole,
             nonce: cold.nonce,
@@ -187,8 +187,8 @@ impl DayFile {
         let hash = hasher.digest128();
         Ok(FileRecord {
             id: FileId { hash, size },
-            sequence: self.record.sequence,
             cold: Some(cold),
+            ..self.record
         })
     }
 

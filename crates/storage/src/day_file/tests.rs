@@ -209,6 +209,7 @@ fn format_md_example_matches_writer_and_reader() {
             id: writer.finish_day_file().unwrap().unwrap(),
             sequence: 0,
             cold: None,
+            inherited: None,
         },
     );
     let bytes = file.read_checksum_verified_bytes(0, u64::MAX).unwrap();

@@ -48,6 +48,8 @@ const FENCE_VERSION: u8 = 3;
 /// higher than [`FENCE_VERSION`], so that an older binary reports an unsupported version instead of
 /// corruption.
 const RETIRE_VERSION: u8 = 4;
+/// The format version of the `Split` log entry, which data format 5 added.
+const SPLIT_VERSION: u8 = 5;
 
 const PREFIX_BYTES: usize = 6;
 
@@ -75,6 +77,8 @@ pub enum EntryKind {
     Retire = 7,
     /// Sets the oldest retained timestamps of the series that retention rules select.
     SeriesFloors = 8,
+    /// Freezes the shard, whose state two other shards take over.
+    Split = 9,
 }
 
 /// Returns the format version used for entries of `kind`.
@@ -82,6 +86,7 @@ fn format_version_for_entry_kind(kind: u8) -> u8 {
     match kind.cmp(&(EntryKind::Fence as u8)) {
         Ordering::Less => ENTRY_VERSION,
         Ordering::Equal => FENCE_VERSION,
+        Ordering::Greater if kind == EntryKind::Split as u8 => SPLIT_VERSION,
         Ordering::Greater => RETIRE_VERSION,
     }
 }
@@ -299,6 +304,7 @@ pub(crate) enum Decision {
         closed: Vec<u32>,
     },
     SeriesFloors(SeriesFloors),
+    Split,
 }
 
 impl Decision {
@@ -358,6 +364,7 @@ impl Decision {
                 floors.encode_into(&mut out);
                 EntryKind::SeriesFloors
             }
+            Self::Split => EntryKind::Split,
         };
         fill_in_log_entry_version_and_checksum(out, kind)
     }
@@ -459,6 +466,8 @@ pub(crate) fn decode_log_entry(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>),
         }
     } else if kind == EntryKind::SeriesFloors as u8 {
         Decision::SeriesFloors(SeriesFloors::decode_from(&mut reader)?)
+    } else if kind == EntryKind::Split as u8 {
+        Decision::Split
     } else {
         return Err(reader.invalid_field("entry kind"));
     };
@@ -695,6 +704,7 @@ mod tests {
             },
             Decision::Retention { floor: -4 },
             Decision::Evict { refs: vec![] },
+            Decision::Split,
             Decision::Range {
                 epoch: 2,
                 first: 0,

@@ -131,6 +131,8 @@ pub(crate) struct Head {
     /// The first and last placement key (the hash that assigns a series to a shard) that the shard
     /// owns, or `None` until a log entry assigns the range.
     pub(crate) range: Option<(u64, u64)>,
+    /// The index of the log entry that froze the shard for a split. No later entry changes it.
+    pub(crate) split_index: Option<u64>,
     /// A rolling hash over the applied Raft log entries and their outcomes.
     pub(crate) hash: u64,
     /// The shard's time in ms when series were last evicted from the head. Becomes `None` once a
@@ -460,6 +462,28 @@ impl Head {
 
             if n_evicted > 0 && n_evicted * 4 >= n_in_tile {
                 self.close_open_sample_tile(id, index);
+            }
+        }
+    }
+
+    /// Freezes the shard at the log entry `index`.
+    pub(crate) fn freeze_for_split(&mut self, index: u64) {
+        self.split_index = Some(index);
+        // A source without active series may have no labels left on some replicas, which then keep
+        // it in both children. Its slots must not get staleness markers there.
+        for id in self.sources.sorted_ids() {
+            let slots = &self.sources[id].slots;
+            let has_ended = |sid: u32| sid == NO_SERIES || self.series.is_evicted(sid);
+            if !slots.iter().all(|slot| has_ended(slot.series))
+                || slots.iter().all(|slot| slot.target == 0)
+            {
+                continue;
+            }
+            self.mark_target_source_unflushed(id);
+            self.changes.targets = true;
+            for slot in &mut self.sources[id].slots {
+                self.targets
+                    .release_target_ownership_of_series(std::mem::take(&mut slot.target));
             }
         }
     }

@@ -23,6 +23,8 @@ use super::{IndexError, SeriesIndex, TermsWithSeries};
 pub struct SealedIndex<B> {
     bytes: B,
     all_series: RoaringBitmap,
+    /// If set, lookups find only these series.
+    visible: Option<RoaringBitmap>,
     /// For each distinct set of label names that a series has (a shape), the numbers of those names
     /// in the index.
     shapes: Vec<Vec<u32>>,
@@ -101,6 +103,7 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         }
         Ok(Self {
             all_series,
+            visible: None,
             shapes,
             n_names,
             postings_offset,
@@ -109,7 +112,19 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         })
     }
 
-    /// Returns the number of series.
+    /// Hides all other series from lookups. The digest still covers them.
+    pub(crate) fn restrict_to_series(&mut self, visible: RoaringBitmap) {
+        self.visible = Some(visible & &self.all_series);
+    }
+
+    fn keep_visible(&self, series: RoaringBitmap) -> RoaringBitmap {
+        match &self.visible {
+            Some(visible) => series & visible,
+            None => series,
+        }
+    }
+
+    /// Returns the number of series, including hidden ones.
     pub fn len(&self) -> u64 {
         self.all_series.len()
     }
@@ -443,11 +458,11 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
 
 impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
     fn all_series(&self) -> Cow<'_, RoaringBitmap> {
-        Cow::Borrowed(&self.all_series)
+        Cow::Borrowed(self.visible.as_ref().unwrap_or(&self.all_series))
     }
 
     fn select_series(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
-        query::select_series_by_matchers(self, matchers)
+        Ok(self.keep_visible(query::select_series_by_matchers(self, matchers)?))
     }
 
     fn find_label_names_or_values(
@@ -456,6 +471,8 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
+        let both = within.zip(self.visible.as_ref()).map(|(a, b)| a & b);
+        let within = both.as_ref().or(within).or(self.visible.as_ref());
         query::find_label_names_or_values_with_example_series(self, terms, within, is_wanted)
     }
 
@@ -464,7 +481,7 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         terms: Terms<'_>,
         term: &str,
     ) -> Result<RoaringBitmap, IndexError> {
-        query::series_with_label_name_or_value(self, terms, term)
+        Ok(self.keep_visible(query::series_with_label_name_or_value(self, terms, term)?))
     }
 
     fn label_digest(&self) -> Result<model::digest::Digest, IndexError> {
@@ -509,7 +526,11 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
             .iter()
             .map(|shape| 24 + 4 * shape.capacity())
             .sum();
-        self.serialized_bytes().len() + self.all_series.serialized_size() + shapes
+        let visible = self
+            .visible
+            .as_ref()
+            .map_or(0, RoaringBitmap::serialized_size);
+        self.serialized_bytes().len() + self.all_series.serialized_size() + visible + shapes
     }
 }
 

@@ -40,6 +40,10 @@ pub trait Files: Send + Sync + Debug {
     fn list_file_names(&self, prefix: &str) -> io::Result<Vec<String>>;
     /// Returns the size of a file in bytes.
     fn file_size(&self, name: &str) -> io::Result<u64>;
+    /// Gives the file `name` the further names `links`, which must not exist. They are durable when
+    /// this returns.
+    fn link_durably(&self, name: &str, links: &[String]) -> io::Result<()>;
+
     /// Hard-links the file `name` to `path`, which must not exist.
     fn export_by_hard_link(&self, name: &str, path: &Path) -> io::Result<()>;
     /// Hard-links the fsynced file at `path` into this set of files as `name`. The link is durable
@@ -191,6 +195,11 @@ impl Files for DiskFiles {
 
     fn file_size(&self, name: &str) -> io::Result<u64> {
         Ok(fs::metadata(self.dir.join(name))?.len())
+    }
+
+    fn link_durably(&self, name: &str, links: &[String]) -> io::Result<()> {
+        (links.iter()).try_for_each(|link| self.export_by_hard_link(name, &self.dir.join(link)))?;
+        File::open(&self.dir)?.sync_all()
     }
 
     fn export_by_hard_link(&self, name: &str, path: &Path) -> io::Result<()> {

@@ -42,6 +42,10 @@ pub(crate) enum StateKind {
     /// The retention cutoffs of series that have a shorter retention than the shard. One record per
     /// shard.
     SeriesFloors = 9,
+    /// The index of the log entry that froze the shard for a split. At most one record per shard.
+    Split = 10,
+    /// Marks the records and files of a shard as the incomplete copy that a split is preparing.
+    Preparation = 11,
 }
 
 fn sortable_day_bytes(day: i64) -> [u8; 4] {

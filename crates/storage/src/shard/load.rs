@@ -354,6 +354,7 @@ pub(crate) fn load_head(
             "retention rules",
             read_series_retention_floors,
         ),
+        (StateKind::Split, "split", read_split_index),
     ] {
         if let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, kind))? {
             read(&open(record_name, &record)?, &mut head).map_err(corrupt_error(record_name))?;
@@ -480,6 +481,17 @@ fn read_retired_source_ids(body: &[u8], head: &mut Head) -> Result<(), DecodeErr
     Ok(())
 }
 
+fn read_split_index(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
+    head.split_index = Some(Reader::new(body).read_varint()?);
+    Ok(())
+}
+
+/// Returns the series ref in an exemplar record, or `None` if the record is corrupt.
+pub(super) fn series_ref_of_exemplar_record(record: &[u8]) -> Option<u64> {
+    let body = decode_checksummed_record(STATE_VERSION, record).ok()?;
+    Some(decode_exemplar_record(body).ok()?.series_ref)
+}
+
 fn read_series_retention_floors(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     head.series_floors = Arc::new(SeriesFloors::decode_from(&mut Reader::new(body))?);
     Ok(())
@@ -563,10 +575,10 @@ fn load_scrape_targets<E: FnOnce(DecodeError) -> StorageError>(
     Ok(())
 }
 
-fn u32_id_from_record_key(key: &[u8]) -> Option<u32> {
+pub(super) fn u32_id_from_record_key(key: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?))
 }
 
-fn u64_id_from_record_key(key: &[u8]) -> Option<u64> {
+pub(super) fn u64_id_from_record_key(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(5..13)?.try_into().ok()?))
 }

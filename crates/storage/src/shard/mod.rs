@@ -10,6 +10,7 @@
 //! | `days`, `day_index` | partitions and their sealed indexes |
 //! | `replacement` | new values for stored samples |
 //! | `changes` | which sample times have changed, for the cache of query results |
+//! | `split` | the two shards that replace this one |
 //! | `transfer` | snapshot export and import |
 
 mod changes;
@@ -23,12 +24,14 @@ mod persist;
 mod read;
 mod repair;
 mod replacement;
+mod split;
 #[cfg(test)]
 mod tests;
 mod transfer;
 mod write;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
@@ -62,6 +65,8 @@ pub(crate) use load::scrape_source_id_of_series_record;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
 pub use repair::CorruptDayFile;
+pub(crate) use split::discard_prepared_child;
+pub use split::{ChildShard, ChildStart};
 pub(crate) use transfer::{
     day_key_ranges, remove_shard_data, replace_shard_records_with_snapshot, stored_replica_id,
 };
@@ -176,6 +181,8 @@ pub struct Shard {
     /// last ran.
     newly_flushed_pages: Mutex<Vec<PageKey>>,
     durable: Mutex<(u64, Vec<u8>)>,
+    /// The head's `split_index`, or 0. Every read checks it, without waiting for `state`.
+    split_index: AtomicU64,
 }
 
 /// The part of a shard that applying log entries modifies.
@@ -279,6 +286,8 @@ impl Shard {
             .copied()
             .filter(has_tombstone)
             .collect();
+        files.set_owned_series(&head);
+        let split_index = AtomicU64::new(head.split_index.unwrap_or(0));
         let durable = (mark.index, mark.bytes.clone());
 
         let state = State::new(head, mark, &days);
@@ -306,6 +315,7 @@ impl Shard {
             maintenance: Mutex::default(),
             newly_flushed_pages: Mutex::default(),
             durable: Mutex::new(durable),
+            split_index,
         })
     }
 
@@ -336,6 +346,13 @@ impl Shard {
 
         let state = self.state.read();
         let head = &state.head;
+        if head.split_index.is_some() {
+            let reject = |_| PlannedBatch::Rejected(self.split_write_error());
+            return Plan {
+                entry: Vec::new(),
+                verdicts: batches.iter().map(reject).collect(),
+            };
+        }
         let mut lookup = SampleLookup::new(self, head, &state.spans);
         let shared = (&*self.out_of_order, &self.metrics);
         planner.plan_log_entry_for_batches(head, batches, now_ms, &self.config, shared, &mut lookup)
@@ -453,6 +470,9 @@ impl Shard {
         state.set_applied_raft_state(index, mark);
         state.entries += 1;
         state.entry_bytes += entry.len() as u64;
+        if let Some(index) = state.head.split_index {
+            self.split_index.store(index, Ordering::SeqCst);
+        }
         let active_after = state.head.active_series_count();
         let has_closed_tiles = !state.head.closed_queue.is_empty();
 

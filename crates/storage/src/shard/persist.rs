@@ -152,6 +152,7 @@ impl FlushImage {
             changes
                 .retired
                 .then(|| (StateKind::Retired, encode_retired_source_ids(head))),
+            (head.split_index).map(|index| (StateKind::Split, encode_split_index(index))),
             changes.series_floors.then(|| {
                 (
                     StateKind::SeriesFloors,
@@ -181,7 +182,7 @@ impl FlushImage {
             .collect();
         let removed_exemplars = head.exemplars.take_removed_exemplar_ids();
 
-        let mark_record = encode_raft_state_and_head_counters(head, &mark);
+        let mark_record = encode_raft_state_and_head_counters(head, head.range, &mark);
         Self {
             mark,
             mark_record,
@@ -423,7 +424,11 @@ fn build_out_of_order_pages(
     }
 }
 
-fn encode_raft_state_and_head_counters(head: &Head, mark: &Mark) -> Vec<u8> {
+pub(super) fn encode_raft_state_and_head_counters(
+    head: &Head,
+    range: Option<(u64, u64)>,
+    mark: &Mark,
+) -> Vec<u8> {
     let mut out = Vec::new();
     put_varint(&mut out, mark.replica);
     out.push(u8::from(mark.has_applied));
@@ -434,7 +439,7 @@ fn encode_raft_state_and_head_counters(head: &Head, mark: &Mark) -> Vec<u8> {
     put_signed_varint(&mut out, head.clock);
     put_signed_varint(&mut out, head.floor);
     put_varint(&mut out, head.epoch);
-    match head.range {
+    match range {
         None => out.push(0),
         Some((first, last)) => {
             out.push(1);
@@ -591,7 +596,13 @@ fn encode_scrape_ownership_fences(head: &Head) -> Vec<u8> {
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_retired_source_ids(head: &Head) -> Vec<u8> {
+fn encode_split_index(index: u64) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_varint(&mut out, index);
+    encode_checksummed_record(STATE_VERSION, &out)
+}
+
+pub(super) fn encode_retired_source_ids(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     for id in [&head.sources.next_id]
         .into_iter()

@@ -17,6 +17,7 @@
 //! | `cold.rs` | cold day files: requests, faults of the bucket and the disk, rewrites, transfers |
 //! | `retention.rs` | retention by tenant and matcher |
 //! | `churn.rs` | retirement of sources |
+//! | `split.rs` | random operations and splits against an unsplit shard, with power cuts |
 //! | `refs.rs` | refs, epochs, ranges |
 //! | `fences.rs` | scrapes of former owners |
 //! | `corruption.rs` | corrupt records, and a database on disk |
@@ -41,6 +42,7 @@ mod refs;
 mod replacement;
 mod retention;
 mod sealed_labels;
+mod split;
 mod status;
 mod steps;
 mod zeros;

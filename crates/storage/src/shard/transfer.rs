@@ -218,6 +218,8 @@ impl Shard {
         self.metrics
             .series
             .inc_by(head.active_series_count() as i64 - state.head.active_series_count() as i64);
+        self.files.set_owned_series(&head);
+        (self.split_index).store(head.split_index.unwrap_or(0), Ordering::SeqCst);
         self.days.replace_all_day_partitions(days);
         self.invalidate_page_label_indexes(|_| true);
         self.days.record_shard_loaded_at_log_index(

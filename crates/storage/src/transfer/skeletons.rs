@@ -69,7 +69,18 @@ impl IncomingState {
             let subject = path.display().to_string();
             return Err(StorageError::corrupt(subject, "its last block is invalid"));
         }
-        Ok((path, FileRecord { id, cold, ..record }))
+        // A restore uploads an inherited file as an object of each shard that has it.
+        let inherited = match self.subject {
+            Subject::Shard(shard) => record.inherited.and(Some(shard)),
+            Subject::Meta => None,
+        };
+        let record = FileRecord {
+            id,
+            cold,
+            inherited,
+            ..record
+        };
+        Ok((path, record))
     }
 
     /// Opens the staged day file `id`, or its skeleton. Returns `None` if neither is staged.
@@ -82,8 +93,13 @@ impl IncomingState {
         let (Subject::Shard(shard), true) = (self.subject, self.has_complete_day_file(id)) else {
             return Ok(None);
         };
-        let (sequence, cold) = (0, None);
-        let (_, record) = self.resolve_staged_day_file(FileRecord { id, sequence, cold })?;
+        let (_, record) = self.resolve_staged_day_file(FileRecord {
+            id,
+            sequence: 0,
+            cold: None,
+            // Another shard may have written it.
+            inherited: Some(shard),
+        })?;
         let metrics = Metrics::default();
         let files = ShardFiles::new(
             shard,

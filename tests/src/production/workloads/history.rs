@@ -163,7 +163,7 @@ impl Workload for History {
                         .map(|number| format!("host-{number}"))
                         .filter(|instance| {
                             let labels = series_of(metric, instance).labels;
-                            map.route_sample(placement_key(&TenantId::anonymous(), &labels), 0)
+                            map.shard_for_key(placement_key(&TenantId::anonymous(), &labels))
                                 == shard
                         });
                 let instances = instances.take(self.series_per_shard).collect();

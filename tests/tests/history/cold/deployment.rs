@@ -11,42 +11,42 @@ use tests::node::{LaunchOptions, Node, free_loopback_address};
 use crate::backup::build_isobar_tsdb_command;
 use crate::support::*;
 
-pub(super) const DAYS: i64 = 3;
+pub(crate) const DAYS: i64 = 3;
 /// The number of day files of a history of [`DAYS`] in two shards.
-pub(super) const FILES: usize = 6;
+pub(crate) const FILES: usize = 6;
 /// The settings with which the whole history is cold, and unneeded objects are deleted soon.
-pub(super) const ON: &str = "after: 1d, deletion_delay: 1s";
-pub(super) const OFF: &str = "after: 1d, deletion_delay: 1s, enabled: false";
+pub(crate) const ON: &str = "after: 1d, deletion_delay: 1s";
+pub(crate) const OFF: &str = "after: 1d, deletion_delay: 1s, enabled: false";
 /// Each node replaces this text in the bucket's configuration by its name.
-pub(super) const NODE_NAME: &str = "NODE_NAME";
-pub(super) const CLEAN_TOMBSTONES: &str = "/api/v1/admin/tsdb/clean_tombstones";
+pub(crate) const NODE_NAME: &str = "NODE_NAME";
+pub(crate) const CLEAN_TOMBSTONES: &str = "/api/v1/admin/tsdb/clean_tombstones";
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
-pub(super) struct Deployment {
+pub(crate) struct Deployment {
     dir: PathBuf,
     /// The peer address of each node that may be started. A single node has none.
     peers: BTreeMap<&'static str, String>,
-    pub(super) environment: Vec<(String, String)>,
+    pub(crate) environment: Vec<(String, String)>,
     /// The running nodes.
-    pub(super) nodes: BTreeMap<&'static str, Node>,
+    pub(crate) nodes: BTreeMap<&'static str, Node>,
 }
 
 /// Returns the section `cold_storage` with `settings`.
-pub(super) fn cold_section(settings: &str) -> String {
+pub(crate) fn cold_section(settings: &str) -> String {
     format!("cold_storage: {{objstore_config_file: bucket.yml, {settings}}}")
 }
 
-pub(super) fn cold_metric(node: &Node, name: &str) -> Result<f64> {
+pub(crate) fn cold_metric(node: &Node, name: &str) -> Result<f64> {
     scrape_node_metric_value(node, &format!("isobar_cold_storage_{name}"))
 }
 
-pub(super) fn has_problem(node: &Node, activity: &str) -> Result<bool> {
+pub(crate) fn has_problem(node: &Node, activity: &str) -> Result<bool> {
     Ok(cold_metric(node, &format!("problem{{activity=\"{activity}\"}}"))? == 1.0)
 }
 
 impl Deployment {
     /// Prepares the single node `a`, without cold storage.
-    pub(super) fn single_node(dir: &Path, bucket: &Value) -> Result<Self> {
+    pub(crate) fn single_node(dir: &Path, bucket: &Value) -> Result<Self> {
         for name in NAMES {
             std::fs::create_dir_all(dir.join(name))?;
         }
@@ -62,7 +62,7 @@ impl Deployment {
     }
 
     /// Prepares a cluster that bootstraps with `a`, `b` and `c`, and that `d` may join.
-    pub(super) fn cluster(dir: &Path, bucket: &Value) -> Result<Self> {
+    pub(crate) fn cluster(dir: &Path, bucket: &Value) -> Result<Self> {
         let mut deployment = Self::single_node(dir, bucket)?;
         for name in NAMES {
             deployment.peers.insert(name, free_loopback_address()?);
@@ -70,21 +70,21 @@ impl Deployment {
         Ok(deployment)
     }
 
-    pub(super) fn data_dir(&self, name: &str) -> PathBuf {
+    pub(crate) fn data_dir(&self, name: &str) -> PathBuf {
         self.dir.join(name).join("data")
     }
 
-    pub(super) fn bucket_file(&self, name: &str) -> PathBuf {
+    pub(crate) fn bucket_file(&self, name: &str) -> PathBuf {
         self.dir.join(name).join("bucket.yml")
     }
 
-    pub(super) fn data_format(&self, name: &str) -> Result<u32> {
+    pub(crate) fn data_format(&self, name: &str) -> Result<u32> {
         let text = std::fs::read_to_string(self.data_dir(name).join("NODE"))?;
         let format = text.split_whitespace().nth(1);
         Ok(format.context("a format")?.parse()?)
     }
 
-    pub(super) fn set_bucket(&self, bucket: &Value) -> Result<()> {
+    pub(crate) fn set_bucket(&self, bucket: &Value) -> Result<()> {
         for name in NAMES {
             let text = bucket.to_string().replace(NODE_NAME, name);
             std::fs::write(self.bucket_file(name), text)?;
@@ -93,7 +93,7 @@ impl Deployment {
     }
 
     /// Writes the configuration of all nodes, with `sections` in the block `isobar`.
-    pub(super) fn write_config(&self, sections: &str) -> Result<()> {
+    pub(crate) fn write_config(&self, sections: &str) -> Result<()> {
         let config = format!("{{rule_files: ['rules*.yml'], isobar: {{{sections}}}}}");
         for name in NAMES {
             std::fs::write(self.dir.join(name).join("config.yml"), &config)?;
@@ -102,7 +102,7 @@ impl Deployment {
     }
 
     /// Writes a rule file, which takes effect at the next start or reload.
-    pub(super) fn write_rules(&self, rules: &str) -> Result<()> {
+    pub(crate) fn write_rules(&self, rules: &str) -> Result<()> {
         for name in NAMES {
             std::fs::write(self.dir.join(name).join("rules.yml"), rules)?;
         }
@@ -110,17 +110,17 @@ impl Deployment {
     }
 
     /// Writes the configuration, and reloads the running nodes.
-    pub(super) fn configure(&self, sections: &str) -> Result<()> {
+    pub(crate) fn configure(&self, sections: &str) -> Result<()> {
         self.write_config(sections)?;
         (self.nodes.values()).try_for_each(|node| post_json(node, "/-/reload", "").map(drop))
     }
 
-    pub(super) fn configure_cold_storage(&self, settings: &str) -> Result<()> {
+    pub(crate) fn configure_cold_storage(&self, settings: &str) -> Result<()> {
         self.configure(&cold_section(settings))
     }
 
     /// Starts a node, without waiting until it is ready.
-    pub(super) fn spawn(&mut self, name: &'static str, extra_flags: &[&str]) -> Result<()> {
+    pub(crate) fn spawn(&mut self, name: &'static str, extra_flags: &[&str]) -> Result<()> {
         let config = self.dir.join(name).join("config.yml");
         let mut flags = vec![format!("--config.file={}", config.display())];
         let peer = self.peers.get(name).cloned();
@@ -144,7 +144,7 @@ impl Deployment {
     }
 
     /// Waits until the running nodes are ready, and form a healthy cluster.
-    pub(super) fn wait_until_healthy(&mut self) -> Result<()> {
+    pub(crate) fn wait_until_healthy(&mut self) -> Result<()> {
         let count = self.nodes.len();
         for node in self.nodes.values_mut() {
             if node.address.is_empty() {
@@ -156,17 +156,17 @@ impl Deployment {
         })
     }
 
-    pub(super) fn start(&mut self, names: &[&'static str]) -> Result<()> {
+    pub(crate) fn start(&mut self, names: &[&'static str]) -> Result<()> {
         names.iter().try_for_each(|name| self.spawn(name, &[]))?;
         self.wait_until_healthy()
     }
 
-    pub(super) fn take_node(&mut self, name: &str) -> Result<Node> {
+    pub(crate) fn take_node(&mut self, name: &str) -> Result<Node> {
         self.nodes.remove(name).context("a running node")
     }
 
     /// Stops the running nodes, empties their caches, and returns their names.
-    pub(super) fn stop(&mut self) -> Result<Vec<&'static str>> {
+    pub(crate) fn stop(&mut self) -> Result<Vec<&'static str>> {
         let names = Vec::from_iter(self.nodes.keys().copied());
         // A query makes each replica apply its log. One that applied old samples only after the
         // restart would wait ten minutes for further ones before it seals their days.
@@ -185,13 +185,13 @@ impl Deployment {
 
     /// Restarts the running nodes with empty caches. They then seal past days at once, instead of
     /// waiting for further delayed samples.
-    pub(super) fn restart(&mut self) -> Result<()> {
+    pub(crate) fn restart(&mut self) -> Result<()> {
         let names = self.stop()?;
         self.start(&names)
     }
 
     /// Starts the first nodes, and writes `history` to day files. Returns its query results.
-    pub(super) fn start_with_history(&mut self, history: &History) -> Result<Vec<Value>> {
+    pub(crate) fn start_with_history(&mut self, history: &History) -> Result<Vec<Value>> {
         self.start(&NAMES[..self.peers.len().clamp(1, 3)])?;
         history.write_samples(self.node())?;
         self.restart()?;
@@ -199,7 +199,7 @@ impl Deployment {
         history.run_range_queries(self.node())
     }
 
-    pub(super) fn wait_until_sealed(&mut self) -> Result<()> {
+    pub(crate) fn wait_until_sealed(&mut self) -> Result<()> {
         for name in Vec::from_iter(self.nodes.keys().copied()) {
             let data = self.data_dir(name);
             wait_for_day_file_count(self.nodes.get_mut(name).context("a node")?, &data, FILES)?;
@@ -209,7 +209,7 @@ impl Deployment {
     }
 
     /// Like [`Self::start_with_history`], but then moves all days to the bucket.
-    pub(super) fn start_with_cold_history(&mut self, history: &History) -> Result<Vec<Value>> {
+    pub(crate) fn start_with_cold_history(&mut self, history: &History) -> Result<Vec<Value>> {
         let results = self.start_with_history(history)?;
         self.configure_cold_storage(ON)?;
         self.wait_for_cold_files(FILES)?;
@@ -217,12 +217,12 @@ impl Deployment {
     }
 
     /// Returns the first running node.
-    pub(super) fn node(&self) -> &Node {
+    pub(crate) fn node(&self) -> &Node {
         self.nodes.values().next().expect("a node is running")
     }
 
     /// Waits until `condition` is true. It gets the first running node.
-    pub(super) fn wait_until(
+    pub(crate) fn wait_until(
         &mut self,
         description: &str,
         mut condition: impl FnMut(&Node) -> Result<bool>,
@@ -233,7 +233,7 @@ impl Deployment {
         })
     }
 
-    pub(super) fn wait_on_all_nodes(
+    pub(crate) fn wait_on_all_nodes(
         &mut self,
         description: &str,
         condition: impl Fn(&Node) -> Result<bool>,
@@ -245,7 +245,7 @@ impl Deployment {
         })
     }
 
-    pub(super) fn wait_for_cold_files(&mut self, files: usize) -> Result<()> {
+    pub(crate) fn wait_for_cold_files(&mut self, files: usize) -> Result<()> {
         self.wait_on_all_nodes("the days have moved", |node| {
             let found = cold_metric(node, "files")?;
             ensure!(found == files as f64, "{found} of {files} files are cold");
@@ -254,34 +254,36 @@ impl Deployment {
     }
 
     /// Waits until the cluster has had enough collections to delete what it does not need.
-    pub(super) fn wait_for_collections(&self) -> Result<()> {
+    pub(crate) fn wait_for_collections(&mut self) -> Result<()> {
         // A collection sends up to four such requests, and deletes in its second round.
-        let requests = |node| cold_metric(node, "requests_total{operation=\"marker\"}");
-        let total = || self.nodes.values().map(requests).sum::<Result<f64>>();
-        let before = total()?;
-        for _ in 0..CLUSTER_TIMEOUT.as_secs() * 10 {
-            if total()? >= before + 12.0 {
-                return Ok(());
-            }
-            std::thread::sleep(std::time::Duration::from_millis(100));
-        }
-        anyhow::bail!("the collector has not run")
+        let requests = |node: &Node| cold_metric(node, "requests_total{operation=\"marker\"}");
+        let mut nodes = self.nodes.values_mut();
+        let first = nodes.next().context("a running node")?;
+        let others = Vec::from_iter(nodes);
+        let total = |first: &Node| {
+            let all = others.iter().map(|node| &**node).chain([first]);
+            all.map(requests).sum::<Result<f64>>()
+        };
+        let before = total(first)?;
+        first.poll_until_some(CLUSTER_TIMEOUT, "the collector has run", |first| {
+            Ok((total(first)? >= before + 12.0).then_some(()))
+        })
     }
 
     /// Removes deleted samples on all nodes. The request gets 503 while cold days still hold some.
-    pub(super) fn clean_tombstones(&mut self) -> Result<()> {
+    pub(crate) fn clean_tombstones(&mut self) -> Result<()> {
         self.wait_on_all_nodes("the deleted samples are removed", |node| {
             post_json(node, CLEAN_TOMBSTONES, "").map(|_| true)
         })
     }
 
-    pub(super) fn verify_results(&self, history: &History, expected: &[Value]) -> Result<()> {
+    pub(crate) fn verify_results(&self, history: &History, expected: &[Value]) -> Result<()> {
         (self.nodes.values())
             .try_for_each(|node| history.verify_query_results_unchanged(node, expected))
     }
 
     /// Restarts the nodes, and compares the results that they then read from the bucket.
-    pub(super) fn verify_results_from_bucket(
+    pub(crate) fn verify_results_from_bucket(
         &mut self,
         history: &History,
         expected: &[Value],
@@ -298,7 +300,7 @@ impl Deployment {
     }
 
     /// Runs `isobar tsdb` with the environment of the nodes, and returns its standard output.
-    pub(super) fn run_tsdb(&self, args: &[&str]) -> Result<String> {
+    pub(crate) fn run_tsdb(&self, args: &[&str]) -> Result<String> {
         let mut command = build_isobar_tsdb_command();
         command.envs(self.environment.clone());
         let output = command.current_dir(&self.dir).args(args).output()?;
@@ -309,7 +311,7 @@ impl Deployment {
     }
 
     /// Restores a backup into the data directory of `a`.
-    pub(super) fn restore(&self, args: &[&str]) -> Result<String> {
+    pub(crate) fn restore(&self, args: &[&str]) -> Result<String> {
         let path = format!("--storage.tsdb.path={}", self.data_dir("a").display());
         self.run_tsdb(&[&["restore", &path], args].concat())
     }

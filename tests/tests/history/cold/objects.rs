@@ -6,20 +6,20 @@ use std::path::Path;
 use anyhow::Result;
 use serde_json::{Value, json};
 
-pub(super) type Objects = BTreeMap<String, u64>;
+pub(crate) type Objects = BTreeMap<String, u64>;
 
 /// Returns the objects that are day files. Each test file is small enough for one part.
-pub(super) fn day_objects(mut objects: Objects) -> Objects {
+pub(crate) fn day_objects(mut objects: Objects) -> Objects {
     objects.retain(|key, _| key.ends_with(".0"));
     objects
 }
 
-pub(super) fn directory_config(dir: &Path) -> Value {
+pub(crate) fn directory_config(dir: &Path) -> Value {
     json!({"type": "FILESYSTEM", "config": {"directory": dir}})
 }
 
 /// Lists the day files in a bucket of the type `FILESYSTEM`.
-pub(super) fn day_objects_in_directory(root: &Path) -> Result<Objects> {
+pub(crate) fn day_objects_in_directory(root: &Path) -> Result<Objects> {
     let (mut objects, mut pending) = (Objects::new(), vec![root.to_owned()]);
     while let Some(dir) = pending.pop() {
         for entry in std::fs::read_dir(dir)? {

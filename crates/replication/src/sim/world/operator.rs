@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use super::{CheckResult, World};
 use crate::meta::{Cluster, replace_cluster_settings};
 use crate::node::NodeParts;
+use crate::sim::node::SimNode;
 
 impl World {
     /// Returns the cluster state as seen by a running node.
@@ -18,6 +19,17 @@ impl World {
             .context
             .cluster_state()
             .expect("the node is a member")
+    }
+
+    /// Returns the cluster states of all running members.
+    pub(super) fn cluster_states(&self) -> Vec<Arc<Cluster>> {
+        let running = self
+            .nodes
+            .iter()
+            .filter_map(SimNode::running_node_components);
+        running
+            .filter_map(|parts| parts.context.cluster.load_full())
+            .collect()
     }
 
     /// Whether any message for administrators in the cluster status of `node` contains `text`.

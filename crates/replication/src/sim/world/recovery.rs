@@ -10,7 +10,7 @@ use crate::sim::node::ShutdownKind;
 impl World {
     /// Cuts the power of the `lost` nodes, runs a recovery, and checks that no sample is missing
     /// afterwards. Returns the recovery report.
-    fn lose_nodes_and_recover(&mut self, lost: &[usize]) -> Result<String, String> {
+    pub(super) fn lose_nodes_and_recover(&mut self, lost: &[usize]) -> Result<String, String> {
         // A recovery breaks Raft's invariants on purpose, so skip the per-tick checks. The clients'
         // reads are still checked.
         self.skip_tick_checks = true;

@@ -18,15 +18,12 @@ impl RuleSink {
     fn split_by_shard(
         &self,
         batch: &WriteBatch,
-        time: i64,
     ) -> Result<BTreeMap<ShardId, (Vec<Labels>, WriteBatch)>, Failure> {
         let mut parts = BTreeMap::new();
         for series in batch.series.iter() {
             let labels = Labels::from_canonical_bytes(batch.raw_label_bytes(series))
                 .map_err(|error| Failure::internal(error.to_string()))?;
-            let shard = self
-                .replication
-                .shard_for_series(&batch.tenant, &labels, time);
+            let shard = self.replication.shard_for_series(&batch.tenant, &labels);
             let (series_labels, part) = parts.entry(shard).or_insert_with(|| {
                 let empty = WriteBatch::new(batch.tenant.clone());
                 (
@@ -63,15 +60,16 @@ impl SampleSink for RuleSink {
         Box::pin(async move {
             // Replace the samples of each shard separately, so that reads of one shard do not wait
             // for another shard that is unavailable.
-            let parts = self.split_by_shard(&batch, range.until)?.into_iter().map(
-                |(shard, (series, part))| {
+            let parts = self
+                .split_by_shard(&batch)?
+                .into_iter()
+                .map(|(shard, (series, part))| {
                     // The async block defers the call, because a sink may start writing before its
                     // future is polled.
                     let write = async move { self.inner.write(part).await };
                     self.replication
                         .replace_samples(shard, &batch.tenant, series, range, write)
-                },
-            );
+                });
             futures::future::join_all(parts.collect::<Vec<_>>())
                 .await
                 .into_iter()

@@ -114,6 +114,15 @@ impl Files for MemoryFiles {
         Ok(self.0.lock().file_bytes(name)?.len() as u64)
     }
 
+    fn link_durably(&self, name: &str, links: &[String]) -> io::Result<()> {
+        let mut contents = self.0.lock();
+        for link in links {
+            let bytes = contents.file_bytes(name)?.clone();
+            (contents.files_mut_unless_disk_full()?).insert(link.clone(), bytes);
+        }
+        Ok(())
+    }
+
     fn export_by_hard_link(&self, name: &str, path: &Path) -> io::Result<()> {
         std::fs::write(path, self.0.lock().file_bytes(name)?)
     }

@@ -93,6 +93,7 @@ impl Shard {
         let stored = self.days.get(file.day);
         Ok(stored.is_sealed
             && !stored.has_pages
+            && !file.needs_trimming()
             && !self.has_deleted_series(file)?
             && !self.has_expired_series(file)?)
     }
@@ -160,6 +161,7 @@ impl Shard {
         let mut maintenance = self.maintenance.lock();
         let is_current = (self.days.get(old.day).file).is_some_and(|file| Arc::ptr_eq(&file, old))
             && maintenance.files.day_being_rewritten() != Some(old.day)
+            && !self.is_being_split(&maintenance)
             && self.state.read().apply_error.is_none()
             && !self.files.is_removed.load(Ordering::SeqCst);
         if !is_current {

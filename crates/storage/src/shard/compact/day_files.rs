@@ -130,6 +130,13 @@ impl Shard {
                 }
             }
 
+            if (stored.file.as_ref()).is_some_and(|file| file.needs_trimming()) {
+                match self.begin_day_file_rewrite(day, false) {
+                    Ok(None) => {}
+                    begun => return Some((day, begun)),
+                }
+            }
+
             let changed_at = self.days.log_index_of_last_day_change(day);
             let version = (changed_at, changed_at.min(durable));
             if let Some(file) = stored.file.filter(|_| may_have_garbage)
@@ -163,7 +170,7 @@ impl Shard {
             return Ok(false);
         }
         let mut reader = DayReader::new(file)?;
-        for ordinal in 0..reader.series_count() {
+        for ordinal in file.owned_ordinals()? {
             let (.., series_ref) = reader.locate_series_by_ordinal(ordinal)?;
             if tombstones
                 .iter()

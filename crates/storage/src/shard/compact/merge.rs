@@ -55,9 +55,17 @@ pub(in crate::shard) struct MaintenanceState {
     has_scanned: bool,
     pending_pages: BTreeMap<(i64, u32, u32), PendingPages>,
     pub(super) files: FileWork,
+    /// The split that is being prepared. Stored pages and day files must not change meanwhile.
+    pub(in crate::shard) split: Option<crate::shard::split::Preparation>,
 }
 
 impl MaintenanceState {
+    /// Abandons the work in progress, and pauses further work for a split.
+    pub(in crate::shard) fn pause_for_split(&mut self, split: crate::shard::split::Preparation) {
+        self.files.abandon_day_file_rewrite();
+        self.split = Some(split);
+    }
+
     /// Counts a flushed page as waiting for compaction.
     pub(in crate::shard) fn count_page_pending_compaction(&mut self, key: &PageKey) {
         let pending = self
@@ -92,6 +100,9 @@ impl Shard {
             .head
             .exemplars
             .drop_exemplars_over_limit();
+        if self.is_being_split(&maintenance) {
+            return Ok(MaintenanceProgress::default());
+        }
         std::mem::take(&mut *self.newly_flushed_pages.lock())
             .iter()
             .for_each(|key| maintenance.count_page_pending_compaction(key));

@@ -40,6 +40,12 @@ impl Shard {
         if tombstones.is_empty() {
             return Ok(stats);
         }
+        if self.is_being_split(&maintenance) {
+            let reason = format!("shard {} is being split", self.id);
+            return Err(
+                model::Failure::unavailable(reason, std::time::Duration::from_secs(5)).into(),
+            );
+        }
 
         // Abandons the day file that is being written, because it may have been started before
         // these deletions.

@@ -101,7 +101,9 @@ impl Shard {
             return Ok(None);
         }
 
-        let frees_space = !with_pages
+        // An inherited file stays on disk for the sibling.
+        let is_shared = file.as_ref().is_some_and(|file| file.needs_trimming());
+        let frees_space = !with_pages && !is_shared
             || tenants.iter().any(|tenant| {
                 day < day_number_of_timestamp(floors.highest_retention_floor(tenant))
             });
@@ -160,7 +162,7 @@ fn is_wholly_deleted(file: &Arc<DayFile>, tombstones: &[Tombstone]) -> Result<bo
         return Ok(false);
     }
     let mut reader = DayReader::new(file)?;
-    for ordinal in 0..reader.series_count() {
+    for ordinal in file.owned_ordinals()? {
         let (.., series_ref) = reader.locate_series_by_ordinal(ordinal)?;
         if !(covering.iter()).any(|t| t.refs.binary_search(&series_ref).is_ok()) {
             return Ok(false);
@@ -373,6 +375,7 @@ impl DayRewrite {
             id,
             sequence,
             cold: None,
+            inherited: None,
         });
         let key = day_file_key(day, shard.id);
         let mut batch = Batch::default();

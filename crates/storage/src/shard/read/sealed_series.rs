@@ -93,6 +93,7 @@ pub(super) fn encode_day_files_and_matchers(
     let mut key = files.len().to_le_bytes().to_vec();
     for file in files {
         file.record.id.encode_into(&mut key);
+        key.extend(file.view_id().to_le_bytes());
     }
     key.extend(matchers.len().to_le_bytes());
     for matcher in matchers {

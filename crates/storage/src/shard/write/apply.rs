@@ -39,9 +39,10 @@ pub(crate) fn apply_log_entry(
         days: BTreeSet::new(),
     };
 
+    let is_frozen = head.split_index.is_some();
     let mut outcome_hash = 0;
     match entry {
-        Entry::Write(write) if entry_head.epoch < head.epoch => {
+        Entry::Write(write) if is_frozen || entry_head.epoch < head.epoch => {
             applied
                 .batches
                 .resize_with(write.n_batches, || BatchOutcome {
@@ -74,7 +75,9 @@ pub(crate) fn apply_log_entry(
             }
             outcome_hash = mix_number_into_hash(outcome_hash, applied.staleness_markers);
         }
+        Entry::Decision(_) if is_frozen => {}
         Entry::Decision(decision) => match decision {
+            Decision::Split => head.freeze_for_split(index),
             Decision::Delete {
                 mut refs,
                 after,
@@ -143,6 +146,9 @@ pub(crate) fn apply_log_entry(
         },
     }
 
+    if is_frozen {
+        return Ok(applied);
+    }
     head.advance_shard_time(entry_head.now_ms, index);
     head.hash = mix_number_into_hash(
         mix_number_into_hash(mix_number_into_hash(head.hash, index), xxh3_64(bytes)),

@@ -47,7 +47,7 @@ impl Planner {
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
         let head = context.head;
-        if head.range.is_some() && batch.epoch.0 != head.epoch {
+        if batch.epoch.0 < head.epoch {
             return Err(ShardWriteError::WrongOwner {
                 epoch: Epoch(head.epoch),
             });
