@@ -87,7 +87,7 @@ demo: quick ## node-exporter, three example services and a Prometheus beside one
 	@scripts/deps.sh demo
 	@scripts/demo.sh
 
-demo-cluster: quick ## three nodes under load, one killed and restarted; ends by itself (DEMO_SECONDS=60)
+demo-cluster: quick ## one node grows to six under load, and one is killed; ends by itself (DEMO_SECONDS=90)
 	@scripts/deps.sh demo
 	@scripts/demo-cluster.sh
 

@@ -1,25 +1,26 @@
 #!/usr/bin/env bash
-# The demo of a cluster: three nodes on loopback under load, their status drawn again and again, one node killed (-9) and
-# started again. At its end: how many queries failed and how many samples were lost (none, or the exit code is 1).
-# DEMO_SECONDS=N makes it as long as that (30 at least); 60 without.
+# Grows one node with 2 shards to six nodes with 12, on loopback and under load, then kills and restarts one node.
+# Exits with 1 if a query failed, a sample was lost or doubled, or the load ended too early.
+# DEMO_SECONDS (90, at least 60) is the duration of the load. ISOBAR_BIN and LOAD_BIN select other binaries.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 target=${CARGO_TARGET_DIR:-target}/quick
 isobar=${ISOBAR_BIN:-$target/isobar}
-seconds=${DEMO_SECONDS:-60}
-[ "$seconds" -ge 30 ] || seconds=30
+load=${LOAD_BIN:-$target/cluster-load}
+seconds=${DEMO_SECONDS:-90}
+[ "$seconds" -ge 60 ] || seconds=60
 . scripts/background.sh
 trap 'exit 1' INT TERM
 
-cargo build --profile quick --locked --quiet -p benches --bin cluster-load
-declare -A web=([a]=9190 [b]=9191 [c]=9192) peer=([a]=9195 [b]=9196 [c]=9197)
-join=127.0.0.1:9195,127.0.0.1:9196,127.0.0.1:9197
+[ -n "${LOAD_BIN:-}" ] || cargo build --profile quick --locked --quiet -p benches --bin cluster-load
+declare -A web=([a]=9190 [b]=9191 [c]=9192 [d]=9193 [e]=9194 [f]=9195)
 node() { # node NAME: in the background, its log in a file
-    local name=$1
+    local name=$1 role=(--cluster.join=127.0.0.1:9290)
+    [ "$name" != a ] || role=(--cluster.shards=2 --web.enable-admin-api)
     "$isobar" --config.file=/dev/null --storage.tsdb.path="$folder/$name" --node.name="$name" \
-        --cluster.name=demo --cluster.bootstrap-expect=3 --cluster.join=$join \
-        --cluster.listen-address="127.0.0.1:${peer[$name]}" --web.listen-address="127.0.0.1:${web[$name]}" \
+        --cluster.name=demo "${role[@]}" \
+        --cluster.listen-address="127.0.0.1:$((${web[$name]} + 100))" --web.listen-address="127.0.0.1:${web[$name]}" \
         >>"$folder/$name.log" 2>&1 &
     pids[$name]=$!
     echo "started node $name (process $!, http://127.0.0.1:${web[$name]})"
@@ -29,17 +30,33 @@ status() { # status NAME TITLE
     echo "# $2 (isobar cluster status --server=http://127.0.0.1:${web[$1]})"
     "$isobar" cluster status --server="http://127.0.0.1:${web[$1]}" | sed 's/^/    /'
 }
+cluster() { "$isobar" cluster "$@" --server="http://127.0.0.1:${web[a]}"; }
+await_status() { # await_status TEXT: until the status has TEXT and no split is in progress
+    local text
+    for _ in $(seq 240); do
+        text=$(cluster status) || true
+        [[ $text == *"$1"* && $text != *split* ]] && return
+        sleep 0.5
+    done
+    echo "the status does not show \"$1\": $text" >&2
+    exit 1
+}
 
-for name in a b c; do node "$name"; done
-for name in a b c; do ready "$name" "${web[$name]}"; done
-status a "the cluster has formed"
-
-"$target/cluster-load" "$seconds" 127.0.0.1:9190 127.0.0.1:9191 127.0.0.1:9192 >"$folder/load.txt" 2>&1 &
+node a
+ready a "${web[a]}"
+"$load" "$seconds" 127.0.0.1:{9190..9195} >"$folder/load.txt" 2>&1 &
 pids[load]=$!
-echo
 echo "1,000 series are written twice a second, and counted all the time, for $seconds s"
-sleep $((seconds / 4))
-status a "under load"
+sleep 5
+status a "one node under load"
+
+echo
+cluster settings shards=auto
+for name in b c d e f; do node "$name"; done
+for name in b c d e f; do ready "$name" "${web[$name]}"; done
+await_status "6 nodes, 0 unreachable; 12 shards, 0 without leader, 0 under-replicated"
+cluster rebalance
+status a "it has grown"
 
 echo
 echo "kill -9 of node b"
@@ -47,7 +64,7 @@ kill -9 "${pids[b]}"
 wait "${pids[b]}" 2>/dev/null || true
 sleep 2
 status a "two seconds after"
-sleep $((seconds / 4))
+sleep 5
 echo
 node b
 ready b "${web[b]}"
@@ -55,6 +72,10 @@ sleep 3
 status b "it is back, and has caught up"
 
 outcome=0
+if ! kill -0 "${pids[load]}" 2>/dev/null; then
+    echo "the load ended before the last step; raise DEMO_SECONDS" >&2
+    outcome=1
+fi
 wait "${pids[load]}" || outcome=$?
 unset 'pids[load]'
 echo

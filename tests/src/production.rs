@@ -17,6 +17,7 @@ mod region_link;
 mod second_region;
 mod sender;
 mod size_limit;
+mod split;
 mod wait;
 mod workloads;
 
@@ -40,7 +41,7 @@ use workloads::Workload;
 
 const NODES: usize = 6;
 const ZONES: usize = 3;
-/// The number of shards. It gives each node three replicas, one more than can be transferred to a
+/// The initial number of shards. It gives each node three replicas, one more than can be transferred to a
 /// node at once.
 const SHARDS: u32 = 6;
 /// How long to wait for past days to be sealed into day files. It is longer than a restarted node

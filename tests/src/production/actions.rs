@@ -12,7 +12,9 @@ use super::placement::{
 use super::size_limit::RETENTION_INTERVAL_MS;
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use super::workloads::history;
-use super::{NODES, Production, ZONES, backups, cold_storage, expiry, recovery, second_region};
+use super::{
+    NODES, Production, ZONES, backups, cold_storage, expiry, recovery, second_region, split,
+};
 use crate::cluster::{CLUSTER_TIMEOUT, Cluster};
 
 /// A fault or an operator action that the production scenario runs.
@@ -58,6 +60,7 @@ pub const ACTIONS: &[Action] = &[
     Action::new("drain", drain_node),
     Action::new("replace", replace_node),
     Action::new("recover", recovery::lose_quorum_and_recover),
+    Action::new("split", split::split_shards),
     Action::new("edit-config", roll_out_and_revert_retention_typo),
     Action {
         soak_only: true,

@@ -44,9 +44,24 @@ fn read_history(history: &History, node: &Node) -> Result<Vec<Value>> {
         "series?match[]=temperature".to_owned(),
         format!("query?nocache=1&time={end}&query=sum(count_over_time(temperature[1d]))"),
     ] {
-        results.push(node.get_api_data(&format!("/api/v1/{request}&start={start}&end={end}"))?);
+        let mut data = node.get_api_data(&format!("/api/v1/{request}&start={start}&end={end}"))?;
+        // As in Prometheus, series are listed in no particular order.
+        if let Some(series) = data
+            .as_array_mut()
+            .filter(|_| request.starts_with("series"))
+        {
+            series.sort_by_key(Value::to_string);
+        }
+        results.push(data);
     }
     Ok(results)
+}
+
+fn verify_history(history: &History, node: &Node, expected: &[Value]) -> Result<()> {
+    for (found, expected) in read_history(history, node)?.iter().zip(expected) {
+        ensure!(found == expected, "{expected} became {found}");
+    }
+    Ok(())
 }
 
 /// Calls `repeated` again and again while `work` runs. It must never fail.
@@ -77,13 +92,15 @@ fn results_stay_equal_and_no_request_fails_while_shards_split_and_move() -> Resu
     let expected = read_history(&history, cluster.node())?;
     let mut writer = Writer::new(1, 60);
 
-    let reader = cluster.take_node("c")?;
+    let mut reader = cluster.take_node("c")?;
     let address = cluster.node().address.clone();
     let use_cluster = || {
+        // A node cannot be shared between threads.
+        let reader = &mut reader;
         let reply = writer.send_next_write(&address)?;
         ensure!(reply.status < 300, "{reply:?}");
-        ensure!(read_history(&history, &reader)? == expected);
-        writer.check_stored_samples(&reader).map(drop)
+        verify_history(&history, reader, &expected)?;
+        writer.check_stored_samples(reader).map(drop)
     };
     repeat_during(use_cluster, || {
         request_shards(cluster.node(), "5")?;
@@ -99,7 +116,7 @@ fn results_stay_equal_and_no_request_fails_while_shards_split_and_move() -> Resu
     run_cluster_command(cluster.node(), &["drain", "a"])?;
     cluster.restart()?;
     for node in cluster.nodes.values() {
-        ensure!(read_history(&history, node)? == expected);
+        verify_history(&history, node, &expected)?;
         ensure!(writer.check_stored_samples(node)? > 0);
     }
     ensure!(day_file_names(&cluster.data_dir("a")).is_empty());
@@ -160,7 +177,7 @@ fn every_backup_during_splits_restores() -> Result<()> {
         let mut restored = Deployment::single_node(&dir, &Value::Null)?;
         restored.restore(&[location])?;
         restored.start(&["a"])?;
-        ensure!(read_history(&history, restored.node())? == expected);
+        verify_history(&history, restored.node(), &expected)?;
     }
     Ok(())
 }
@@ -229,6 +246,6 @@ fn size_limit_deletes_nothing_for_the_copies_of_a_split() -> Result<()> {
     let used = wait_for_measurement(&mut node, limit + 1.0)?;
     ensure!(used <= limit, "{used} of {limit} bytes");
     ensure!(scrape_node_metric_value(&node, "isobar_retention_size_deletions_total")? == 0.0);
-    ensure!(read_history(&history, &node)? == expected);
+    verify_history(&history, &node, &expected)?;
     Ok(())
 }

@@ -14,7 +14,7 @@ use topology::{ShardMap, placement_key};
 
 use super::Workload;
 use crate::cluster::Cluster;
-use crate::production::client::{Api, Request};
+use crate::production::client::{Api, Request, json_array_items};
 use crate::production::cold_storage::AFTER_DAYS;
 use crate::production::config::Config;
 use crate::production::size_limit::list_files;
@@ -37,7 +37,6 @@ const DAYS: [(i64, &str); 5] = [
     (3, "history_bytes"),
     (2, "history_bytes"),
 ];
-const REPLICAS: usize = SHARDS as usize * ZONES;
 const SAMPLES_PER_DAY: i64 = 5_760;
 /// The minimum size in bytes of a day file that holds this workload's samples. Day files with only
 /// the samples of other workloads are smaller, and so are the skeletons of cold days.
@@ -155,7 +154,8 @@ impl Workload for History {
     }
 
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
-        let map = ShardMap::new_with_equal_key_ranges(SHARDS);
+        // Both halves of each shard get series, so that the children of a split have every day.
+        let map = ShardMap::new_with_equal_key_ranges(2 * SHARDS);
         for (day, (_, metric)) in DAYS.into_iter().enumerate() {
             for shard in map.all_shards() {
                 let instances =
@@ -166,7 +166,7 @@ impl Workload for History {
                             map.shard_for_key(placement_key(&TenantId::anonymous(), &labels))
                                 == shard
                         });
-                let instances = instances.take(self.series_per_shard).collect();
+                let instances = instances.take(self.series_per_shard / 2).collect();
                 self.write_day_of_samples(&Api::for_node(cluster, 0), day, instances)?;
             }
         }
@@ -208,6 +208,14 @@ impl Workload for History {
                 "I1 lost history: {metric} has {} of {} series on the day before {date}",
                 stored.len(),
                 sums.len()
+            );
+
+            // Each shard counts its own series, so this finds one that is in two shards.
+            let counted = api.instant_query(&format!("count({})", day.query()), *end_ms)?;
+            let counted = counted.first().and_then(|series| series.samples.first());
+            ensure!(
+                counted.is_some_and(|(_, count)| *count == sums.len() as f64),
+                "I2 doubled history: {metric} counts {counted:?} series on the day before {date}"
             );
 
             for series in stored {
@@ -262,8 +270,14 @@ fn list_files_of_day(data: &Path, day: &Day) -> Result<Vec<(PathBuf, u64)>> {
     Ok(files)
 }
 
+fn count_replicas(cluster: &Cluster) -> Result<usize> {
+    let status = Api::for_node(cluster, 0).cluster_status()?;
+    Ok(json_array_items(&status["shards"]).len() * ZONES)
+}
+
 /// Checks that every replica has sealed each past day of this workload into one day file.
 pub(crate) fn check_days_are_sealed(cluster: &Cluster, start_day: i64) -> Result<()> {
+    let expected = count_replicas(cluster)?;
     for day in past_days(start_day) {
         let mut replicas = BTreeSet::new();
         for node in 0..cluster.len() {
@@ -274,8 +288,8 @@ pub(crate) fn check_days_are_sealed(cluster: &Cluster, start_day: i64) -> Result
             }
         }
         ensure!(
-            replicas.len() == REPLICAS,
-            "{} of {REPLICAS} replicas have a day file for {}",
+            replicas.len() == expected,
+            "{} of {expected} replicas have a day file for {}",
             replicas.len(),
             day.date()
         );
@@ -296,7 +310,7 @@ pub(crate) fn check_old_days_are_cold(cluster: &Cluster, start_day: i64) -> Resu
         cold_files +=
             Api::for_node(cluster, node).scrape_node_metric_value("isobar_cold_storage_files")?;
     }
-    let expected = old_days.len() * REPLICAS;
+    let expected = old_days.len() * count_replicas(cluster)?;
     ensure!(
         cold_files >= expected as f64,
         "{cold_files} of {expected} day files are cold"

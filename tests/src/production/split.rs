@@ -1,0 +1,35 @@
+//! Shard splits, one of which a crash interrupts.
+
+use anyhow::{Result, ensure};
+
+use super::client::{Api, json_array_items};
+use super::wait::{now_ms, retry_until_ok};
+use super::{NODES, Production, SHARDS};
+
+/// Splits two shards. The size limit stays in force, because a split must delete nothing.
+pub(super) fn split_shards(production: &mut Production) -> Result<()> {
+    let victim = production.random.next_random_below(NODES);
+    let api = Api::for_node(&production.cluster, (victim + 1) % NODES);
+    let count = || Ok::<_, anyhow::Error>(json_array_items(&api.cluster_status()?["shards"]).len());
+    let before = count()?;
+    if before >= 2 * SHARDS as usize {
+        // A quarter of a shard might lack the history, which other checks expect in every shard.
+        production.print_progress("every initial shard has been split");
+        return Ok(());
+    }
+
+    api.post_without_body(&format!("/api/v1/cluster/settings?shards={}", before + 2))?;
+    retry_until_ok("the first split is committed", || {
+        ensure!(count()? > before);
+        Ok(())
+    })?;
+    production.cluster.kill_node(victim)?;
+    production.verify_workload_data(&api, now_ms())?;
+    production.cluster.restart_stopped_nodes()?;
+
+    retry_until_ok("the splits are complete", || {
+        let status = api.cluster_status()?;
+        ensure!(count()? == before + 2 && status["splits"] == "", "{status}");
+        Ok(())
+    })
+}
