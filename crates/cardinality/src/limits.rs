@@ -232,6 +232,14 @@ impl Limiter {
             .max(1))
     }
 
+    /// Returns the part of `limit` that corresponds to the range of keys of `shard`.
+    fn share_of_limit(&self, shard: ShardId, limit: u64) -> Result<u64, Failure> {
+        let map = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.shard_map();
+        let keys = map.load().keys_of_shard(shard);
+        let (first, last) = keys.ok_or_else(|| Failure::shard_was_split(shard))?;
+        Ok((u128::from(limit) * u128::from(last - first)).div_ceil(1 << 64) as u64)
+    }
+
     fn record_rejections(&self, tenant: &str, limit: &str, count: usize) {
         self.rejected
             .get_or_create(&[("tenant", tenant.to_owned()), ("limit", limit.to_owned())])

@@ -496,6 +496,8 @@ fn find_corrupt_shard_state_records(
                     );
                 }
             }
+            // The last record of a shard that a split has not built yet.
+            StateRecordKind::Preparation => drop(without_mark.remove(&shard)),
             StateRecordKind::Mark | StateRecordKind::Other => {}
         }
         Ok(())

@@ -3,10 +3,12 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
+use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, run_cluster_command};
 use tests::node::Node;
 use tests::oracle::Writer;
+use tests::remote_write::Series;
 
 use crate::backup::{ensure_error_message_contains, format_server_url_flag};
 use crate::cold::deployment::*;
@@ -247,5 +249,29 @@ fn size_limit_deletes_nothing_for_the_copies_of_a_split() -> Result<()> {
     ensure!(used <= limit, "{used} of {limit} bytes");
     ensure!(scrape_node_metric_value(&node, "isobar_retention_size_deletions_total")? == 0.0);
     verify_history(&history, &node, &expected)?;
+    Ok(())
+}
+
+#[test]
+fn metadata_limit_is_shared_by_the_unequal_ranges_of_the_shards() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut node = Deployment::single_node(dir.path(), &Value::Null)?;
+    node.write_config("tenancy: {limits: {max_series: 10000, max_metadata: 1000}}")?;
+    node.start(&["a"])?;
+    request_shards(node.node(), "3")?;
+    wait_for_shards(&mut node, 3)?;
+
+    // The shard with half of the keys gets more than a third of the limit.
+    let now = SystemClock::new().now_ms();
+    let series = Vec::from_iter((0..850).map(|number| {
+        let series = Series::from_labels(&[("__name__", &format!("metric_{number}"))]);
+        Series {
+            metadata: Some((model::MetricKind::Gauge, "Help.".to_owned(), String::new())),
+            ..series.with_float(now, 1.0)
+        }
+    }));
+    remote_write_series_to_node(node.node(), &series)?;
+    let stored = node.node().get_api_data("/api/v1/metadata")?;
+    ensure!(stored.as_object().map(|families| families.len()) == Some(850));
     Ok(())
 }

@@ -204,7 +204,7 @@ impl Limiter {
     }
 
     /// Returns the positions in the batch of the metric metadata entries that exceed a limit.
-    /// Metric families are distributed over the shards by hash, so each shard enforces an equal
+    /// Metric families are distributed over the shards by hash, so each shard enforces its
     /// share of the limit without querying the tenant's cluster-wide usage.
     fn find_metadata_over_limits(
         &self,
@@ -229,7 +229,7 @@ impl Limiter {
         let share = if limit == 0 {
             u64::MAX
         } else {
-            limit.div_ceil(self.shard_count()? as u64)
+            self.share_of_limit(shard.id(), limit)?
         };
         let (key, headroom) = match (share.saturating_sub(shard.metadata_count(tenant)), pressure) {
             (1.., Some(reason)) => reason.clone().map(|_| ("memory", 0))?,

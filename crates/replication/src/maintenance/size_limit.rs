@@ -43,7 +43,6 @@ impl SizeLimiter {
         record: Vec<u8>,
         state: &RetentionState,
     ) -> SizeStatus {
-        let had_shared_files = crate::split::has_shared_day_files(local);
         let (days, used) = estimate_day_sizes(local, day_number(state.retention_floor()));
         let limit = local
             .disk_size
@@ -75,11 +74,6 @@ impl SizeLimiter {
         };
 
         let usage = self.measure_disk_usage_by_retention_class(local, state);
-        // The children of a split both count a file until they have trimmed it, which may begin or
-        // end during the measurement.
-        if had_shared_files || crate::split::has_shared_day_files(local) {
-            return status;
-        }
         status.days_until_full = usage.days_until_size_limit_exceeded(state, limit);
         let Some(cut) = usage.plan_next_size_limit_deletion(state, limit) else {
             return status;
@@ -154,6 +148,8 @@ impl SizeLimiter {
                 .stored_days()
                 .into_iter()
                 .filter(|day| *day >= day_number(state.retention_floor()))
+                // Both children of a split would count the same file, and delete history for it.
+                .filter(|day| !shard.is_day_untrimmed(*day))
             {
                 let cached = previous.remove(&(id, day));
                 let cached = cached

@@ -168,6 +168,8 @@ async fn reconcile_membership_of_led_raft_groups(
         .into_iter()
         .filter_map(|(shard, group)| {
             group.leader_term()?;
+            // The group of a split shard still runs for a moment after its replicas are removed.
+            let placements = cluster.replicas.get(&shard)?;
             let replicas: BTreeMap<u64, Peer> = cluster
                 .non_leaving_replicas(shard)
                 .map(|(id, placed)| {
@@ -182,9 +184,7 @@ async fn reconcile_membership_of_led_raft_groups(
             Some(async move {
                 let voters = replicas.keys().copied().collect();
                 reconcile_raft_group_membership(local, cluster, &group, &replicas, &voters).await?;
-                let leaving = cluster.replicas[&shard]
-                    .iter()
-                    .filter(|(_, placed)| placed.leaving);
+                let leaving = placements.iter().filter(|(_, placed)| placed.leaving);
                 finish_replica_removals(
                     context,
                     shard,

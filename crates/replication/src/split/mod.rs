@@ -63,11 +63,6 @@ pub(crate) fn local_split_report(local: &LocalShards) -> SplitReport {
     }
 }
 
-/// Returns whether the sizes of this node's shards may count a day file more than once.
-pub(crate) fn has_shared_day_files(local: &LocalShards) -> bool {
-    count_untrimmed_day_files(local) > 0
-}
-
 /// Returns whether replicas should stay where they are, because a move would cancel a split or
 /// transfer the series of two shards.
 pub(crate) async fn delays_rebalancing(local: &LocalShards, cluster: &Cluster) -> bool {

@@ -136,7 +136,7 @@ pub(crate) fn describe_splits(context: &Context, cluster: &Cluster, statuses: &S
     let (count, wanted) = (cluster.map.key_ranges().len(), cluster.wanted_shard_count());
     let files: u64 = statuses.values().map(|it| it.split.untrimmed_files).sum();
     let trimming = (files > 0).then(|| {
-        format!("{files} day files are left to trim; until then retention-size deletes nothing for their nodes, and replicas are not rebalanced")
+        format!("{files} day files are left to trim; until then they do not count for retention-size, and replicas are not rebalanced")
     });
     let step = step.map(|step| format!("{count} of {wanted} shards; {step}"));
     Vec::from_iter(step.into_iter().chain(trimming)).join("; ")

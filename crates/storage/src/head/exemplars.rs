@@ -39,6 +39,11 @@ impl ExemplarBudget {
         self.max.store(max, Ordering::Relaxed);
     }
 
+    fn remove_shard(&self, shard_exemplars: usize) {
+        self.used.fetch_sub(shard_exemplars, Ordering::Relaxed);
+        self.shards.fetch_sub(1, Ordering::Relaxed);
+    }
+
     /// Returns whether a shard with `shard_exemplars` exemplars must drop some: the node is over
     /// the limit, and the shard has more than an equal share.
     fn must_shard_drop_exemplars(&self, shard_exemplars: usize) -> bool {
@@ -132,10 +137,7 @@ impl Default for Exemplars {
 
 impl Drop for Exemplars {
     fn drop(&mut self) {
-        self.budget
-            .used
-            .fetch_sub(self.n_visible, Ordering::Relaxed);
-        self.budget.shards.fetch_sub(1, Ordering::Relaxed);
+        self.budget.remove_shard(self.n_visible);
     }
 }
 
@@ -153,6 +155,14 @@ impl Exemplars {
             removed: Vec::new(),
             budget,
         }
+    }
+
+    /// Stops counting these exemplars against the node's limit, because other shards take them over.
+    pub(crate) fn leave_node_budget(&mut self) {
+        let own = ExemplarBudget::new(usize::MAX);
+        own.used.store(self.n_visible, Ordering::Relaxed);
+        own.shards.store(1, Ordering::Relaxed);
+        std::mem::replace(&mut self.budget, own).remove_shard(self.n_visible);
     }
 
     /// Classifies `exemplar` of series `series_ref`. It is a duplicate if the series has an equal

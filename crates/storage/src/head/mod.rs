@@ -469,6 +469,7 @@ impl Head {
     /// Freezes the shard at the log entry `index`.
     pub(crate) fn freeze_for_split(&mut self, index: u64) {
         self.split_index = Some(index);
+        self.exemplars.leave_node_budget();
         // A source without active series may have no labels left on some replicas, which then keep
         // it in both children. Its slots must not get staleness markers there.
         for id in self.sources.sorted_ids() {
@@ -514,6 +515,10 @@ impl Head {
 
     /// Returns the number of series that still accept samples.
     pub(crate) fn active_series_count(&self) -> usize {
-        self.series.active_series_count()
+        // The children of a split count the series of their frozen parent.
+        match self.split_index {
+            Some(_) => 0,
+            None => self.series.active_series_count(),
+        }
     }
 }

@@ -568,24 +568,22 @@ impl Kv for RocksKv {
         // Flushes the memtables first, because RocksDB only compacts data that is in table files.
         self.flush()?;
         let handle = self.column_family_handle(family)?;
-        let old_files = self.table_files_in_range(family, from, until)?;
+        let mut old_files = self.table_files_in_range(family, from, until)?;
 
         let mut options = CompactOptions::default();
         // Force compaction of RocksDB's bottommost level too, because the deleted data is still
         // stored there.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db
-            .compact_range_cf_opt(&handle, Some(from), Some(until), &options);
-
         // RocksDB does not report a failed compaction. Rewritten files get new names, so any old
-        // name that remains shows a failure.
-        let remaining_files: Vec<String> = self
-            .table_files_in_range(family, from, until)?
-            .intersection(&old_files)
-            .cloned()
-            .collect();
-        if remaining_files.is_empty() {
-            return Ok(());
+        // name that remains shows a failure. Beside automatic compactions, one pass can miss a file.
+        for _ in 0..3 {
+            self.db
+                .compact_range_cf_opt(&handle, Some(from), Some(until), &options);
+            let files = self.table_files_in_range(family, from, until)?;
+            old_files.retain(|name| files.contains(name));
+            if old_files.is_empty() {
+                return Ok(());
+            }
         }
 
         // If a corrupt block made the compaction fail, RocksDB has stopped, and this empty write
@@ -595,7 +593,7 @@ impl Kv for RocksKv {
             what: "database: compact".into(),
             message: format!(
                 "{} could not be rewritten, see LOG in {}",
-                remaining_files.join(", "),
+                Vec::from_iter(old_files).join(", "),
                 self.db.path().display()
             ),
             full: self.ensure_disk_space("compact", 0).is_err(),

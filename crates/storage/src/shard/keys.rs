@@ -196,6 +196,7 @@ pub(crate) enum StateRecordKind {
     Mark,
     Source { shard: u32, source: u32 },
     Series { shard: u32 },
+    Preparation,
     Other,
 }
 
@@ -253,6 +254,13 @@ pub(crate) fn classify_shard_state_key(key: &[u8]) -> (String, StateRecordKind) 
         k if k == StateKind::SeriesFloors as u8 => (
             format!("retention rules of shard {shard}"),
             StateRecordKind::Other,
+        ),
+        k if k == StateKind::Split as u8 => {
+            (format!("split of shard {shard}"), StateRecordKind::Other)
+        }
+        k if k == StateKind::Preparation as u8 => (
+            format!("preparation of shard {shard}"),
+            StateRecordKind::Preparation,
         ),
         _ => (format!("state record {key:02x?}"), StateRecordKind::Other),
     }

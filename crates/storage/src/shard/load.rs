@@ -483,6 +483,7 @@ fn read_retired_source_ids(body: &[u8], head: &mut Head) -> Result<(), DecodeErr
 
 fn read_split_index(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     head.split_index = Some(Reader::new(body).read_varint()?);
+    head.exemplars.leave_node_budget();
     Ok(())
 }
 

@@ -117,11 +117,20 @@ impl Shard {
         (self.resource_usage().0).saturating_sub(self.day_file_bytes()) + 4 * largest
     }
 
-    /// Returns the number of local day files that still have series of another shard.
+    /// Returns the number of local day files that still have series of another shard, except corrupt
+    /// ones, which cannot be trimmed.
     pub fn count_untrimmed_day_files(&self) -> usize {
-        let stored = self.days.stored.read();
-        let files = stored.values().filter_map(|day| day.file.as_ref());
-        files.filter(|file| file.needs_trimming()).count()
+        let mut files = self.days.day_files();
+        let corrupt = self.files.corrupt_files.lock();
+        files.retain(|it| {
+            it.needs_trimming() && !corrupt.contains_key(&(it.day, it.record.id.hash))
+        });
+        files.len()
+    }
+
+    /// Returns whether the size of `day` includes samples of another shard.
+    pub fn is_day_untrimmed(&self, day: i64) -> bool {
+        (self.days.get(day).file).is_some_and(|file| file.needs_trimming())
     }
 
     /// Returns the tenant and one series of the target that has more than half of the shard's active

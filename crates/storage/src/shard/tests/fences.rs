@@ -6,7 +6,7 @@ use model::seam::{Fence, FencingToken, RejectReason, ScrapeMark};
 use super::*;
 
 /// Returns a scrape batch with one series, whose fencing token has the ownership `epoch`.
-fn build_scrape_batch_with_fencing_epoch(timestamp: i64, epoch: u64) -> ShardBatch {
+pub(super) fn build_scrape_batch_with_fencing_epoch(timestamp: i64, epoch: u64) -> ShardBatch {
     let mark = ScrapeMark {
         target: 9,
         timestamp,
@@ -22,7 +22,7 @@ fn build_scrape_batch_with_fencing_epoch(timestamp: i64, epoch: u64) -> ShardBat
     }
 }
 
-fn is_write_rejected_by_fencing(report: &ShardReport) -> bool {
+pub(super) fn is_write_rejected_by_fencing(report: &ShardReport) -> bool {
     (
         report.written.samples,
         report.rejected.get(&RejectReason::Fenced),

@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use model::seam::Fence;
 use topology::ShardMap;
 
+use super::fences::{build_scrape_batch_with_fencing_epoch, is_write_rejected_by_fencing};
 use super::*;
 use crate::kv::Faults;
+use crate::salvage::salvage_key_value_store;
 use crate::{ChildShard, ChildStart};
 
 const TARGETS: u64 = 16;
@@ -389,4 +392,63 @@ fn cancelled_split_leaves_nothing_behind() {
         shards.store.discard_prepared_child(child.id).unwrap();
     }
     assert_eq!(contents(), before);
+}
+
+#[test]
+fn children_reject_the_former_scraper_of_a_target() {
+    let (mut shards, _) = shard_with_history();
+    let parent = shards.replicas.get_mut(&ShardId(1)).unwrap();
+    let (buckets, now) = (vec![70], parent.now);
+    let fence = Fence {
+        buckets,
+        epoch: 2,
+        from: now,
+    };
+    parent.append_and_apply_log_entry(parent.shard.build_scrape_fence_entry(&fence, now));
+    shards.split(ShardId(1));
+
+    for child in shards.replicas.values_mut() {
+        let report = child.write_batch(build_scrape_batch_with_fencing_epoch(now + 1, 1));
+        assert!(is_write_rejected_by_fencing(&report), "{report:?}");
+    }
+}
+
+#[test]
+fn frozen_parent_counts_neither_as_series_nor_against_the_exemplar_limit() {
+    let mut shards = Shards::new();
+    shards.store.set_max_exemplars(10);
+    let parent = shards.replicas.get_mut(&ShardId(1)).unwrap();
+    let mut batch = build_shard_write_batch(&[(0, vec![(START, 1)])], None);
+    batch.exemplars = Vec::from_iter((0..9).map(|number| {
+        let (labels, timestamp) = (series_labels(1), START + number);
+        (
+            0,
+            model::Exemplar {
+                labels,
+                value: 1.0,
+                timestamp,
+            },
+        )
+    }));
+    parent.write_batch(batch);
+    shards.freeze(ShardId(1));
+    assert!(shards.build(ShardId(1)).unwrap());
+
+    let children = [2, 3].map(|id| Node::with_store(&shards.kv, &shards.store, id));
+    let count_exemplars = |child: &Node| {
+        let exemplars = &child.shard.state.read().head.exemplars;
+        exemplars
+            .visible_exemplars_in_range(0, TimeRange::ALL)
+            .count()
+    };
+    assert_eq!(children.iter().map(count_exemplars).sum::<usize>(), 9);
+    assert_eq!(children[0].shard.metrics.series.get(), 1);
+}
+
+#[test]
+fn salvage_finds_nothing_wrong_with_a_prepared_split() {
+    let (shards, _) = shard_with_history();
+    shards.prepare(ShardId(1), u64::MAX);
+    let report = salvage_key_value_store(&*shards.kv, false).unwrap();
+    assert!(report.corrupt.is_empty(), "{report:?}");
 }
