@@ -35,7 +35,8 @@ struct Cluster {
 struct Reader {
     cluster: Arc<Cluster>,
     node: u64,
-    /// The number of upcoming calls to `epoch` that return an outdated shard map epoch.
+    /// The number of upcoming calls to `epoch` that return 0, as before the node has learned the
+    /// shard map.
     stale_reads: AtomicU64,
 }
 
@@ -70,11 +71,12 @@ impl ShardReader for Reader {
     }
 
     fn shard_map_epoch(&self) -> Epoch {
-        // Simulate a stale shard map: the next `stale_reads` calls return the previous epoch.
         let behind = self
             .stale_reads
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
-        Epoch(self.cluster.epoch.load(Ordering::SeqCst) - u64::from(behind.is_ok()))
+        // Nodes learn of splits at different times, which must not matter.
+        let epoch = self.cluster.epoch.load(Ordering::SeqCst) + self.node;
+        Epoch(if behind.is_ok() { 0 } else { epoch })
     }
 
     fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
@@ -514,13 +516,13 @@ async fn timed_distributed_query_retries_a_failing_node_and_names_unavailable_sh
 }
 
 #[tokio::test]
-async fn query_fragments_are_rejected_until_shard_maps_agree() {
+async fn query_fragments_are_rejected_until_both_nodes_know_a_shard_map() {
     let three_nodes = build_test_query_cluster(3, false, &Config::default());
     let expected = run_range_query(&three_nodes.frontends[0], QUERIES[1])
         .await
         .unwrap();
 
-    // If the requesting node has an outdated shard map, it locates the shards again once it has
+    // If the requesting node has no shard map yet, it locates the shards again once it has
     // caught up.
     three_nodes.readers[0]
         .stale_reads
@@ -533,7 +535,7 @@ async fn query_fragments_are_rejected_until_shard_maps_agree() {
         format!("{:?}", expected.value)
     );
 
-    // If another node has an outdated shard map, the request to that node is retried.
+    // If another node has no shard map yet, the request to that node is retried.
     three_nodes.readers[1]
         .stale_reads
         .store(2, Ordering::SeqCst);

@@ -74,7 +74,7 @@ impl Lease {
     }
 
     /// Returns how often the lease has been assigned to a new holder. The count is greater than the
-    /// one that any earlier holder saw.
+    /// one that any earlier holder saw, unless no node offered to hold the lease in between.
     pub fn lease_handover_count(&self) -> u64 {
         self.holder.handover_count
     }

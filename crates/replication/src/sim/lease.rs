@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::coordination::{Coordinator, CoordinatorInner, LeaseWriteError};
 
-const LEASE_NAME: &str = "count";
+pub(super) const LEASE_NAME: &str = "count";
 const COUNTER_KEY: &[u8] = b"count";
 /// The delays between two increments of the counter, used in turn. The longest one lets the Raft
 /// groups hibernate.

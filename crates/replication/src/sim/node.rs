@@ -20,6 +20,7 @@ use super::entropy::Rng;
 use super::lease::{self, AcknowledgedCounts};
 use super::net::Net;
 use crate::context::ContextSetup;
+use crate::coordination::Coordinator;
 use crate::data_dir::{DataDir, MembershipState};
 use crate::maintenance::FlushScheduler;
 use crate::metrics::Metrics;
@@ -202,13 +203,18 @@ impl SimNode {
             .membership
             .skips_stale_check
             .store(self.trusts_disk, Ordering::Relaxed);
-        membership::start_membership_task(&parts.membership);
         if let Some(counts) = &self.acknowledged_counts {
+            // A lease that no node offers to hold is deleted, and its handovers count from 1 again.
+            drop(
+                Coordinator(Arc::downgrade(&parts.coordinator))
+                    .offer_to_hold_lease(lease::LEASE_NAME),
+            );
             runtime.spawn(lease::increment_counter_while_holding_lease(
                 Arc::downgrade(&parts.coordinator),
                 Arc::clone(counts),
             ));
         }
+        membership::start_membership_task(&parts.membership);
         drop(entered);
 
         self.start_count += 1;
