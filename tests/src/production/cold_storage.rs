@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use benches::bucket::MockBucket;
 use serde_json::json;
 
@@ -10,7 +10,7 @@ use super::client::Api;
 use super::config::Config;
 use super::wait::retry_until_ok;
 use super::workloads::history;
-use super::{NODES, Production};
+use super::{NODES, Production, SHARDS};
 
 /// The setting `after`, in days.
 pub(super) const AFTER_DAYS: i64 = 7;
@@ -58,9 +58,15 @@ pub(super) fn interrupt_bucket(production: &mut Production) -> Result<()> {
     })?;
 
     bucket.set_unreachable(false);
-    retry_until_ok("the rewritten day's old object is deleted", || {
-        let remaining = bucket.object_sizes();
-        ensure!(objects.iter().any(|key| !remaining.contains_key(key)));
+    let date = format!("/{}_", history::date_of_oldest_day(production.start_day));
+    retry_until_ok("the rewritten day's object is replaced", || {
+        let current: BTreeSet<String> = bucket.object_sizes().into_keys().collect();
+        let mut uploaded = current.difference(&objects);
+        let key = uploaded.find(|key| key.contains(&date));
+        let shard = key.and_then(|key| key.rsplit('/').nth(1));
+        let shard: u32 = shard.context("the day is not uploaded")?.parse()?;
+        // The sibling of a shard that a split has made may still need the old object.
+        ensure!(shard > SHARDS || !objects.is_subset(&current));
         Ok(())
     })
 }

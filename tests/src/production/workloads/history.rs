@@ -86,6 +86,11 @@ fn past_days(start_day: i64) -> impl Iterator<Item = Day> {
     })
 }
 
+/// Returns the date of the day that [`Workload::write_to_cold_day`] changes.
+pub(crate) fn date_of_oldest_day(start_day: i64) -> String {
+    past_days(start_day).take(1).map(|day| day.date()).collect()
+}
+
 fn series_of(metric: &str, instance: &str) -> Series {
     Series::from_labels(&[
         ("__name__", metric),
