@@ -224,9 +224,18 @@ fn backups_of_earlier_versions_restore() -> Result<()> {
 
 #[test]
 fn cold_days_of_data_format_4_are_read_from_their_bucket() -> Result<()> {
+    check_archive_with_bucket("format-4", "cold")
+}
+
+#[test]
+fn split_shards_of_data_format_5_read_only_their_own_series() -> Result<()> {
+    check_archive_with_bucket("format-5", "split")
+}
+
+fn check_archive_with_bucket(format: &str, kind: &str) -> Result<()> {
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored");
     let dir = tempfile::tempdir()?;
-    unpack_data_dir_archive(&stored.join("format-4"), "cold", dir.path())?;
+    unpack_data_dir_archive(&stored.join(format), kind, dir.path())?;
     let bucket = dir.path().join("bucket");
     let bucket = serde_json::json!({"type": "FILESYSTEM", "config": {"directory": bucket}});
     std::fs::write(dir.path().join("bucket.yml"), bucket.to_string())?;
