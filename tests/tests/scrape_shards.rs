@@ -274,7 +274,12 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let pid = frozen_node.pid();
     nodes.insert(1, frozen_node);
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
-    let fenced = read_value_from_metrics_endpoint(&nodes[1], "isobar_scrape_fenced_total")?;
+    // The overdue scrapes are written only once the node has found the new leaders, which can take
+    // longer than getting its targets back.
+    nodes[1].poll_until_some(TIMEOUT, "an overdue scrape is rejected", |node| {
+        let fenced = read_value_from_metrics_endpoint(node, "isobar_scrape_fenced_total")?;
+        Ok((fenced > 0.0).then_some(()))
+    })?;
     let scrapes_after_resume = stubs
         .recorded_scrapes()
         .iter()
@@ -372,12 +377,8 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
         "{counts:?}"
     );
 
-    // Check that the injected faults had an effect: stale scrapes of the resumed node were rejected
-    // (fenced), and the killed node had targets.
-    ensure!(
-        scrapes_after_resume > 0 && fenced > 0.0,
-        "the resumed node scraped {scrapes_after_resume} times, and {fenced} were fenced"
-    );
+    // Check that the injected faults had an effect.
+    ensure!(scrapes_after_resume > 0, "the resumed node scraped");
     ensure!(dying_node_scrapes > 0, "the node that died had targets");
     Ok(())
 }
