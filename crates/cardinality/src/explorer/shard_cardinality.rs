@@ -147,11 +147,13 @@ impl ShardCardinality {
                 .iter()
                 .map(|(label, series)| (table.label_value(label).to_owned(), *series));
             if options.focus.as_ref() == Some(name) {
-                self.examples = values
-                    .clone()
-                    .map(|(value, _)| value)
-                    .take(MAX_EXAMPLES)
-                    .collect();
+                // The first in alphabetical order do not depend on how series are divided into shards.
+                for (value, _) in values.clone() {
+                    self.examples.insert(value);
+                    if self.examples.len() > MAX_EXAMPLES {
+                        self.examples.pop_last();
+                    }
+                }
             }
             if options.count_by.contains(name) {
                 self.by_value.push((name.clone(), values.collect()));
