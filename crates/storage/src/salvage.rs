@@ -485,7 +485,8 @@ fn find_corrupt_shard_state_records(
             StateRecordKind::Source { shard, source } => {
                 sources.insert((shard, source));
             }
-            StateRecordKind::Series { shard } => {
+            // A split copies the series of a child before its sources and its mark.
+            StateRecordKind::Series { shard } if marks.contains(&shard) => {
                 let source = crate::shard::scrape_source_id_of_series_record(value);
                 if let Some(source) = source.filter(|source| !sources.contains(&(shard, *source))) {
                     findings.add_corrupt_record(
@@ -498,7 +499,7 @@ fn find_corrupt_shard_state_records(
             }
             // The last record of a shard that a split has not built yet.
             StateRecordKind::Preparation => drop(without_mark.remove(&shard)),
-            StateRecordKind::Mark | StateRecordKind::Other => {}
+            StateRecordKind::Mark | StateRecordKind::Series { .. } | StateRecordKind::Other => {}
         }
         Ok(())
     })?;

@@ -63,6 +63,13 @@ pub struct StoreConfig {
     pub log: Option<Arc<Wal>>,
 }
 
+#[cfg(feature = "seeded_bugs")]
+impl StoreConfig {
+    pub(crate) fn seeded_bug(&self) -> Option<crate::log::SeededBug> {
+        self.log.as_ref().and_then(|log| log.seeded_bug())
+    }
+}
+
 impl Default for StoreConfig {
     fn default() -> Self {
         Self {

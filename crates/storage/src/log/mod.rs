@@ -160,12 +160,16 @@ pub enum SeededBug {
     ThrottleOverridesZones,
     /// Seeded bug: the storage size limit is enforced at once on a restored node that exceeds it.
     RestoreEnforcesSizeLimit,
+    /// Seeded bug: the child of a split shard also reads its sibling's series in their day files.
+    MissingSplitFilter,
+    /// Seeded bug: the children of a split shard do not inherit its fences against former scrapers.
+    LostSplitFence,
 }
 
 #[cfg(feature = "seeded_bugs")]
 impl SeededBug {
     /// All seeded bugs, with the names that select them.
-    pub const ALL: [(&'static str, Self); 15] = [
+    pub const ALL: [(&'static str, Self); 17] = [
         ("unsynced-append", Self::UnsyncedAppend),
         ("unsynced-vote", Self::UnsyncedVote),
         ("early-flushed", Self::EarlyFlushed),
@@ -184,6 +188,8 @@ impl SeededBug {
             "restore-enforces-size-limit",
             Self::RestoreEnforcesSizeLimit,
         ),
+        ("missing-split-filter", Self::MissingSplitFilter),
+        ("lost-split-fence", Self::LostSplitFence),
     ];
 
     /// Returns the seeded bug that is selected by `name`, or `None` if there is none.

@@ -382,7 +382,9 @@ impl Writer {
                 | SeededBug::UncheckedFence
                 | SeededBug::RepairIgnoresSizeLimit
                 | SeededBug::ThrottleOverridesZones
-                | SeededBug::RestoreEnforcesSizeLimit,
+                | SeededBug::RestoreEnforcesSizeLimit
+                | SeededBug::MissingSplitFilter
+                | SeededBug::LostSplitFence,
             ) => true,
         }
     }

@@ -180,6 +180,8 @@ pub struct Shard {
     /// The keys of the storage pages that were flushed since background maintenance of the shard
     /// last ran.
     newly_flushed_pages: Mutex<Vec<PageKey>>,
+    /// The keys of the series records that a split has yet to copy, once it has copied the others.
+    series_left_for_split: Mutex<Option<Vec<Vec<u8>>>>,
     durable: Mutex<(u64, Vec<u8>)>,
     /// The head's `split_index`, or 0. Every read checks it, without waiting for `state`.
     split_index: AtomicU64,
@@ -287,6 +289,10 @@ impl Shard {
             .filter(has_tombstone)
             .collect();
         files.set_owned_series(&head);
+        #[cfg(feature = "seeded_bugs")]
+        if config.seeded_bug() == Some(crate::log::SeededBug::MissingSplitFilter) {
+            files.set_owned_series(&crate::head::Head::new(Arc::clone(&exemplars)));
+        }
         let split_index = AtomicU64::new(head.split_index.unwrap_or(0));
         let durable = (mark.index, mark.bytes.clone());
 
@@ -314,6 +320,7 @@ impl Shard {
             sealer: OnceLock::new(),
             maintenance: Mutex::default(),
             newly_flushed_pages: Mutex::default(),
+            series_left_for_split: Mutex::default(),
             durable: Mutex::new(durable),
             split_index,
         })
@@ -340,8 +347,8 @@ impl Shard {
         #[cfg(feature = "seeded_bugs")]
         {
             planner.ignores_stored = self.is_seeded_double_append_bug_enabled();
-            let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
-            planner.ignores_fences = bug == Some(crate::log::SeededBug::UncheckedFence);
+            planner.ignores_fences =
+                self.config.seeded_bug() == Some(crate::log::SeededBug::UncheckedFence);
         }
 
         let state = self.state.read();
@@ -366,8 +373,7 @@ impl Shard {
     /// Returns whether `RetryAppendsTwice`, a bug that tests inject on purpose, is enabled.
     #[cfg(feature = "seeded_bugs")]
     fn is_seeded_double_append_bug_enabled(&self) -> bool {
-        let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
-        bug == Some(crate::log::SeededBug::RetryAppendsTwice)
+        self.config.seeded_bug() == Some(crate::log::SeededBug::RetryAppendsTwice)
     }
 
     /// Returns the shard map epoch and the range of placement keys (which assign series to shards)
@@ -789,6 +795,9 @@ impl PendingFlush<'_> {
                     .newly_flushed_pages
                     .lock()
                     .append(&mut image.page_keys);
+                if let Some(keys) = &mut *shard.series_left_for_split.lock() {
+                    keys.extend(image.series.iter().map(|it| it.record_key(shard.id)));
+                }
                 Ok(())
             }
             Err(error) => {

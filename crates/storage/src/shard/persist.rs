@@ -70,6 +70,12 @@ pub(crate) struct ChangedSeries {
     is_evicted: bool,
 }
 
+impl ChangedSeries {
+    pub(super) fn record_key(&self, shard: ShardId) -> Vec<u8> {
+        keys::shard_state_key_with_u64_id(shard, StateKind::Series, self.series_ref)
+    }
+}
+
 /// A snapshot of the head's changes that a flush writes.
 pub(crate) struct FlushImage {
     pub(crate) mark: Mark,
@@ -549,12 +555,10 @@ pub(crate) fn add_series_records_to_database_batch(
 ) {
     let mut out = Vec::new();
     let mut labels = Vec::new();
-    for ChangedSeries {
-        sid,
-        series_ref,
-        is_evicted,
-    } in series
-    {
+    for changed in series {
+        let ChangedSeries {
+            sid, is_evicted, ..
+        } = changed;
         out.clear();
         labels.clear();
         let (source, slot) = head.series.series_location_in_head(*sid);
@@ -564,7 +568,7 @@ pub(crate) fn add_series_records_to_database_batch(
         head.indexes[head.series.tenant_number(*sid) as usize]
             .append_label_bytes(*sid, &mut labels);
         put_length_prefixed_bytes(&mut out, &labels);
-        let key = keys::shard_state_key_with_u64_id(shard, StateKind::Series, *series_ref);
+        let key = changed.record_key(shard);
         batch.put(
             Family::State,
             key,

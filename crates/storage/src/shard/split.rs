@@ -1,9 +1,9 @@
 //! Divides a shard into two children with new ids, on one replica.
 //!
-//! 1. **Prepare**, while writes continue: pause maintenance, copy each page and index to the child that
-//!    owns its source, and link the day files for both (`day_file/inherited.rs`).
+//! 1. **Prepare**, while writes continue: pause maintenance, copy each page, index and series record
+//!    to the child that owns its source, and link the day files for both (`day_file/inherited.rs`).
 //! 2. **Freeze**: a log entry ends the parent's history.
-//! 3. **Build**: flush, copy the new pages and the state records, and store both marks in one batch.
+//! 3. **Build**: flush, copy what is new and the other state records, and store both marks in one batch.
 //!
 //! Only the last batch makes the children exist, and the parent is never changed. After a crash the
 //! copies are therefore discarded and made again. Replicas build their children independently; those
@@ -63,6 +63,8 @@ pub(in crate::shard) struct Preparation {
     next_page: Option<Vec<u8>>,
     /// How many of the shard's `newly_flushed_pages` are copied.
     flushed_pages: usize,
+    /// Whether the series records are copied, except the shard's `series_left_for_split`.
+    has_series: bool,
     /// The size of the pages that are copied, and the estimated size of all.
     bytes: (u64, u64),
 }
@@ -152,7 +154,9 @@ impl Shard {
 
     /// Resumes maintenance after [`crate::Store::prepare_split`]. Blocks.
     pub fn cancel_split_preparation(&self) {
-        self.maintenance.lock().split = None;
+        let mut maintenance = self.maintenance.lock();
+        maintenance.split = None;
+        *self.series_left_for_split.lock() = None;
     }
 
     /// Returns whether the stored pages and day files must stay as they are.
@@ -171,6 +175,7 @@ impl Shard {
             if !preparation.days.is_empty() {
                 return Ok((copied * 100 / total.max(1)).min(99) as u8);
             }
+            self.copy_series_records_once(preparation)?;
             self.copy_newly_flushed_pages(preparation)?;
             Ok(100)
         })
@@ -189,8 +194,9 @@ impl Shard {
             })?;
             self.flush()?;
             self.copy_stored_days(preparation, u64::MAX)?;
+            self.copy_series_records_once(preparation)?;
             self.copy_newly_flushed_pages(preparation)?;
-            self.copy_state_records(preparation)?;
+            self.copy_remaining_state_records(preparation)?;
 
             let mut batch = self.copy_day_records(preparation)?;
             let state = self.state.read();
@@ -264,6 +270,7 @@ impl Shard {
             days,
             next_page: None,
             flushed_pages: 0,
+            has_series: false,
             bytes: (0, bytes.saturating_sub(self.day_file_bytes())),
         })
     }

@@ -44,6 +44,19 @@ impl<'a> RecordWriter<'a> {
         Ok(())
     }
 
+    /// Stores a record of the parent for each of `children`.
+    fn put_state_record(
+        &mut self,
+        mut children: impl Iterator<Item = ShardId>,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), StorageError> {
+        children.try_for_each(|child| {
+            let key = [&child.0.to_be_bytes(), &key[size_of::<u32>()..]].concat();
+            self.put(Family::State, key, value)
+        })
+    }
+
     fn finish(self) -> Result<(), StorageError> {
         match self.bytes {
             0 => Ok(()),
@@ -232,15 +245,53 @@ impl Shard {
         Ok(batch)
     }
 
-    /// Copies the records of the flushed head, except those that differ between parent and child.
-    pub(super) fn copy_state_records(
+    /// Copies the series records, which are most of the head's, so that the frozen shard need not.
+    /// Later flushes list those that they change.
+    pub(super) fn copy_series_records_once(
+        &self,
+        preparation: &mut Preparation,
+    ) -> Result<(), StorageError> {
+        if std::mem::replace(&mut preparation.has_series, true) {
+            return Ok(());
+        }
+        self.flush()?;
+        *self.series_left_for_split.lock() = Some(Vec::new());
+
+        let (mut writer, mut unowned) = (RecordWriter::new(&*self.kv), Vec::new());
+        let prefix = keys::shard_state_key_prefix(self.id, StateKind::Series);
+        for_each_key_with_prefix(&*self.kv, Family::State, &prefix, |key, value| {
+            let owner = self.owner_of_state_record(preparation, StateKind::Series, key, value);
+            if owner.is_none() {
+                // Its source may still get an owner, and the other child must then not have it.
+                unowned.push(key.to_vec());
+                return Ok(());
+            }
+            writer.put_state_record(preparation.recipients(owner), key, value)
+        })?;
+        (self.series_left_for_split.lock().get_or_insert_default()).append(&mut unowned);
+        writer.finish()?;
+        self.kv.flush()
+    }
+
+    /// Copies the other records of the flushed head, except those that differ between parent and
+    /// child.
+    pub(super) fn copy_remaining_state_records(
         &self,
         preparation: &mut Preparation,
     ) -> Result<(), StorageError> {
         let mut writer = RecordWriter::new(&*self.kv);
+        let mut copy = |kind, key: &[u8], value: &[u8]| {
+            #[cfg(feature = "seeded_bugs")]
+            if kind == StateKind::Fences
+                && self.config.seeded_bug() == Some(crate::log::SeededBug::LostSplitFence)
+            {
+                return Ok(());
+            }
+            let owner = self.owner_of_state_record(preparation, kind, key, value);
+            writer.put_state_record(preparation.recipients(owner), key, value)
+        };
         for kind in [
             StateKind::Source,
-            StateKind::Series,
             StateKind::Targets,
             StateKind::Metadata,
             StateKind::Tombstone,
@@ -250,17 +301,26 @@ impl Shard {
         ] {
             let prefix = keys::shard_state_key_prefix(self.id, kind);
             for_each_key_with_prefix(&*self.kv, Family::State, &prefix, |key, value| {
-                let owner = {
-                    let head = &self.state.read().head;
-                    owner_of_state_record(preparation, head, kind, key, value)
-                };
-                preparation.recipients(owner).try_for_each(|child| {
-                    let key = [&child.0.to_be_bytes(), &key[size_of::<u32>()..]].concat();
-                    writer.put(Family::State, key, value)
-                })
+                copy(kind, key, value)
             })?;
         }
+        let series = self.series_left_for_split.lock().clone();
+        for key in series.unwrap_or_default() {
+            if let Some(value) = self.kv.get(Family::State, &key)? {
+                copy(StateKind::Series, &key, &value)?;
+            }
+        }
         writer.finish()
+    }
+
+    fn owner_of_state_record(
+        &self,
+        preparation: &mut Preparation,
+        kind: StateKind,
+        key: &[u8],
+        value: &[u8],
+    ) -> Option<usize> {
+        owner_of_state_record(preparation, &self.state.read().head, kind, key, value)
     }
 }
 
