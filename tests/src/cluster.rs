@@ -491,6 +491,24 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts an additional node that only scrapes, with the configuration `config`, and waits until
+    /// it is ready. It serves plain HTTP, and the caller stops it.
+    pub fn start_scrape_node(&self, name: &str, config: &Path) -> Result<Node> {
+        let mut flags = vec![
+            "--role=scrape".to_owned(),
+            "--cluster.name=eu".to_owned(),
+            format!("--node.name={name}"),
+            format!("--config.file={}", config.display()),
+            format!("--cluster.join={}", self.advertised_addresses.join(",")),
+        ];
+        let security = (self.options.security.iter()).flat_map(|it| it.node_flags());
+        let shared = security.chain(self.options.flags.iter().cloned());
+        flags.extend(shared.filter(|flag| flag.starts_with("--cluster.")));
+        let (mut node, _) = spawn_cluster_node(&self.dir.path().join(name), &flags)?;
+        node.wait_until_ready()?;
+        Ok(node)
+    }
+
     /// Starts all stopped nodes before waiting for any, and returns once all nodes are ready.
     pub fn restart_stopped_nodes(&mut self) -> Result<()> {
         for index in 0..self.len() {

@@ -11,6 +11,7 @@ mod client;
 mod cold_storage;
 mod config;
 mod expiry;
+mod frozen_scraper;
 mod placement;
 mod recovery;
 mod region_link;

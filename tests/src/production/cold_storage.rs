@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use benches::bucket::MockBucket;
 use serde_json::json;
 
@@ -10,7 +10,7 @@ use super::client::Api;
 use super::config::Config;
 use super::wait::retry_until_ok;
 use super::workloads::history;
-use super::{NODES, Production, SHARDS};
+use super::{NODES, Production};
 
 /// The setting `after`, in days.
 pub(super) const AFTER_DAYS: i64 = 7;
@@ -62,11 +62,15 @@ pub(super) fn interrupt_bucket(production: &mut Production) -> Result<()> {
     retry_until_ok("the rewritten day's object is replaced", || {
         let current: BTreeSet<String> = bucket.object_sizes().into_keys().collect();
         let mut uploaded = current.difference(&objects);
-        let key = uploaded.find(|key| key.contains(&date));
-        let shard = key.and_then(|key| key.rsplit('/').nth(1));
-        let shard: u32 = shard.context("the day is not uploaded")?.parse()?;
-        // The sibling of a shard that a split has made may still need the old object.
-        ensure!(shard > SHARDS || !objects.is_subset(&current));
+        ensure!(
+            uploaded.any(|key| key.contains(&date)),
+            "the day is not uploaded"
+        );
+        let mut deleted = objects.difference(&current);
+        ensure!(
+            deleted.any(|key| key.contains(&date)),
+            "its old object is not deleted"
+        );
         Ok(())
     })
 }

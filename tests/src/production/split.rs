@@ -1,8 +1,9 @@
-//! Shard splits, one of which a crash interrupts.
+//! Two shard splits: one while a scrape node is frozen, and one that a crash interrupts.
 
 use anyhow::{Result, ensure};
 
 use super::client::{Api, json_array_items};
+use super::frozen_scraper::FrozenScraper;
 use super::wait::{now_ms, retry_until_ok};
 use super::{NODES, Production, SHARDS};
 
@@ -18,18 +19,29 @@ pub(super) fn split_shards(production: &mut Production) -> Result<()> {
         return Ok(());
     }
 
-    api.post_without_body(&format!("/api/v1/cluster/settings?shards={}", before + 2))?;
-    retry_until_ok("the first split is committed", || {
-        ensure!(count()? > before);
+    let request =
+        |count| api.post_without_body(&format!("/api/v1/cluster/settings?shards={count}"));
+    let wait_until_complete = |wanted| {
+        retry_until_ok("the split is complete", || {
+            let status = api.cluster_status()?;
+            let shards = json_array_items(&status["shards"]).len();
+            ensure!(shards == wanted && status["splits"] == "", "{status}");
+            Ok(())
+        })
+    };
+
+    let scraper = FrozenScraper::start(production)?;
+    request(before + 1)?;
+    wait_until_complete(before + 1)?;
+    scraper.resume_and_verify(&api)?;
+
+    request(before + 2)?;
+    retry_until_ok("the split is committed", || {
+        ensure!(count()? == before + 2);
         Ok(())
     })?;
     production.cluster.kill_node(victim)?;
     production.verify_workload_data(&api, now_ms())?;
     production.cluster.restart_stopped_nodes()?;
-
-    retry_until_ok("the splits are complete", || {
-        let status = api.cluster_status()?;
-        ensure!(count()? == before + 2 && status["splits"] == "", "{status}");
-        Ok(())
-    })
+    wait_until_complete(before + 2)
 }

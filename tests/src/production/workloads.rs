@@ -11,7 +11,7 @@ pub(super) mod history;
 mod prometheus;
 mod samples;
 mod saved_dashboards;
-mod scrapes;
+pub(super) mod scrapes;
 mod silences;
 mod slo;
 mod start_zeros;

@@ -99,6 +99,22 @@ fn series_of(metric: &str, instance: &str) -> Series {
     ])
 }
 
+/// Returns values of `instance` that place `metric` in the given half of the initial shards, counted
+/// from the lowest key.
+fn instances_in_half_shard(
+    metric: &str,
+    prefix: &str,
+    half: usize,
+) -> impl Iterator<Item = String> {
+    let map = ShardMap::new_with_equal_key_ranges(2 * SHARDS);
+    let shard = map.all_shards()[half];
+    let instances = (0..10_000).map(move |number| format!("{prefix}-{number}"));
+    instances.filter(move |instance| {
+        let labels = series_of(metric, instance).labels;
+        map.shard_for_key(placement_key(&TenantId::anonymous(), &labels)) == shard
+    })
+}
+
 pub(crate) struct History {
     bucket: MockBucket,
     random: Random,
@@ -160,17 +176,9 @@ impl Workload for History {
 
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         // Both halves of each shard get series, so that the children of a split have every day.
-        let map = ShardMap::new_with_equal_key_ranges(2 * SHARDS);
         for (day, (_, metric)) in DAYS.into_iter().enumerate() {
-            for shard in map.all_shards() {
-                let instances =
-                    (0..10_000)
-                        .map(|number| format!("host-{number}"))
-                        .filter(|instance| {
-                            let labels = series_of(metric, instance).labels;
-                            map.shard_for_key(placement_key(&TenantId::anonymous(), &labels))
-                                == shard
-                        });
+            for half in 0..2 * SHARDS as usize {
+                let instances = instances_in_half_shard(metric, "host", half);
                 let instances = instances.take(self.series_per_shard / 2).collect();
                 self.write_day_of_samples(&Api::for_node(cluster, 0), day, instances)?;
             }
@@ -179,8 +187,10 @@ impl Workload for History {
     }
 
     fn write_to_cold_day(&mut self, api: &Api) -> Result<()> {
-        let instance = format!("delayed-{}", self.days[0].sums.len());
-        self.write_day_of_samples(api, 0, vec![instance])
+        // The children of a split share an object until both have rewritten the day.
+        let (metric, prefix) = (DAYS[0].1, format!("delayed-{}", self.days[0].sums.len()));
+        let halves = [0, 1].map(|half| instances_in_half_shard(metric, &prefix, half).take(1));
+        self.write_day_of_samples(api, 0, halves.into_iter().flatten().collect())
     }
 
     fn verify_acked_data_is_stored(&self, api: &Api, _as_of_ms: i64) -> Result<()> {

@@ -31,7 +31,7 @@ impl Scrapes {
 
 /// Returns a scrape job for the stub targets, each of which has its metrics path as `instance`
 /// label.
-pub(super) fn scrape_job_for_stub_targets(stubs: &Stubs, targets: usize) -> Value {
+pub(crate) fn scrape_job_for_stub_targets(stubs: &Stubs, targets: usize) -> Value {
     let groups: Vec<Value> = (0..targets)
         .map(|number| format!("/{number}"))
         .map(|path| json!({"targets": [stubs.address], "labels": {"__metrics_path__": path, "instance": path}}))
