@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|dashboard|sender|cluster|scale|rules|scrape|regions|stores|ha|relabel|import|history|cold|cardinality|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|dashboard|sender|cluster|scale|split|rules|scrape|regions|stores|ha|relabel|import|history|cold|cardinality|all]   (default: all)
 #   peers    Isobar beside Prometheus 3 and Debian's victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   dashboard  panels that refresh while samples arrive, beside victoria-metrics with its cache; results in benchmark-dashboard.json
 #            (PARTS=today,month)
 #   sender   a real Prometheus sends to one node, to three, and to victoria-metrics; results in benchmark-sender.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
 #   scale    writes, small queries and rules on 3 to 12 nodes with 8 to 128 shards; results in benchmark-scale.json
+#   split    the write pause of a shard split at a million series, and query CPU before trimming; results in benchmark-split.json
 #   rules    10,000 rules, then 10,000 alerts, beside Prometheus 3; results in benchmark-rules.json (RULES=N)
 #   scrape   1,000 targets by stores and agents of all three; results in benchmark-scrape.json (TARGETS=N)
 #   regions  three regions behind a frontend: bytes and times; results in benchmark-regions.json
@@ -24,7 +25,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | dashboard | sender | cluster | scale | rules | scrape | regions | stores | ha | relabel | import | history | cold | cardinality | all) ;; *) sed -n '2,22p' "$0" >&2; exit 2 ;; esac
+case $what in peers | dashboard | sender | cluster | scale | split | rules | scrape | regions | stores | ha | relabel | import | history | cold | cardinality | all) ;; *) sed -n '2,23p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 isobar=${ISOBAR_BIN:-$target/isobar}
 [ -n "${ISOBAR_BIN:-}" ] || cargo build --release --locked --quiet -p isobar
@@ -50,6 +51,10 @@ fi
 if [ "$what" = scale ] || [ "$what" = all ]; then
     "$target/cluster" --isobar "$isobar" --only scale --out benchmark-scale.json \
         --series "${SERIES:-32000}" --steps "${STEPS:-20}" --runs "${RUNS:-2}"
+fi
+if [ "$what" = split ] || [ "$what" = all ]; then
+    "$target/cluster" --isobar "$isobar" --only split --out benchmark-split.json \
+        --series "${SERIES:-1000000}" --runs "${RUNS:-2}"
 fi
 if [ "$what" = rules ] || [ "$what" = all ]; then
     "$target/rules" --isobar "$isobar" --prometheus "$prometheus" "${size[@]}" --rules "${RULES:-10000}"

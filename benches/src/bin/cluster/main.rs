@@ -5,14 +5,16 @@
 //!
 //! Prints Markdown tables and writes all results of every run as JSON to `--out`. `--only writes`
 //! skips the catch-up and scale-out measurements. `--only scale` instead compares clusters of 3 to
-//! 12 nodes and 8 to 128 shards ([`scale`]), and `--only sender` receives from a real Prometheus
-//! ([`sender`]).
+//! 12 nodes and 8 to 128 shards ([`scale`]), `--only split` splits a shard ([`split`]), and
+//! `--only sender` receives from a real Prometheus ([`sender`]).
 //!
 //! Usage: `cluster --isobar BIN [--only PART] [--series N] [--steps N] [--runs N] [--out FILE]`.
 //! `--only sender` also needs `--prometheus BIN --victoria BIN`.
 
+mod plan;
 mod scale;
 mod sender;
+mod split;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -53,7 +55,7 @@ fn parse_options() -> Result<(String, sender::Peers, Options, String)> {
             "--isobar" => &mut isobar,
             "--prometheus" => &mut peers.prometheus,
             "--victoria" => &mut peers.victoria,
-            "--only" if matches!(value, "writes" | "scale" | "sender") => &mut only,
+            "--only" if matches!(value, "writes" | "scale" | "sender" | "split") => &mut only,
             _ => return false,
         });
         true
@@ -74,6 +76,8 @@ struct Testbed<'a> {
     dir: PathBuf,
     config_file: PathBuf,
     shards: u32,
+    /// Further flags of node 1.
+    second_node_flags: &'a [&'a str],
 }
 
 impl Testbed<'_> {
@@ -104,6 +108,9 @@ impl Testbed<'_> {
         ];
         if index > 0 {
             args.push("--cluster.join=127.0.0.1:19390".to_owned());
+        }
+        if index == 1 {
+            args.extend(self.second_node_flags.iter().map(|flag| (*flag).to_owned()));
         }
 
         // A node of a multi-node cluster only becomes ready once the other nodes are up.
@@ -365,6 +372,7 @@ fn run_cluster_benchmarks(
             dir,
             config_file: "/dev/null".into(),
             shards: 8,
+            second_node_flags: &[],
         })
     };
 
@@ -506,8 +514,11 @@ fn main() -> Result<()> {
             serde_json::to_string_pretty(&runs)?,
         )?);
     }
-    if only == "scale" {
-        let run = |_| scale::run_scale_benchmarks(&isobar, &options.shape);
+    if only == "scale" || only == "split" {
+        let run = |_| match only.as_str() {
+            "scale" => scale::run_scale_benchmarks(&isobar, &options.shape),
+            _ => split::run_split_benchmarks(&isobar, &options.shape),
+        };
         let runs = (0..options.runs).map(run).collect::<Result<Vec<_>>>()?;
         let shape = json!({"series": options.shape.series, "steps": options.shape.steps});
         let results = json!({"shape": shape, "runs": runs});

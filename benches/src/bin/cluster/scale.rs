@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::process::Server;
@@ -16,6 +16,8 @@ use crate::{Testbed, format_cell, remove_dir, sleep, sum_metric_across_nodes, to
 
 /// The numbers of nodes and of shards that are measured.
 const LAYOUTS: [(usize, u32); 6] = [(3, 8), (3, 32), (3, 128), (6, 32), (12, 32), (12, 128)];
+/// The smallest series cache. A router misses it for every series of the default workload.
+const SMALLEST_CACHE: &str = "--ingest.series-cache-size=1MiB";
 /// The number of the sender's queues, each with its own connection.
 const QUEUES: usize = 16;
 /// The time between two requests: 50,000 samples a second.
@@ -54,8 +56,9 @@ fn measure_usage<T>(
     Ok((result, usage))
 }
 
-fn measure_writes(servers: &[Server], steps: &[Vec<Request>]) -> Result<Value> {
-    let (address, path) = (&servers[0].address, "/api/v1/write");
+/// Sends all writes to the node `router`.
+fn measure_writes(servers: &[Server], router: usize, steps: &[Vec<Request>]) -> Result<Value> {
+    let (address, path) = (&servers[router].address, "/api/v1/write");
     let (creation, steps) = steps.split_at(2);
     send_write_requests(address, path, creation, 4)?;
     let (sent, usage) = measure_usage(servers, "isobar_replication_proposals_total", || {
@@ -65,6 +68,7 @@ fn measure_writes(servers: &[Server], steps: &[Vec<Request>]) -> Result<Value> {
     Ok(json!({
         "cpu_s_per_million": usage.cpu_seconds / samples * 1e6,
         "samples_per_entry": samples / usage.count,
+        "samples_per_request": samples / steps.iter().map(Vec::len).sum::<usize>() as f64,
         "peer_bytes_per_sample": usage.peer_bytes / samples,
         "p50_ms": sent.latency_quantile(0.5),
         "p99_ms": sent.latency_quantile(0.99),
@@ -131,7 +135,12 @@ fn measure_rules(servers: &[Server], rule_file: &Path) -> Result<Value> {
 
 fn measure_layout(isobar: &str, shape: &WorkloadShape, nodes: usize, shards: u32) -> Result<Value> {
     // The samples end at the current time for each layout, so that instant queries find them.
-    let shape = shape.ending_now()?;
+    let steps = 2 * shape.steps;
+    let shape = WorkloadShape {
+        steps,
+        ..shape.clone()
+    }
+    .ending_now()?;
     let mut generator = Generator::new(&shape).with_queues(QUEUES);
     let steps: Vec<_> = std::iter::from_fn(|| generator.next_scrape_requests()).collect();
 
@@ -145,21 +154,24 @@ fn measure_layout(isobar: &str, shape: &WorkloadShape, nodes: usize, shards: u32
         dir,
         config_file,
         shards,
+        second_node_flags: &[SMALLEST_CACHE],
     };
 
     let servers = testbed.start_cluster(nodes, 3)?;
-    let writes = measure_writes(&servers, &steps)?;
+    let (cached, uncached) = steps.split_at(steps.len() / 2);
+    let writes = measure_writes(&servers, 0, cached)?;
+    let uncached = measure_writes(&servers, 1, uncached)?;
     sleep(HIBERNATION_WAIT);
     let queries = measure_queries(&servers)?;
     let rules = measure_rules(&servers, &rule_file)?;
     drop(servers);
     remove_dir(&testbed.dir)?;
     Ok(
-        json!({"nodes": nodes, "shards": shards, "writes": writes, "queries": queries, "rules": rules}),
+        json!({"nodes": nodes, "shards": shards, "writes": writes, "uncached": uncached, "queries": queries, "rules": rules}),
     )
 }
 
-/// Measures all layouts, and prints a row of the table after each.
+/// Measures all layouts, prints a row of the table after each, and then the plan that follows.
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 pub(crate) fn run_scale_benchmarks(isobar: &str, shape: &WorkloadShape) -> Result<Value> {
     let columns = [
@@ -167,8 +179,10 @@ pub(crate) fn run_scale_benchmarks(isobar: &str, shape: &WorkloadShape) -> Resul
             "write CPU s per million samples",
             "/writes/cpu_s_per_million",
         ),
+        ("without a series cache", "/uncached/cpu_s_per_million"),
         ("samples per entry", "/writes/samples_per_entry"),
         ("peer bytes per sample", "/writes/peer_bytes_per_sample"),
+        ("without a series cache", "/uncached/peer_bytes_per_sample"),
         ("p50 ms", "/writes/p50_ms"),
         ("p99 ms", "/writes/p99_ms"),
         ("CPU ms per query", "/queries/cpu_ms"),
@@ -190,5 +204,7 @@ pub(crate) fn run_scale_benchmarks(isobar: &str, shape: &WorkloadShape) -> Resul
         println!("| {nodes} | {shards} | {} |", cells.join(" | "));
         rows.push(row);
     }
+    let largest = rows.last().context("no layout")?;
+    println!("\n{}", crate::plan::plan_for_a_billion_series(largest)?);
     Ok(Value::Array(rows))
 }
