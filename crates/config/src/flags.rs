@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use clap::Parser;
 
-pub use cluster::{ClusterFlags, ReplicationFactorFlag};
+pub use cluster::{ClusterFlags, ReplicationFactorFlag, ShardsFlag};
 pub(crate) use from_file::validate_command_line_flag_value;
 pub use from_file::{check_config_file_flags, merge_flags_from_config_file};
 pub use prometheus_compat::normalize_prometheus_args;

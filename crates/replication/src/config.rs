@@ -107,6 +107,8 @@ pub struct ReplicationConfig {
     /// `--cluster.shards` of a newly bootstrapped cluster; an existing cluster keeps its shard
     /// count. Default 8, at least 1.
     pub shards: u32,
+    /// Whether a newly bootstrapped cluster has the setting `shards=auto`.
+    pub splits_automatically: bool,
     /// Whether this node may hold replicas of shards. A stateless node takes part in everything
     /// else. At every start its data directory is emptied and it becomes a new node. It joins a
     /// cluster but never bootstraps one. Default true.
@@ -186,6 +188,11 @@ pub struct ReplicationConfig {
     pub(crate) simulated_disk: std::sync::Arc<std::sync::atomic::AtomicU64>,
 }
 
+impl ReplicationConfig {
+    /// The number of shards with which a cluster starts unless it is given one.
+    pub const DEFAULT_SHARDS: u32 = 8;
+}
+
 impl Default for ReplicationConfig {
     fn default() -> Self {
         Self {
@@ -197,7 +204,8 @@ impl Default for ReplicationConfig {
             bootstrap_expect: 1,
             replication_factor: None,
             owns_name: false,
-            shards: 8,
+            shards: Self::DEFAULT_SHARDS,
+            splits_automatically: false,
             is_storage_node: true,
             stateless_lease: Duration::from_secs(120),
             repair_after: Duration::from_secs(900),

@@ -78,6 +78,9 @@ pub(crate) struct Metrics {
     pub(crate) zones: Gauge,
     pub(crate) quorum_in_one_zone: Gauge,
     pub(crate) waiting_for_space: Gauge,
+    pub(crate) shards: Gauge,
+    pub(crate) wanted_shards: Gauge,
+    pub(crate) untrimmed_day_files: Gauge,
     pub(crate) settings_drift: Gauge,
     pub(crate) led_shards: Gauge,
     pub(crate) leaderless_shards: Gauge,
@@ -128,6 +131,9 @@ impl Metrics {
             zones: Gauge::default(),
             quorum_in_one_zone: Gauge::default(),
             waiting_for_space: Gauge::default(),
+            shards: Gauge::default(),
+            wanted_shards: Gauge::default(),
+            untrimmed_day_files: Gauge::default(),
             settings_drift: Gauge::default(),
             led_shards: Gauge::default(),
             leaderless_shards: Gauge::default(),
@@ -343,6 +349,17 @@ impl Metrics {
             "shards_waiting_for_space",
             "Shards that need a new replica for which no node has room",
             metrics.waiting_for_space.clone(),
+        );
+        r.register("shards", "Shards of the cluster", metrics.shards.clone());
+        r.register(
+            "wanted_shards",
+            "Shards that the cluster has once all requested splits are done",
+            metrics.wanted_shards.clone(),
+        );
+        r.register(
+            "untrimmed_day_files",
+            "Day files on this node that still have series of another shard after a split",
+            metrics.untrimmed_day_files.clone(),
         );
         r.register(
             "settings_drift",

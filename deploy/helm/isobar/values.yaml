@@ -51,8 +51,9 @@ fullnameOverride: ""
 cluster:
   # A DNS name. It cannot change after bootstrap.
   name: isobar
-  # Used only at bootstrap. `isobar cluster settings shards=auto` splits shards as pods are added.
-  shards: 8
+  # Shards at bootstrap: a number, or auto, which is 8 and splits them as pods are added. For an existing cluster, run
+  # `isobar cluster settings shards=auto`.
+  shards: auto
   # Replicas per shard at bootstrap: 1, 3, 5, or auto, which is 1 until there are three nodes and then 3.
   replicationFactor: auto
   # A Secret with at least 16 bytes in the key `secret`. When empty, a Job generates NAME-peers once.

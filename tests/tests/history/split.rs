@@ -149,6 +149,9 @@ fn split_says_why_it_waits_and_writes_no_new_format_until_all_nodes_accept_it() 
     })?;
     wait_for_reason(&mut cluster, "node b does not respond")?;
     ensure!(cluster.data_format("a")? == 3);
+    let metric = |name| scrape_node_metric_value(cluster.node(), name);
+    ensure!(metric("isobar_cluster_shards")? == 2.0);
+    ensure!(metric("isobar_cluster_wanted_shards")? == 3.0);
 
     cluster.start(&["b"])?;
     wait_for_shards(&mut cluster, 3)
@@ -273,5 +276,21 @@ fn metadata_limit_is_shared_by_the_unequal_ranges_of_the_shards() -> Result<()> 
     remote_write_series_to_node(node.node(), &series)?;
     let stored = node.node().get_api_data("/api/v1/metadata")?;
     ensure!(stored.as_object().map(|families| families.len()) == Some(850));
+    Ok(())
+}
+
+#[test]
+fn flag_auto_applies_only_to_a_new_cluster() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let read_setting = |name: &str, flag: &str| -> Result<String> {
+        let node = Node::start(&dir.path().join(name), &[NO_CONFIG, ADMIN, flag])?;
+        let settings = run_cluster_command(&node, &["settings"])?;
+        node.stop()?;
+        let line = settings.lines().find(|line| line.starts_with("shards"));
+        Ok(line.context("the setting")?.to_owned())
+    };
+    ensure!(read_setting("new", "--cluster.shards=auto")?.ends_with("auto"));
+    read_setting("existing", "--cluster.shards=1")?;
+    ensure!(read_setting("existing", "--cluster.shards=auto")?.ends_with('1'));
     Ok(())
 }

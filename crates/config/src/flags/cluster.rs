@@ -53,9 +53,10 @@ pub struct ClusterFlags {
     /// nodes, then 3).
     #[arg(long = "cluster.replication-factor", value_name = "N", default_value = "auto", value_parser = parse_replication_factor)]
     pub replication_factor: ReplicationFactorFlag,
-    /// Number of shards at bootstrap.
-    #[arg(long = "cluster.shards", value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1024))]
-    pub shards: u32,
+    /// Number of shards at bootstrap, or auto (8, which are split to keep two for each storage
+    /// node).
+    #[arg(long = "cluster.shards", value_name = "N", default_value = "8", value_parser = parse_shards)]
+    pub shards: ShardsFlag,
     /// Peer certificate of this node, PEM; its DNS names must include the cluster name.
     #[arg(long = "cluster.tls.cert-file", value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
     pub tls_cert: Option<PathBuf>,
@@ -92,6 +93,18 @@ pub struct ClusterFlags {
 /// The value of `--cluster.replication-factor`; `None` means `auto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicationFactorFlag(pub Option<usize>);
+
+/// The value of `--cluster.shards`; `None` stands for `auto`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShardsFlag(pub Option<u32>);
+
+fn parse_shards(text: &str) -> Result<ShardsFlag, String> {
+    match text.parse() {
+        Ok(count @ 1..=1024) => Ok(ShardsFlag(Some(count))),
+        _ if text == "auto" => Ok(ShardsFlag(None)),
+        _ => Err(format!("{text:?} is not a number from 1 to 1024, or auto")),
+    }
+}
 
 fn parse_replication_factor(text: &str) -> Result<ReplicationFactorFlag, String> {
     match text {
@@ -175,7 +188,10 @@ impl ClusterFlags {
                     .0
                     .map_or("auto".into(), |n| n.to_string()),
             ),
-            ("cluster.shards", self.shards.to_string()),
+            (
+                "cluster.shards",
+                self.shards.0.map_or("auto".into(), |n| n.to_string()),
+            ),
             ("cluster.tls.cert-file", path(&self.tls_cert)),
             ("cluster.tls.key-file", path(&self.tls_key)),
             ("cluster.tls.ca-file", path(&self.tls_ca)),

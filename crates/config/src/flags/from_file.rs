@@ -186,9 +186,9 @@ mod tests {
             (
                 cluster.peer_listen.port(),
                 cluster.bootstrap_expect,
-                cluster.shards
+                cluster.shards.0
             ),
-            (1, 3, 16)
+            (1, 3, Some(16))
         );
         assert_eq!(
             (cluster.replication_factor, cluster.insecure),
@@ -227,8 +227,8 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            (merged.cluster.join, merged.cluster.shards),
-            (vec!["b:1".to_owned()], 16)
+            (merged.cluster.join, merged.cluster.shards.0),
+            (vec!["b:1".to_owned()], Some(16))
         );
         assert_eq!(
             (merged.query_timeout, merged.query_memory),

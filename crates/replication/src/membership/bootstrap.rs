@@ -216,7 +216,11 @@ pub(super) async fn bootstrap_cluster(
         .entry("retention".to_owned())
         .or_insert_with(|| "15d".to_owned());
     values.insert("replication-factor".to_owned(), factor.to_string());
-    values.insert("shards".to_owned(), context.config.shards.to_string());
+    let shards = match context.config.splits_automatically {
+        true => "auto".to_owned(),
+        false => context.config.shards.to_string(),
+    };
+    values.insert("shards".to_owned(), shards);
     let settings = ClusterSettings { version: 1, values };
 
     let command = meta::bootstrap_cluster(&BootstrapSpec {

@@ -216,6 +216,7 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
     metrics.leaderless_shards.set(gauge(leaderless));
     metrics.under_replicated_shards.set(gauge(under_replicated));
     placement_report::update_replica_placement_metrics(local, &cluster);
+    crate::split::update_split_metrics(local, &cluster);
 }
 
 impl LocalShards {

@@ -63,6 +63,13 @@ pub(crate) fn local_split_report(local: &LocalShards) -> SplitReport {
     }
 }
 
+pub(crate) fn update_split_metrics(local: &LocalShards, cluster: &Cluster) {
+    let metrics = &local.context.metrics;
+    (metrics.shards).set(cluster.map.key_ranges().len() as i64);
+    (metrics.wanted_shards).set(cluster.wanted_shard_count() as i64);
+    (metrics.untrimmed_day_files).set(count_untrimmed_day_files(local) as i64);
+}
+
 /// Returns whether replicas should stay where they are, because a move would cancel a split or
 /// transfer the series of two shards.
 pub(crate) async fn delays_rebalancing(local: &LocalShards, cluster: &Cluster) -> bool {

@@ -160,6 +160,20 @@ groups:
     annotations:
       summary: '{{ $value }} shards need a new replica, but no node has room for it'
       runbook_url: docs/operate/runbooks.md#isobarshardswaitingforspace
+  - alert: IsobarSplitStalled
+    expr: max(isobar_cluster_wanted_shards - isobar_cluster_shards) > 0 unless max(changes(isobar_cluster_shards[1h])) > 0
+    for: 1h
+    labels: {severity: ticket}
+    annotations:
+      summary: '{{ $value }} shard splits are waiting, and none has completed for an hour'
+      runbook_url: docs/operate/runbooks.md#isobarsplitstalled
+  - alert: IsobarTrimmingStalled
+    expr: isobar_cluster_untrimmed_day_files > 0 and changes(isobar_cluster_untrimmed_day_files[1h]) == 0
+    for: 1h
+    labels: {severity: ticket}
+    annotations:
+      summary: Node {{ $labels.instance }} does not trim the day files of a split shard
+      runbook_url: docs/operate/runbooks.md#isobartrimmingstalled
   - alert: IsobarQuorumInOneZone
     expr: max(isobar_cluster_shards_with_quorum_in_one_zone and isobar_cluster_zones >= 3) > 0
     for: 1h

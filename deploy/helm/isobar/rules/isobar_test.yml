@@ -418,3 +418,28 @@ tests:
       exp_annotations:
         summary: Unneeded objects of cold storage have not been deleted for a day
         runbook_url: docs/operate/runbooks.md#isobarcoldstoragenotcollected
+# Splits and trimming progress for two hours, and then stop.
+- interval: 1m
+  input_series:
+  - {series: 'isobar_cluster_wanted_shards{instance="a:9090"}', values: '16x300'}
+  - {series: 'isobar_cluster_shards{instance="a:9090"}', values: '8x39 9x39 10x39 11x180'}
+  - {series: 'isobar_cluster_untrimmed_day_files{instance="a:9090"}', values: '130-1x120 10x180'}
+  alert_rule_test:
+  - eval_time: 3h
+    alertname: IsobarSplitStalled
+  - eval_time: 3h
+    alertname: IsobarTrimmingStalled
+  - eval_time: 4h10m
+    alertname: IsobarSplitStalled
+    exp_alerts:
+    - exp_labels: {severity: ticket}
+      exp_annotations:
+        summary: 5 shard splits are waiting, and none has completed for an hour
+        runbook_url: docs/operate/runbooks.md#isobarsplitstalled
+  - eval_time: 4h10m
+    alertname: IsobarTrimmingStalled
+    exp_alerts:
+    - exp_labels: {instance: 'a:9090', severity: ticket}
+      exp_annotations:
+        summary: Node a:9090 does not trim the day files of a split shard
+        runbook_url: docs/operate/runbooks.md#isobartrimmingstalled

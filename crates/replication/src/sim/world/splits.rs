@@ -1,5 +1,7 @@
 //! Simulation runs that split shards under client traffic, with a fault at each step.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use model::ShardId;
 
 use super::{CheckResult, RunOptions, World};
@@ -235,4 +237,43 @@ fn automatic_shard_count_follows_the_nodes() -> CheckResult {
         )?;
     }
     world.verify_shard_count(10)
+}
+
+#[test]
+fn split_is_cancelled_while_a_replica_is_absent_and_starts_again() -> CheckResult {
+    let dir = create_scratch_dir();
+    let mut world = World::with_many_series(RunOptions::with_three_nodes(), dir.path());
+    let first = world.split_until(Step::Begun, World::issue_client_requests)?;
+    crash_node(&mut world, (first + 1) % 3, ShutdownKind::PowerCut, 30_000);
+    world.simulate_with_client_traffic(20_000)?;
+    let cluster = world.cluster_state_on(first);
+    assert_eq!(
+        (&cluster.split, cluster.map.all_shards()),
+        (&None, vec![PARENT])
+    );
+    world.heal_all_faults()?;
+    world.verify_shard_count(2)
+}
+
+#[test]
+fn split_waits_for_disk_space() -> CheckResult {
+    let dir = create_scratch_dir();
+    let mut world = World::with_many_series(RunOptions::with_three_nodes(), dir.path());
+    world.bootstrap_cluster_with_flushed_samples()?;
+    let parts = world.nodes[1].running_node_components().cloned();
+    let parts = parts.expect("the node is running");
+    let set_disk_size = |bytes| (parts.context.config.simulated_disk).store(bytes, Relaxed);
+    set_disk_size(parts.context.store.disk_bytes() + 1);
+    world.request_one_more_shard(0);
+    world.simulate_with_client_traffic(15_000)?;
+
+    let cluster = world.cluster_state_on(0);
+    assert_eq!(
+        (&cluster.split, cluster.map.all_shards()),
+        (&None, vec![PARENT])
+    );
+    assert!(parts.local.split_report.lock().missing_bytes > 0);
+    set_disk_size(1 << 40);
+    drop(parts);
+    world.verify_shard_count(2)
 }
