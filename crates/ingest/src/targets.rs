@@ -152,6 +152,14 @@ impl Targets {
         deferred: Deferred,
     ) {
         let key = (tenant.clone(), target);
+        if shards.is_empty() {
+            // Shards ignore the end marker of a target that has been scraped again meanwhile, so its
+            // next one must reach them too.
+            if let Some(state) = self.by_key.get_mut(&key) {
+                state.deferred = deferred;
+            }
+            return;
+        }
         if self.by_key.len() >= MAX_TARGETS && !self.by_key.contains_key(&key) {
             self.by_key.clear();
         }
@@ -207,6 +215,15 @@ mod tests {
             Deferred::default(),
         );
         assert_eq!(ids(&targets), [3]);
+
+        for target in [7, 8] {
+            targets.record_shards_of_committed_scrape(&tenant, target, vec![], Deferred::default());
+        }
+        assert_eq!(ids(&targets), [3], "the end marker may have been ignored");
+        assert_eq!(
+            targets.shards_to_notify_of_scrape(&tenant, 8, &owners),
+            owners
+        );
 
         let other = TenantId::new("other").unwrap();
         assert_eq!(
