@@ -294,3 +294,27 @@ fn flag_auto_applies_only_to_a_new_cluster() -> Result<()> {
     ensure!(read_setting("existing", "--cluster.shards=auto")?.ends_with('1'));
     Ok(())
 }
+
+#[test]
+fn split_that_a_node_fails_to_prepare_is_cancelled_and_repeated() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (history, data) = (History::new(DAYS), dir.path().join("data"));
+    let mut node = history.start_node_with_day_files(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let expected = read_history(&history, &node)?;
+    // Directories take the names under which the child, shard 3, links the day files.
+    let link_path = |name: String| data.join(format!("db/days/3{}", &name[1..]));
+    let obstacles = Vec::from_iter(day_file_names(&data).into_iter().map(link_path));
+    obstacles.iter().try_for_each(std::fs::create_dir_all)?;
+
+    request_shards(&node, "3")?;
+    node.poll_until_some(CLUSTER_TIMEOUT, "the status has the failure", |node| {
+        Ok((describe_splits(node)?.contains("failed to copy a shard")).then_some(()))
+    })?;
+    node.wait_for_log("cancelled a shard split")?;
+
+    obstacles.iter().try_for_each(std::fs::remove_dir)?;
+    node.poll_until_some(CLUSTER_TIMEOUT, "the split is complete", |node| {
+        has_shards(node, 3).map(Some)
+    })?;
+    verify_history(&history, &node, &expected)
+}

@@ -33,12 +33,16 @@ const COLD_BYTES_PER_ROW: usize = 16;
 /// The flag bits of the row with a [`SplitReport`], which only a cluster of data format 5 sends. Its
 /// fields are the parent above a byte with the percentage, the missing bytes and the files.
 const SPLIT: u8 = SNAPSHOT_PROGRESS | 9;
+/// The bit above the percentage.
+const SPLIT_FAILED: u8 = 1 << 7;
 
 /// A node's part in shard splits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SplitReport {
     /// The shard whose split the node is preparing, and the percentage that is done.
     pub(crate) prepared: Option<(ShardId, u8)>,
+    /// Whether a preparation has failed, and is not to be repeated yet.
+    pub(crate) has_failed: bool,
     /// The free disk space that the node lacks for the next split, in bytes.
     pub(crate) missing_bytes: u64,
     /// The number of its local day files that two shards still share.
@@ -132,7 +136,12 @@ impl NodeStatus {
             .map(|shard| ([0, u64::from(shard.0), 0], CORRUPT));
         let split = (self.split != SplitReport::default()).then(|| {
             let (shard, percent) = self.split.prepared.unwrap_or((ShardId(0), 0));
-            let prepared = u64::from(shard.0) << 8 | u64::from(percent);
+            let failed = if self.split.has_failed {
+                SPLIT_FAILED
+            } else {
+                0
+            };
+            let prepared = u64::from(shard.0) << 8 | u64::from(failed | percent);
             let numbers = [
                 prepared,
                 self.split.missing_bytes,
@@ -240,7 +249,8 @@ impl NodeStatus {
             if flags == SPLIT {
                 let shard = ShardId(u32::try_from(replica >> 8).ok()?);
                 status.split = SplitReport {
-                    prepared: (shard.0 > 0).then_some((shard, replica as u8)),
+                    prepared: (shard.0 > 0).then_some((shard, replica as u8 & !SPLIT_FAILED)),
+                    has_failed: replica as u8 & SPLIT_FAILED != 0,
                     missing_bytes: applied,
                     untrimmed_files: committed,
                 };
@@ -333,6 +343,7 @@ mod tests {
             corrupt_shards,
             split: SplitReport {
                 prepared: Some((ShardId(7), 42)),
+                has_failed: true,
                 missing_bytes: 1 << 33,
                 untrimmed_files: 800,
             },

@@ -109,6 +109,10 @@ fn find_obstacle(cluster: &Cluster, shard: ShardId, statuses: &Statuses) -> Opti
             let bytes =
                 size::format_byte_size(status.split.missing_bytes.next_multiple_of(1 << 20));
             Some(format!("node {node} needs {bytes} more free disk space"))
+        } else if status.split.has_failed {
+            Some(format!(
+                "node {node} failed to copy a shard; its log has the error"
+            ))
         } else if !view.ready || !view.is_voter || status.corrupt_shards.contains(&shard) {
             Some(format!(
                 "the replica of shard {shard} on node {node} is not healthy"

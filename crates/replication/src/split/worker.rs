@@ -27,12 +27,26 @@ const STEP_BYTES: u64 = 16 << 20;
 /// are being built. The election timers take over afterwards.
 const CAMPAIGN_ATTEMPTS: usize = 1000;
 
+/// The shortest and longest time for which a node declines splits after it has failed to prepare one.
+/// Each attempt pauses the maintenance of all replicas until it is cancelled.
+const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1800));
+
+#[derive(Clone, Copy)]
+enum PreparationFailure {
+    /// The preparation of the current split has failed, and has not completed since.
+    Current,
+    /// That split was abandoned, and the next may begin at this monotonic time.
+    BackoffUntil(Duration),
+}
+
 struct Worker {
     local: Arc<LocalShards>,
     /// The split for which maintenance may be paused, and the parent's replica.
     prepared: Option<(Split, Arc<Shard>)>,
     /// Whether copies may be left from an abandoned split, as after a restart.
     may_have_leftovers: bool,
+    failure: Option<PreparationFailure>,
+    next_backoff: Duration,
 }
 
 pub(super) async fn run_local_split_steps(local: Arc<LocalShards>) {
@@ -41,9 +55,13 @@ pub(super) async fn run_local_split_steps(local: Arc<LocalShards>) {
         local: Arc::clone(&local),
         prepared: None,
         may_have_leftovers: true,
+        failure: None,
+        next_backoff: FAILURE_BACKOFF.0,
     };
     while !local.context.stopping.load(Ordering::Relaxed) {
-        match worker.take_next_step().await {
+        let step = worker.take_next_step().await;
+        local.split_report.lock().has_failed = worker.declines_splits();
+        match step {
             Ok(delay) => tokio::select! {
                 biased;
                 _ = changed.changed() => {}
@@ -99,6 +117,15 @@ impl Worker {
         Ok(IDLE_INTERVAL)
     }
 
+    fn declines_splits(&self) -> bool {
+        self.failure.is_some_and(|failure| match failure {
+            PreparationFailure::Current => true,
+            PreparationFailure::BackoffUntil(end) => {
+                self.local.context.clock.monotonic_time() < end
+            }
+        })
+    }
+
     fn healthy_replica(&self, shard: ShardId) -> Option<(Arc<Group>, Arc<Shard>)> {
         let local = &self.local;
         let group = local.context.local_raft_group_of_shard(shard)?;
@@ -129,6 +156,11 @@ impl Worker {
         if let Some((_, parent)) = self.prepared.take_if(|(split, _)| !is_current(split)) {
             self.local.split_report.lock().prepared = None;
             self.may_have_leftovers = true;
+            if let Some(PreparationFailure::Current) = self.failure {
+                let now = self.local.context.clock.monotonic_time();
+                self.failure = Some(PreparationFailure::BackoffUntil(now + self.next_backoff));
+                self.next_backoff = (self.next_backoff * 2).min(FAILURE_BACKOFF.1);
+            }
             self.run_blocking(move |_| {
                 parent.cancel_split_preparation();
                 Ok(())
@@ -179,7 +211,13 @@ impl Worker {
                 .store
                 .prepare_split(&parent, &children, STEP_BYTES)?)
         });
-        let percent = prepared.await?;
+        let percent = prepared.await;
+        match percent {
+            Err(_) => self.failure = Some(PreparationFailure::Current),
+            Ok(Some(100)) => (self.failure, self.next_backoff) = (None, FAILURE_BACKOFF.0),
+            Ok(_) => {}
+        }
+        let percent = percent?;
         self.local.split_report.lock().prepared = percent.map(|percent| (split.parent, percent));
         Ok(match percent {
             Some(..100) => BUSY_INTERVAL,
