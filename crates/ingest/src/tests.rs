@@ -906,7 +906,11 @@ async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_tar
         "shards touched by a failed write get the mark too"
     );
     fixture.write_batch(scrape(&[], NOW + 5)).await.unwrap();
-    assert_eq!(take_marked_shards(&fixture), [0u32; 0]);
+    assert_eq!(
+        take_marked_shards(&fixture),
+        [2, 3],
+        "the shards may have ignored the first end marker as outdated"
+    );
 }
 
 #[tokio::test(start_paused = true)]
