@@ -76,8 +76,7 @@ struct Testbed<'a> {
     dir: PathBuf,
     config_file: PathBuf,
     shards: u32,
-    /// Further flags of node 1.
-    second_node_flags: &'a [&'a str],
+    extra_flags: &'a [&'a str],
 }
 
 impl Testbed<'_> {
@@ -109,9 +108,7 @@ impl Testbed<'_> {
         if index > 0 {
             args.push("--cluster.join=127.0.0.1:19390".to_owned());
         }
-        if index == 1 {
-            args.extend(self.second_node_flags.iter().map(|flag| (*flag).to_owned()));
-        }
+        args.extend(self.extra_flags.iter().map(|flag| (*flag).to_owned()));
 
         // A node of a multi-node cluster only becomes ready once the other nodes are up.
         let ready_path = if bootstrap_expect > 1 {
@@ -372,7 +369,7 @@ fn run_cluster_benchmarks(
             dir,
             config_file: "/dev/null".into(),
             shards: 8,
-            second_node_flags: &[],
+            extra_flags: &[],
         })
     };
 

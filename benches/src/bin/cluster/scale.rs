@@ -56,9 +56,8 @@ fn measure_usage<T>(
     Ok((result, usage))
 }
 
-/// Sends all writes to the node `router`.
-fn measure_writes(servers: &[Server], router: usize, steps: &[Vec<Request>]) -> Result<Value> {
-    let (address, path) = (&servers[router].address, "/api/v1/write");
+fn measure_writes(servers: &[Server], steps: &[Vec<Request>]) -> Result<Value> {
+    let (address, path) = (&servers[0].address, "/api/v1/write");
     let (creation, steps) = steps.split_at(2);
     send_write_requests(address, path, creation, 4)?;
     let (sent, usage) = measure_usage(servers, "isobar_replication_proposals_total", || {
@@ -133,14 +132,17 @@ fn measure_rules(servers: &[Server], rule_file: &Path) -> Result<Value> {
     }))
 }
 
-fn measure_layout(isobar: &str, shape: &WorkloadShape, nodes: usize, shards: u32) -> Result<Value> {
-    // The samples end at the current time for each layout, so that instant queries find them.
-    let steps = 2 * shape.steps;
-    let shape = WorkloadShape {
-        steps,
-        ..shape.clone()
-    }
-    .ending_now()?;
+/// Starts a cluster with an empty rule file, and returns what `measure` finds with the steps of
+/// `shape`.
+fn measure_new_cluster(
+    isobar: &str,
+    shape: &WorkloadShape,
+    (nodes, shards): (usize, u32),
+    extra_flags: &[&str],
+    measure: impl FnOnce(&[Server], &[Vec<Request>], &Path) -> Result<Value>,
+) -> Result<Value> {
+    // The samples end at the current time for each cluster, so that instant queries find them.
+    let shape = shape.ending_now()?;
     let mut generator = Generator::new(&shape).with_queues(QUEUES);
     let steps: Vec<_> = std::iter::from_fn(|| generator.next_scrape_requests()).collect();
 
@@ -154,21 +156,33 @@ fn measure_layout(isobar: &str, shape: &WorkloadShape, nodes: usize, shards: u32
         dir,
         config_file,
         shards,
-        second_node_flags: &[SMALLEST_CACHE],
+        extra_flags,
     };
 
-    let servers = testbed.start_cluster(nodes, 3)?;
-    let (cached, uncached) = steps.split_at(steps.len() / 2);
-    let writes = measure_writes(&servers, 0, cached)?;
-    let uncached = measure_writes(&servers, 1, uncached)?;
-    sleep(HIBERNATION_WAIT);
-    let queries = measure_queries(&servers)?;
-    let rules = measure_rules(&servers, &rule_file)?;
-    drop(servers);
+    let result = measure(&testbed.start_cluster(nodes, 3)?, &steps, &rule_file)?;
     remove_dir(&testbed.dir)?;
-    Ok(
-        json!({"nodes": nodes, "shards": shards, "writes": writes, "uncached": uncached, "queries": queries, "rules": rules}),
-    )
+    Ok(result)
+}
+
+fn measure_layout(isobar: &str, shape: &WorkloadShape, nodes: usize, shards: u32) -> Result<Value> {
+    let layout = (nodes, shards);
+    let uncached = measure_new_cluster(
+        isobar,
+        shape,
+        layout,
+        &[SMALLEST_CACHE],
+        |servers, steps, _| measure_writes(servers, steps),
+    )?;
+    measure_new_cluster(isobar, shape, layout, &[], |servers, steps, rule_file| {
+        let writes = measure_writes(servers, steps)?;
+        sleep(HIBERNATION_WAIT);
+        let queries = measure_queries(servers)?;
+        let rules = measure_rules(servers, rule_file)?;
+        Ok(json!({
+            "nodes": nodes, "shards": shards,
+            "writes": writes, "uncached": uncached, "queries": queries, "rules": rules,
+        }))
+    })
 }
 
 /// Measures all layouts, prints a row of the table after each, and then the plan that follows.

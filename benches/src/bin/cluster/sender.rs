@@ -146,7 +146,7 @@ pub(crate) fn run_sender_benchmarks(
             dir,
             config_file: "/dev/null".into(),
             shards: 8,
-            second_node_flags: &[],
+            extra_flags: &[],
         };
         let receivers = match layout {
             Some((nodes, replicas)) => testbed.start_cluster(nodes, replicas)?,

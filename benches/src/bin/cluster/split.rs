@@ -59,7 +59,7 @@ fn new_testbed(isobar: &str, cold: bool) -> Result<Testbed<'_>> {
         dir,
         config_file,
         shards: 1,
-        second_node_flags: &[],
+        extra_flags: &[],
     })
 }
 
