@@ -269,22 +269,9 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
         "the unreachable node is named: {text}"
     );
 
-    let resumed_at = clock.now_ms();
     frozen_node.send_signal("CONT")?;
-    let pid = frozen_node.pid();
     nodes.insert(1, frozen_node);
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
-    // The overdue scrapes are written only once the node has found the new leaders, which can take
-    // longer than getting its targets back.
-    nodes[1].poll_until_some(TIMEOUT, "an overdue scrape is rejected", |node| {
-        let fenced = read_value_from_metrics_endpoint(node, "isobar_scrape_fenced_total")?;
-        Ok((fenced > 0.0).then_some(()))
-    })?;
-    let scrapes_after_resume = stubs
-        .recorded_scrapes()
-        .iter()
-        .filter(|scrape| scrape.pid == pid && scrape.at_ms >= resumed_at)
-        .count();
 
     // Kill one node, and at the same time remove the file-discovered targets, some of which that
     // node scraped.
@@ -377,8 +364,11 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
         "{counts:?}"
     );
 
-    // Check that the injected faults had an effect.
-    ensure!(scrapes_after_resume > 0, "the resumed node scraped");
+    // Check that the injected faults had an effect: overdue scrapes of the resumed node were rejected
+    // (fenced), and the killed node had targets. The counter is read only now, because the node may
+    // report its targets as up before it has written those scrapes.
+    let fenced = read_value_from_metrics_endpoint(&nodes[1], "isobar_scrape_fenced_total")?;
+    ensure!(fenced > 0.0, "no scrape of the resumed node was fenced");
     ensure!(dying_node_scrapes > 0, "the node that died had targets");
     Ok(())
 }
