@@ -217,20 +217,26 @@ impl Workload for History {
                 ..
             } = day;
             let date = model::time::format_rfc3339(*end_ms);
+            // Each shard counts its own series, so this finds one that is in two shards.
+            let counted = api.query_value(&format!("count({})", day.query()), *end_ms)?;
+            let counted = counted.unwrap_or_default() as usize;
+            let violation = if counted > sums.len() {
+                "I2 doubled"
+            } else {
+                "I1 lost"
+            };
+            ensure!(
+                counted == sums.len(),
+                "{violation} history: {metric} counts {counted} of {} series on the day before {date}",
+                sums.len()
+            );
+
             let stored = api.instant_query(&day.query(), *end_ms)?;
             ensure!(
                 stored.len() == sums.len(),
                 "I1 lost history: {metric} has {} of {} series on the day before {date}",
                 stored.len(),
                 sums.len()
-            );
-
-            // Each shard counts its own series, so this finds one that is in two shards.
-            let counted = api.instant_query(&format!("count({})", day.query()), *end_ms)?;
-            let counted = counted.first().and_then(|series| series.samples.first());
-            ensure!(
-                counted.is_some_and(|(_, count)| *count == sums.len() as f64),
-                "I2 doubled history: {metric} counts {counted:?} series on the day before {date}"
             );
 
             for series in stored {
