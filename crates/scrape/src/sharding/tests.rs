@@ -283,11 +283,18 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
     cluster.wait_until_targets_scraped_by(&NODES).await;
 
     cluster.state.set_peers(&NODES[..2]);
-    let counts = cluster.wait_until_targets_scraped_by(&NODES[..2]).await;
-    assert!(
-        counts.values().all(|count| *count <= TARGETS * 23 / 40 + 1),
-        "{counts:?}"
-    );
+    // The first assignment is uneven if the assigner has not polled the nodes' loads yet.
+    let balanced = async {
+        loop {
+            let counts = cluster.wait_until_targets_scraped_by(&NODES[..2]).await;
+            if counts.values().all(|count| *count <= TARGETS * 23 / 40 + 1) {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), balanced)
+        .await
+        .expect("the targets are balanced");
     // The removed node stops scraping solely because the table that assigns targets to nodes has
     // changed.
     assert!(cluster.nodes[2].active_targets().is_empty());
