@@ -1,4 +1,4 @@
-//! Tests of the decoders and comparisons used by imports. `tests/tests/import.rs` checks them
+//! Tests of the decoders and comparisons used by imports. `tests/tests/peers/import.rs` checks them
 //! against Prometheus itself.
 
 use std::sync::Arc;

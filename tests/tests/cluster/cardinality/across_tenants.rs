@@ -1,0 +1,268 @@
+//! Tests of queries and rule groups that read several tenants.
+
+use anyhow::{Result, ensure};
+use benches::http::percent_encode;
+use serde_json::{Value, json};
+use tests::cluster::{Cluster, Options};
+use tests::node::Node;
+use tests::remote_write::Series;
+
+use crate::cardinality::support::{
+    ApiClient, generate_series, now_ms, reload_config, retry_until_ok, start_node,
+};
+
+/// Writes the same series to `a`, `b` and `hidden`: 10, 20 and 40 of them. Also writes their union
+/// to the tenant `model`, with the label that a query across `a` and `b` must add.
+fn write_tenants_and_model(node: &Node, time: i64) -> Result<()> {
+    for (tenant, count) in [("a", 10), ("b", 20), ("hidden", 40)] {
+        let series = |tenant_label: Option<&str>| -> Vec<Series> {
+            let build = |number: u32| {
+                let instance = (number / 2).to_string();
+                let mut labels = vec![("__name__", ["m", "n"][number as usize % 2])];
+                labels.extend(tenant_label.map(|tenant| ("__tenant_id__", tenant)));
+                labels.extend([("instance", instance.as_str()), ("job", "shop")]);
+                Series::from_labels(&labels)
+                    .with_float(time - 30_000, 1.0)
+                    .with_float(time, f64::from(number + count))
+            };
+            (0..count).map(build).collect()
+        };
+        ensure!(
+            ApiClient::for_tenant(node, tenant)
+                .write_with_retry(&series(None))?
+                .is_empty()
+        );
+        if tenant != "hidden" {
+            let model = ApiClient::for_tenant(node, "model");
+            ensure!(model.write_with_retry(&series(Some(tenant)))?.is_empty());
+        }
+    }
+    Ok(())
+}
+
+/// Checks that reading `a|b` through `node` gives the same responses as reading `model`.
+fn ensure_union_equals_model(node: &Node, time: i64) -> Result<()> {
+    let queries = [
+        "m",
+        "sum(m)",
+        "sum by (__tenant_id__) (rate(m[1m]))",
+        "count without (__tenant_id__) (m)",
+        "m / n",
+        "topk(2, m)",
+        "quantile(0.3, n)",
+        "count({__tenant_id__=\"b\"})",
+        "m{__tenant_id__!=\"b\"}",
+        "m{__tenant_id__=\"a\"} - ignoring (__tenant_id__) m{__tenant_id__=\"b\"}",
+        "sum by (__tenant_id__) (m * on (__tenant_id__) group_left max by (__tenant_id__) (n))",
+        "absent(m{__tenant_id__=\"hidden\"})",
+    ];
+    let seconds = time as f64 / 1000.0;
+    let query_paths =
+        queries.map(|query| format!("query?time={seconds}&query={}", percent_encode(query)));
+    let lookup_paths = [
+        "series?match[]=m",
+        "labels",
+        "label/__tenant_id__/values",
+        "label/instance/values?match[]=%7B__tenant_id__%3D%22a%22%7D",
+    ];
+
+    for path in query_paths.iter().map(String::as_str).chain(lookup_paths) {
+        let read = |tenant| -> Result<Vec<String>> {
+            let response =
+                ApiClient::for_tenant(node, tenant).get_json(&format!("/api/v1/{path}"))?;
+            let data = &response["data"];
+            let items = data.as_array().or(data["result"].as_array());
+            let mut items = Vec::from_iter(items.into_iter().flatten().map(Value::to_string));
+            items.sort();
+            Ok(items)
+        };
+        let (union, model) = (read("b|a")?, read("model")?);
+        ensure!(
+            union == model && !model.is_empty(),
+            "{path}: {union:?} != {model:?}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn queries_across_tenants_are_exact_over_nodes_and_regions() -> Result<()> {
+    let flags = ["--tenancy.enabled", "--cluster.replication-factor=1"];
+    let cluster = Cluster::start(Options {
+        flags: flags.map(str::to_owned).into(),
+        ..Options::new(1)
+    })?;
+    let node = cluster.running_node(0)?;
+    let time = now_ms();
+    write_tenants_and_model(node, time)?;
+    ensure_union_equals_model(node, time)?;
+
+    let both = ApiClient::for_tenant(node, "a|b");
+    let stats = both.get_json("/api/v1/query?query=sum(m)&stats=all")?;
+    ensure!(stats.to_string().contains(r#""movedSeries":0"#), "{stats}");
+    let (status, text) = both.write_without_retry(&generate_series("m", 0..1, 1, time))?;
+    ensure!(
+        status == 400 && text.contains("takes one tenant"),
+        "{status} {text}"
+    );
+    both.expect_status(400, "GET", "/config/v1/rules", "")?;
+
+    // The second frontend reads raw series, as from Mimir.
+    for kind in ["isobar", "mimir"] {
+        let dir = tempfile::tempdir()?;
+        let region =
+            json!({"name": "eu", "kind": kind, "endpoints": [format!("http://{}", node.address)]});
+        let config = json!({"isobar": {"federation": {"regions": [region]}}});
+        let frontend = start_node(dir.path(), &config.to_string(), &["--tenancy.enabled"])?;
+        ensure_union_equals_model(&frontend, time)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_region_with_one_tenant_serves_it_in_queries_across_tenants() -> Result<()> {
+    let dirs = [
+        tempfile::tempdir()?,
+        tempfile::tempdir()?,
+        tempfile::tempdir()?,
+    ];
+    let plain = start_node(dirs[0].path(), "{}", &[])?;
+    let fixed = start_node(dirs[1].path(), "{}", &["--tenancy.enabled"])?;
+    for (node, count) in [(&plain, 1), (&fixed, 2)] {
+        let series = generate_series("m", 0..count, 1, now_ms());
+        ensure!(
+            ApiClient::for_tenant(node, "a")
+                .write_with_retry(&series)?
+                .is_empty()
+        );
+    }
+    let url = |node: &Node| [format!("http://{}", node.address)];
+    let header = json!({"X-Scope-OrgID": {"values": ["a"]}});
+    let config = json!({"isobar": {
+        "tenancy": {"enabled": true, "default": "a"},
+        "federation": {"regions": [
+            {"name": "plain", "endpoints": url(&plain)},
+            {"name": "fixed", "endpoints": url(&fixed), "http_headers": header},
+        ]},
+    }});
+    let frontend = start_node(dirs[2].path(), &config.to_string(), &[])?;
+
+    let both = ApiClient::for_tenant(&frontend, "a|b");
+    assert_eq!(both.query_value("count(m)")?, 3.0);
+    assert_eq!(both.query_value("count(m{__tenant_id__='a'})")?, 3.0);
+    assert_eq!(both.query_value("count(m{__tenant_id__='b'})")?, 0.0);
+    let tenants = both.get_json("/api/v1/label/__tenant_id__/values")?;
+    assert_eq!(tenants["data"], json!(["a"]));
+    ApiClient::for_tenant(&frontend, "b|c").expect_status(
+        503,
+        "GET",
+        "/api/v1/query?query=m",
+        "",
+    )?;
+    Ok(())
+}
+
+#[test]
+fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let web_file = dir.path().join("web.yml");
+    let hash = bcrypt::hash("test", 4)?;
+    let web = json!({
+        "basic_auth_users": {"shop": hash, "operator": hash},
+        "isobar": {"user_tenants": {"shop": ["platform", "a", "b"]}},
+    });
+    std::fs::write(&web_file, web.to_string())?;
+    let web_flag = format!("--web.config.file={}", web_file.display());
+    let config =
+        "isobar: {tenancy: {overrides: {platform: {allowed_source_tenants: [a, b, hidden]}}}}";
+    let node = start_node(dir.path(), config, &["--tenancy.enabled", &web_flag])?;
+    let client = |user: tests::tls::User, tenant| {
+        ApiClient::for_tenant(&node, tenant)
+            .with_header("Authorization", user.authorization_header())
+    };
+    let restricted = |tenant| client(tests::tls::User::Shop, tenant);
+    let unrestricted = |tenant| client(tests::tls::User::Operator, tenant);
+    for (tenant, count) in [("a", 1), ("b", 2), ("hidden", 4), ("platform", 8)] {
+        let series = generate_series("m", 0..count, 1, now_ms());
+        ensure!(unrestricted(tenant).write_with_retry(&series)?.is_empty());
+    }
+    restricted("a|hidden").expect_status(403, "GET", "/api/v1/query?query=m", "")?;
+
+    let path = "/config/v1/rules/n";
+    let group = |sources: &[&str]| {
+        let rules = json!([
+            {"record": "tenant:m:count", "expr": "count by (__tenant_id__) (m)"},
+            {"alert": "Many", "expr": "count by (__tenant_id__) (m) > 1"},
+        ]);
+        json!({"name": "g", "interval": "1s", "source_tenants": sources, "rules": rules})
+            .to_string()
+    };
+    restricted("platform").expect_status(403, "POST", path, &group(&["a", "hidden"]))?;
+    // Such a request may come from a proxy that confines its user to the tenant in the header.
+    for api in [unrestricted("a"), restricted("a")] {
+        let error = api.expect_status(403, "POST", path, &group(&["b"]))?;
+        ensure!(error.contains("allowed_source_tenants"), "{error}");
+    }
+
+    let platform = restricted("platform");
+    platform.expect_status(202, "POST", path, &group(&["a", "b"]))?;
+    retry_until_ok(|| {
+        ensure!(platform.query_value("sum(tenant:m:count)")? == 3.0);
+        let alerts = platform.get_json("/api/v1/alerts")?["data"]["alerts"].take();
+        let expected = json!({"alertname": "Many", "__tenant_id__": "b"});
+        ensure!(
+            alerts[0]["labels"] == expected && alerts[1].is_null(),
+            "{alerts}"
+        );
+        Ok(())
+    })?;
+    assert_eq!(
+        restricted("b").query_value("count({__name__=~'tenant.*|ALERTS'})")?,
+        0.0
+    );
+    let stored = platform.expect_status(200, "GET", "/config/v1/rules/n/g", "")?;
+    ensure!(stored.contains(r#"source_tenants: ["a", "b"]"#), "{stored}");
+
+    unrestricted("platform").expect_status(202, "POST", path, &group(&["hidden"]))?;
+    retry_until_ok(|| {
+        ensure!(platform.query_value("tenant:m:count{__tenant_id__='hidden'}")? == 4.0);
+        Ok(())
+    })
+}
+
+#[test]
+fn the_rule_api_honours_or_rejects_every_key() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = start_node(dir.path(), "{}", &[])?;
+    let api = ApiClient::for_tenant(&node, "");
+    let store = |status, keys: &str| {
+        let group = format!(
+            "{{name: g, interval: 2s, {keys}, rules: [{{record: t, expr: vector(time())}}]}}"
+        );
+        api.expect_status(status, "POST", "/config/v1/rules/n", &group)
+    };
+
+    ensure!(store(400, "intervall: 1m")?.contains("intervall"));
+    ensure!(store(400, "source_tenants: [a]")?.contains("requires multi-tenancy"));
+    store(
+        202,
+        "evaluation_delay: 1m, align_evaluation_time_on_interval: true",
+    )?;
+    let stored = api.expect_status(200, "GET", "/config/v1/rules/n/g", "")?;
+    ensure!(stored.contains("evaluation_delay: 1m"), "{stored}");
+    let evaluated_at = retry_until_ok(|| {
+        let seconds = api.query_value("t")?;
+        ensure!(seconds > 0.0);
+        Ok(seconds)
+    })?;
+    ensure!(evaluated_at % 2.0 == 0.0 && evaluated_at <= (now_ms() / 1000 - 60) as f64);
+
+    let rules = "groups: [{name: g, source_tenants: [a], rules: []}]";
+    std::fs::write(dir.path().join("rules.yml"), rules)?;
+    let error = reload_config(&node, dir.path(), "rule_files: [rules.yml]").err();
+    ensure!(
+        format!("{error:?}").contains("requires multi-tenancy"),
+        "{error:?}"
+    );
+    Ok(())
+}

@@ -1,0 +1,20 @@
+//! Tests of features on several nodes and regions.
+
+mod agent;
+mod alerting_nodes;
+mod bootstrap;
+mod cardinality;
+mod cluster;
+mod cluster_kinds;
+mod cluster_snapshot;
+mod config_drift;
+mod fan_out;
+mod history;
+mod moves;
+mod promql_nodes;
+mod regions;
+mod replace;
+mod rules_nodes;
+mod scrape_shards;
+mod slos;
+mod statefulset;

@@ -1,0 +1,11 @@
+//! Tests under injected faults, and the production scenario. See `docs/internals/faults.md`.
+
+mod cpu_limit;
+mod failover;
+mod faults;
+mod full_logs;
+mod heal;
+mod power_cut;
+mod production;
+mod query_memory;
+mod zones;

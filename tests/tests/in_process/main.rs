@@ -1,0 +1,6 @@
+//! Tests that span several crates or the whole repository, and start no node.
+
+mod distributed;
+mod loss_counters;
+mod naive;
+mod workspace;

@@ -1,0 +1,31 @@
+//! Tests of one node and of the command line. `make test` runs those that need no other tool.
+
+mod access;
+mod admin;
+mod alerting;
+mod alerting_mail;
+mod bad_config;
+mod bad_input;
+mod bad_targets;
+mod clients;
+mod command_line;
+mod corruption;
+mod crash;
+mod feature_flags;
+mod inactive_settings;
+mod last_good_config;
+mod mixins;
+mod operator;
+mod otlp;
+mod probes;
+mod prometheus_directory;
+mod promql_limits;
+mod promqltest;
+mod receiver;
+mod remote_write;
+mod result_cache;
+mod retention;
+mod rules;
+mod stored;
+mod tenancy;
+mod web_config;
