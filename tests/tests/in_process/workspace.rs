@@ -17,19 +17,59 @@ fn workspace_root() -> PathBuf {
         .to_owned()
 }
 
-fn cargo_metadata(extra_args: &[&str]) -> Value {
+fn run_cargo(command: &[&str], extra_args: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--format-version=1", "--locked", "--offline"])
+        .args(command)
+        .args(["--locked", "--offline"])
         .args(extra_args)
         .current_dir(workspace_root())
         .output()
         .expect("cargo runs");
     assert!(
         output.status.success(),
-        "cargo metadata: {}",
+        "cargo {command:?}: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    serde_json::from_slice(&output.stdout).expect("cargo metadata prints JSON")
+    String::from_utf8(output.stdout).expect("cargo prints text")
+}
+
+fn cargo_metadata(extra_args: &[&str]) -> Value {
+    let output = run_cargo(&["metadata", "--format-version=1"], extra_args);
+    serde_json::from_str(&output).expect("cargo metadata prints JSON")
+}
+
+/// Returns each crate that the tests of the selected packages need, with its features.
+fn crates_with_features(selection: &[&str]) -> BTreeSet<String> {
+    let command = [
+        "tree",
+        "--color=never",
+        "--prefix=none",
+        "--format={p} [{f}]",
+    ];
+    run_cargo(&command, selection)
+        .lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
+}
+
+#[test]
+fn each_package_alone_has_the_features_of_the_workspace() {
+    let workspace = crates_with_features(&["--workspace"]);
+    let metadata = cargo_metadata(&["--no-deps"]);
+
+    let mut differences = Vec::new();
+    for package in metadata["packages"].as_array().expect("packages") {
+        let name = package["name"].as_str().expect("a name");
+        for alone in crates_with_features(&["-p", name]).difference(&workspace) {
+            let (dependency, _) = alone.rsplit_once('[').expect("a list of features");
+            let unified = workspace.iter().find(|line| line.starts_with(dependency));
+            differences.push(format!("{name} has {alone}, the workspace {unified:?}"));
+        }
+    }
+    assert!(
+        differences.is_empty(),
+        "add the missing features to crates/workspace_hack/Cargo.toml: {differences:#?}"
+    );
 }
 
 /// Returns the allowed dependencies of each crate, from the `crate: other other` lines of the code
@@ -67,7 +107,15 @@ fn every_dependency_between_crates_is_listed_in_architecture() {
     let mut mismatches = Vec::new();
     for package in packages {
         let name = package["name"].as_str().expect("a name");
-        if ["tests", "benches", "example-services", "fuzz-targets"].contains(&name) {
+        if [
+            "tests",
+            "testkit",
+            "benches",
+            "example-services",
+            "fuzz-targets",
+        ]
+        .contains(&name)
+        {
             continue;
         }
         let dependencies = package["dependencies"].as_array().expect("dependencies");
@@ -147,6 +195,10 @@ fn every_dependency_is_used() {
         for dependency in package["dependencies"].as_array().expect("dependencies") {
             let name = dependency["name"].as_str().expect("a name");
             declared.insert(name);
+            // These only select features.
+            if name == "workspace_hack" || package["name"] == "workspace_hack" {
+                continue;
+            }
 
             let library = match name {
                 "md-5" => "md5".to_owned(),
@@ -262,8 +314,17 @@ fn source_files_named_in_the_docs_exist() {
             .step_by(2)
             .filter(|file_name| file_name.ends_with(".rs") && !file_name.contains(' '))
         {
-            if !files.iter().any(|file| file.ends_with(file_name)) {
-                missing.push(format!("{}: {file_name}", page.display()));
+            // A name that several files have would still match after the intended one is gone.
+            let matches = files
+                .iter()
+                .filter(|file| file.ends_with(file_name))
+                .count();
+            let is_in_every_crate = ["lib.rs", "metrics.rs"].contains(&file_name);
+            if matches != 1 && !is_in_every_crate {
+                missing.push(format!(
+                    "{}: {matches} files match {file_name}",
+                    page.display()
+                ));
             }
         }
     }
