@@ -1,4 +1,4 @@
-# Isobar: `make run` starts one node, `make check` runs the quick checks, `make test` all of them. See CONTRIBUTING.md.
+# Isobar: `make run` starts one node, `make test` runs the quick tests, `.ci/run` all checks. See CONTRIBUTING.md.
 .DEFAULT_GOAL := help
 SHELL := /bin/bash
 
@@ -7,7 +7,7 @@ RUN_FLAGS ?=
 BINARY =
 packaged_binary = "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/release/isobar)"
 
-.PHONY: help run quick build packaged-binary package image dist check test test-kubernetes soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
+.PHONY: help run quick build packaged-binary package image dist check test test-slow stress seeds advisories test-kubernetes soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -43,41 +43,52 @@ image: packaged-binary ## a container image without a container engine, in targe
 dist: packaged-binary ## the files of a release, in target/dist: tarball, Debian package, image, chart, SBOM and checksums
 	@scripts/dist.sh $(packaged_binary) target/dist
 
-check: ## quick checks: format, word list, clippy and the tests that start no Isobar process
-	@scripts/deps.sh check
-	@scripts/native.sh
-	@scripts/test.sh check
+check: deps ## rustfmt, the word list and clippy
+	@scripts/lint.sh rust
 
-test: ## the whole suite: all linters, docs and tests, with every skip and the time of each stage
+test: ## the quick tests, which need no root or third-party software (CRATE=NAME and TESTS="NAME..." select)
 	@scripts/deps.sh test
 	@scripts/native.sh
-	@scripts/test.sh
+	@scripts/test.sh quick
+
+test-slow: ## the other tests: clusters, faults, the production scenario, peers and the browser (TESTS and PART=1/3 select)
+	@scripts/deps.sh test-slow
+	@scripts/native.sh
+	@scripts/test.sh slow $(if $(PART),--partition hash:$(PART))
+
+stress: deps ## repeat tests under CPU load (TESTS="NAME..." RUNS=20)
+	@scripts/stress.sh
+
+seeds: deps ## the property tests of storage and the simulations with more seeds (FIRST=2 SEEDS=200)
+	@scripts/seeds.sh
 
 test-kubernetes: image ## the chart and the release image on a one-node Kubernetes (root; SUITES="guide growth" selects)
 	@scripts/deps.sh kubernetes
 	@python3 -B tests/kubernetes/run.py $(SUITES)
 
 soak: deps ## long fault runs (MINUTES=30 SEED=N) and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production or failover selects one
-	@scripts/deps.sh test
+	@scripts/deps.sh test-slow
 	@scripts/soak.sh $(what)
 
 seeded-bugs: deps ## build the binary with seeded bugs and verify that the fault scenarios detect each one (BUGS="a b" selects)
-	@scripts/deps.sh test
+	@scripts/deps.sh test-slow
 	@scripts/seeded-bugs.sh $(BUGS)
 
 upgrade: $(if $(ISOBAR_BIN),deps,quick) ## rolling upgrade of three nodes under load from an earlier version (RELEASED=COMMIT), then a rollback
 	@scripts/upgrade.sh
 
-lint: deps ## format check, clippy with warnings denied, docs
-	cargo fmt --all --check
-	cargo clippy --locked --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --locked --workspace --no-deps --document-private-items --quiet
+lint: deps ## all linters and type checkers, rustdoc, and the unit tests of the scripts and the web UI
+	@scripts/deps.sh lint
+	@scripts/lint.sh
 
 fmt: ## format the sources
 	cargo fmt --all
 
 deny: ## check licences, bans and sources of the dependencies with cargo-deny
 	@deny=$$(scripts/tool.sh cargo-deny) && "$$deny" --locked check licenses bans sources
+
+advisories: ## check the dependencies for security advisories (needs network access)
+	@deny=$$(scripts/tool.sh cargo-deny) && "$$deny" --locked check advisories
 
 bench: deps ## micro benchmarks, then the macro run (generate, send, query)
 	cargo bench --locked -p benches
@@ -92,7 +103,7 @@ demo-cluster: quick ## one node grows to six under load, and one is killed; ends
 	@scripts/demo-cluster.sh
 
 scale: ## compute the metadata cost of a cluster with 300 nodes and a billion series
-	@cargo test --locked --workspace --lib -- meta::scale_test --nocapture
+	@cargo test --locked -p replication --lib -- meta::scale_test --nocapture
 
 demo-scrape: quick ## scrape-only nodes share 500 targets while they join, leave and fail; ends by itself (TARGETS=10000)
 	@scripts/deps.sh demo

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Installs what a stage needs from Debian's packages, or says what command would, when not root.
-# Usage: scripts/deps.sh build | check | test | demo | dist | kubernetes
+# Usage: scripts/deps.sh build | lint | test | test-slow | demo | dist | kubernetes
 set -euo pipefail
 
-stage=${1:?usage: scripts/deps.sh build|check|test|demo|dist|kubernetes}
+stage=${1:?usage: scripts/deps.sh build|lint|test|test-slow|demo|dist|kubernetes}
 # Debian's default PATH has these only for root.
 PATH=$PATH:/usr/sbin:/sbin
 missing=()
@@ -37,24 +37,22 @@ fi
 if command -v apt-get >/dev/null; then
     want ca-certificates test -d /usr/share/ca-certificates/mozilla
 fi
-if [ "$stage" = test ] || [ "$stage" = demo ]; then
-    want curl command -v curl
+case $stage in test-slow | demo) want curl command -v curl ;; esac
+case $stage in lint | test | test-slow) want python3 command -v python3 ;; esac
+case $stage in test | test-slow) want zstd command -v zstd ;; esac
+# Debian's Python cannot create virtual environments without it.
+case $stage in lint | test-slow) want_optional python3-venv python3 -c 'import ensurepip, venv' ;; esac
+if [ "$stage" = lint ]; then
+    want shellcheck command -v shellcheck
 fi
-if [ "$stage" = check ] || [ "$stage" = test ]; then
-    want python3 command -v python3
-fi
-if [ "$stage" = test ]; then
+if [ "$stage" = test-slow ]; then
     want_optional e2fsprogs command -v mkfs.ext4
     want_optional strace command -v strace
     want_optional faketime command -v faketime
     want_optional iproute2 command -v ip
     want_optional nftables command -v nft
-    want shellcheck command -v shellcheck
     want_optional adduser command -v adduser
-    want zstd command -v zstd
     want_optional chromium command -v chromium
-    # Debian's Python cannot create virtual environments without it.
-    want_optional python3-venv python3 -c 'import ensurepip, venv'
 fi
 if [ "$stage" = kubernetes ]; then
     want apache2-utils command -v htpasswd

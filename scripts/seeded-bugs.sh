@@ -15,8 +15,8 @@ bugs=(
     "partial-answers faults f4_leaders I5.stale|I9.sums|I6.shrunk"
     "forgotten-for faults f13_nodes_die_and_freeze_at_each_step I23[:,]"
     "unlogged-outcome faults f13_nodes_die_and_freeze_while_people I24[:,]"
-    "cut-at-damage corruption salvage_gives_up served.corrupt"
-    "unchecked-fence scrape_shards three_nodes_share I21.doubled"
+    "cut-at-damage node salvage_gives_up served.corrupt"
+    "unchecked-fence cluster three_nodes_share_targets I21.doubled"
     "repair-ignores-size-limit production zone-loss I1.lost.history"
     "throttle-overrides-zones production drain I26.zones"
     "restore-enforces-size-limit production restore I1.lost.history"
@@ -46,8 +46,7 @@ target=${CARGO_TARGET_DIR:-target}
 
 # One build for all: a test without a bug chosen runs the product's code, with the feature too.
 build=(--locked --quiet --workspace --features isobar/seeded_bugs)
-# With a test target, dependencies get the same features as in the test runs and are compiled once.
-cargo build "${build[@]}" --bin isobar --test production
+cargo build "${build[@]}" --bin isobar
 cp "$target/debug/isobar" "$folder/isobar"
 export ISOBAR_BIN=$folder/isobar REQUIRE_TIERS=root,tools
 run() { # run BUG BINARY TEST SEED: output in a file; the simulation runs a hundred of its own seeds, with the bug in it
@@ -58,7 +57,7 @@ run() { # run BUG BINARY TEST SEED: output in a file; the simulation runs a hund
     fi
     if [ "$2" = production ]; then
         ISOBAR_SEEDED_BUG=$1 ISOBAR_FAULTS_SEED=$4 ISOBAR_PRODUCTION_ACTIONS=$3 \
-            cargo test "${build[@]}" --test production -- --nocapture >"$folder/out" 2>&1
+            cargo test "${build[@]}" --test faults -- production:: --nocapture >"$folder/out" 2>&1
         return
     fi
     ISOBAR_SEEDED_BUG=$1 ISOBAR_FAULTS_SEED=$4 \
@@ -109,7 +108,7 @@ done
 # The same below a single log, with real power cuts: the test has its own two bugs, and fails when it does not find them.
 if wanted unsynced-vote "$@"; then
     started=$SECONDS
-    if run "" power_cut a_wal_without_fsync_loses_writes_in_a_power_cut 0; then
+    if run "" lib a_wal_without_fsync_loses_writes_in_a_power_cut 0; then
         # shellcheck disable=SC2016 # backquotes of Markdown
         report unsynced-vote '`a_wal_without_fsync_loses_writes_in_a_power_cut`' 1 "$((SECONDS - started))" "a vote that is gone"
     else

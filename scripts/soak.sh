@@ -24,15 +24,15 @@ selected() { [ "$what" = "$1" ] || [ "$what" = all ]; }
 
 if selected faults; then
     echo "random faults: $ISOBAR_SOAK_MINUTES minutes, SEED=$ISOBAR_SOAK_SEED"
-    cargo test --locked --workspace --test faults -- --exact soak --nocapture
+    cargo test --locked -p tests --test faults -- --exact faults::soak --nocapture
 fi
 if selected production; then
     ISOBAR_PROMETHEUS=${ISOBAR_PROMETHEUS:-$(scripts/prometheus3.sh prometheus)}
     export ISOBAR_PROMETHEUS ISOBAR_PRODUCTION_ACTIONS=${ACTIONS:-${ISOBAR_PRODUCTION_ACTIONS:-}}
     echo "production scenario: $ISOBAR_SOAK_MINUTES minutes, SEED=$ISOBAR_SOAK_SEED"
-    cargo test --locked --workspace --test production -- --nocapture
+    cargo test --locked -p tests --test faults -- production:: --nocapture
 fi
 if selected failover; then
     export ISOBAR_FAILOVER_KILLS=${KILLS:-50} ISOBAR_BUSY_MINUTES=${BUSY:-10}
-    cargo test --locked --workspace --test failover -- --nocapture --test-threads=1
+    cargo test --locked -p tests --test faults -- failover:: --nocapture --test-threads=1
 fi

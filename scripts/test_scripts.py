@@ -12,29 +12,14 @@ from summary import Results, summarize
 from words import WordList
 
 ROOT = Path(__file__).resolve().parent.parent
-LOG = """\
-     Running tests/crash.rs (target/debug/deps/crash-0123abcd)
-test slow ... ignored, takes an hour
-
-successes:
-
----- power stdout ----
-skipped: tier root: not root
-skipped: tier root: not root
-
----- plain stdout ----
-3 evaluations skipped: none
-
-successes:
-    plain
-    power
-
-failures:
-
----- broken stdout ----
-skipped: tier tools: no strace
-
-test result: FAILED. 2 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; finished in 4.20s
+REPORT = """\
+<testsuites><testsuite name="crash">
+<testcase classname="crash" name="power" time="0.1"><system-out>skipped: tier root: not root
+skipped: tier root: not root</system-out></testcase>
+<testcase classname="crash" name="soak" time="0.1"><system-out>test soak ... skipped: tier soak: long</system-out></testcase>
+<testcase classname="crash" name="plain" time="4.2"><system-out>3 evaluations skipped: none</system-out></testcase>
+<testcase classname="crash" name="broken" time="1"><failure/><system-out>skipped: tier tools: no strace</system-out></testcase>
+</testsuite></testsuites>
 """
 
 
@@ -46,7 +31,7 @@ class DepsTest(unittest.TestCase):
                 mock.write_text("#!/bin/sh\necho 1000\n")
                 mock.chmod(0o755)
 
-            command = [str(shutil.which("bash")), str(Path(__file__).with_name("deps.sh")), "test"]
+            command = [str(shutil.which("bash")), str(Path(__file__).with_name("deps.sh")), "test-slow"]
             return subprocess.run(command, env={"PATH": directory}, capture_output=True, text=True, check=False)
 
     def test_tools_of_optional_tiers_are_only_reported(self) -> None:
@@ -88,15 +73,15 @@ class ReleaseTest(unittest.TestCase):
 class Summary(unittest.TestCase):
     def summary(self, *required: str) -> tuple[list[str], bool]:
         results = Results()
-        results.read(LOG)
+        results.read(REPORT)
         return summarize([["web UI", "skipped", "0", "tier lint: no npx"]], results, list(required))
 
     def test_a_skip_is_not_a_pass(self) -> None:
         lines, complete = self.summary("tools")
         self.assertTrue(complete)
         self.assertEqual(lines[-2:], ["stages: 0 ok, 0 failed, 1 skipped", "tests: 1 passed, 1 failed, 2 skipped"])
-        self.assertEqual(lines.count("  crash::power: tier root: not root"), 1)
-        self.assertIn("  crash::broken", lines)
+        self.assertEqual(lines.count("  crash power: tier root: not root"), 1)
+        self.assertIn("  crash broken", lines)
 
     def test_a_required_skip_fails(self) -> None:
         for tier in ("root", "lint", "all"):

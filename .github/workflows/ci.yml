@@ -14,36 +14,30 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  test:
+  check:
+    name: make ${{ matrix.target }} ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - target: lint
+          - target: test
+          - { target: test-slow, part: 1/3 }
+          - { target: test-slow, part: 2/3 }
+          - { target: test-slow, part: 3/3 }
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 75
     container:
-      # The scripts install Debian packages. The root tier needs loop devices, cgroups and network namespaces.
+      # The scripts install Debian packages. The faults need loop devices, cgroups and network namespaces.
       image: rust:1.95.0-bookworm
       options: --privileged --init --cgroupns=host --volume /dev:/dev
-    env:
-      ISOBAR_CACHE: /var/cache/isobar
-      CARGO_TARGET_DIR: /var/tmp/isobar-target
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v6
+      - uses: ./.github/actions/setup
         with:
-          go-version: stable
-          cache: false
-      - uses: actions/setup-node@v5
-        with:
-          node-version: 22
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - name: Cache native libraries and tools
-        uses: actions/cache@v4
-        with:
-          path: /var/cache/isobar
-          key: tools-${{ hashFiles('native/**', 'scripts/native.sh', 'scripts/helm.sh', 'scripts/prometheus*.sh', 'scripts/tool.sh', '**/requirements.txt') }}
-          restore-keys: tools-
-      - name: Trust the checkout, which belongs to another user
-        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+          cache: ${{ matrix.target }}
+      - run: .ci/run ${{ matrix.target }}
+        env:
+          PART: ${{ matrix.part }}

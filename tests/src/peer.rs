@@ -55,7 +55,7 @@ pub fn prometheus3_binary(binary: &str) -> Result<String, String> {
 /// Returns the path of SeaweedFS, installed on first use, or the reason why it is unavailable (tier
 /// `peers`).
 pub fn seaweedfs_binary() -> Result<String, String> {
-    run_script_and_return_printed_path("seaweedfs.sh", &[])
+    run_script_and_return_printed_path("tool.sh", &["weed"])
 }
 
 /// Returns the path of Azurite's blob server, installed on first use, or the reason why it is

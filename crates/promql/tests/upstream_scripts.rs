@@ -49,7 +49,7 @@ fn query_from_eval_line(line: &str) -> Option<&str> {
 fn every_upstream_promql_test_script_parses() {
     let Some(dir) = upstream_promql_test_scripts_dir() else {
         println!(
-            "skipped: tier upstream: ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value"
+            "skipped: tier upstream: ISOBAR_PROMQLTEST_DIR is not set; see CONTRIBUTING.md"
         );
         return;
     };

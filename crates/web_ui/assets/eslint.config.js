@@ -1,4 +1,4 @@
-// Rules for the pages' JavaScript: `scripts/test.sh lint`. Not served.
+// Rules for the pages' JavaScript: `make lint`. Not served.
 
 import { realpathSync } from "node:fs";
 import { createRequire } from "node:module";

@@ -25,6 +25,8 @@ CHART = pathlib.Path(__file__).resolve().parent.parent / "isobar"
 VERSIONS = ["1.25.0", "1.30.0", "1.34.0", "1.37.0"]
 # Whose schemas are not Kubernetes's own.
 CUSTOM = {"ServiceMonitor", "PrometheusRule", "HTTPRoute", "BackendTLSPolicy", "Certificate"}
+# Validation is slow, and most objects are the same in every values file.
+VALIDATED = set()
 NAMESPACE = "monitoring"
 RBAC = "rbac.authorization.k8s.io"
 
@@ -103,8 +105,10 @@ def hold_against_schemas(things, version):
     import kubernetes_validate
 
     for thing in things:
-        if thing["kind"] in CUSTOM:
+        key = (version, json.dumps(thing, sort_keys=True))
+        if thing["kind"] in CUSTOM or key in VALIDATED:
             continue
+        VALIDATED.add(key)
         try:
             kubernetes_validate.validate(thing, version, strict=True)
         except kubernetes_validate.ValidationError as error:

@@ -26,7 +26,7 @@ pub struct Action {
     pub needs_disks: bool,
     /// Whether the cluster needs cold storage, which is then on during the whole run.
     pub needs_bucket: bool,
-    /// Whether the action is omitted from the schedule of `make test`.
+    /// Whether the action is omitted from the schedule of `make test-slow`.
     pub soak_only: bool,
     pub(super) run: fn(&mut Production) -> Result<()>,
 }

@@ -2,14 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Result, ensure};
 use regex::Regex;
 use tests::cluster::CLUSTER_TIMEOUT;
-use tests::has_test_prerequisites;
 use tests::node::Node;
-use tests::peer::script_path;
 use tests::sink::start_mock_server;
 
 /// The selectors of the mixins that a node must have series for, one per line.
@@ -94,17 +91,7 @@ fn a_node_has_series_for_the_selectors_of_the_mixins() -> Result<()> {
 
 #[test]
 fn every_metric_of_the_prometheus_mixin_is_tested_or_documented_as_missing() -> Result<()> {
-    let source = Command::new(script_path("prometheus-source.sh")).output()?;
-    let missing =
-        (!source.status.success()).then(|| String::from_utf8_lossy(&source.stderr).into());
-    if !has_test_prerequisites("upstream", missing) {
-        return Ok(());
-    }
-
-    let mixin =
-        Path::new(str::from_utf8(&source.stdout)?.trim()).join("documentation/prometheus-mixin");
-    let mut text = std::fs::read_to_string(mixin.join("alerts.libsonnet"))?;
-    text += &std::fs::read_to_string(mixin.join("dashboards.libsonnet"))?;
+    let text = include_str!("mixin_metrics.txt");
     let name = Regex::new("prometheus_[a-z_]+")?;
     let names = |text: &str| -> BTreeSet<String> {
         name.find_iter(text)
@@ -120,9 +107,9 @@ fn every_metric_of_the_prometheus_mixin_is_tested_or_documented_as_missing() -> 
         .chain(not_exported)
         .chain(ALTERNATIVES)
         .collect();
-    let unknown = &names(&text) - &names(&known.join("\n"));
+    let unknown = &names(text) - &names(&known.join("\n"));
     ensure!(
-        unknown.is_empty() && names(&text).len() > 40,
+        unknown.is_empty() && names(text).len() > 40,
         "{unknown:#?}"
     );
     Ok(())

@@ -1,0 +1,46 @@
+name: Scheduled
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    name: make ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [seeds, soak, seeded-bugs, upgrade, advisories]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    container:
+      # The scripts install Debian packages. The faults need loop devices, cgroups and network namespaces.
+      image: rust:1.95.0-bookworm
+      options: --privileged --init --cgroupns=host --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          # `make upgrade` builds an earlier commit.
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+        with:
+          cache: ${{ matrix.target }}
+      - run: FIRST=$((GITHUB_RUN_NUMBER * 200)) .ci/run ${{ matrix.target }}
+
+  kubernetes:
+    name: make test-kubernetes
+    # The node needs Debian 12 with cgroup v1, which hosted runners lack. This one runs as root, with Rust and micromamba.
+    runs-on: [self-hosted, linux]
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Clone kube-prometheus
+        run: CLONE
+      - run: KUBE_PROMETHEUS_DIR=$RUNNER_TEMP/kube-prometheus REQUIRE_TIERS=all make test-kubernetes

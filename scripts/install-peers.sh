@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Installs the third-party software of the slow tests. A test installs what it lacks too, but that counts against its timeout.
+set -uo pipefail
+cd "$(dirname "$0")/.." || exit
+
+status=0
+trap 'status=1' ERR
+# Each of these prints a path.
+exec >/dev/null
+scripts/prometheus3.sh prometheus
+for package in prometheus prometheus-alertmanager victoria-metrics; do
+    scripts/peers.sh "$package" "$package"
+done
+scripts/tool.sh helm
+scripts/tool.sh weed
+scripts/azurite.sh
+scripts/otel.sh
+scripts/python.sh deploy/helm/check/requirements.txt helm
+scripts/python.sh tests/python_services/requirements.txt services
+exit "$status"

@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# Runs the property tests of storage and both simulations with other seeds than the fixed ones of the test suite.
+# Usage: [FIRST=2] [SEEDS=200] scripts/seeds.sh     the simulations take ten seeds for each one of the property tests
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+first=${FIRST:-2} count=${SEEDS:-200}
+# The tests within `proptest!` blocks.
+properties=$(find crates/storage/src -name '*.rs' -exec \
+    sed -nE '/proptest! \{/,/^\}/{/#\[test\]/{n;s/.*fn ([a-z0-9_]+)\(([^)].*)?$/\1/p}}' {} + | xargs)
+[ -n "$properties" ] || { echo "found no property tests in crates/storage" >&2; exit 1; }
+
+failures=()
+for seed in $(seq "$first" $((first + count - 1))); do
+    echo "== seed $seed, $((seed - first + 1)) of $count"
+    PROPTEST_RNG_SEED=$seed CRATE=storage TESTS=$properties scripts/test.sh any --status-level fail ||
+        failures+=("PROPTEST_RNG_SEED=$seed")
+done
+# Without nextest, whose timeout is meant for the usual number of seeds.
+ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$((count * 10)) cargo test --locked --no-fail-fast -p replication -p ruler --lib -- \
+    simulated_clusters global::simulation:: || failures+=("the simulations")
+[ ${#failures[@]} = 0 ] || { printf 'failed: %s\n' "${failures[@]}" >&2; exit 1; }
