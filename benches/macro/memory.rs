@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use benches::generate::{Generator, Request, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::process::Server;
 use benches::send::send_write_requests;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::http::{Client, percent_encode};
 
 const STEPS: usize = 8;
 const INTERVAL_MS: i64 = 15_000;

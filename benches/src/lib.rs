@@ -2,13 +2,11 @@
 //!
 //! `generate` builds remote-write bodies from a fixed seed, `send` replays them, and `beside`
 //! replays them under query load. `process` starts servers and reads their CPU time and memory,
-//! `targets` serves mock scrape targets and `bucket` a mock S3 bucket, `http` is a small HTTP client,
-//! and `options` parses the common command line options. Nothing here is part of the product.
+//! `targets` serves mock scrape targets, and `options` parses the common command line options.
+//! Nothing here is part of the product.
 
 pub mod beside;
-pub mod bucket;
 pub mod generate;
-pub mod http;
 pub mod options;
 pub mod process;
 pub mod queries;

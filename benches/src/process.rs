@@ -6,8 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-
-use crate::http::Client;
+use testkit::http::Client;
 
 /// A running server process under test. It is killed when dropped.
 #[derive(Debug)]
@@ -179,22 +178,6 @@ impl Drop for Server {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// Returns the disk space in bytes allocated to all files below `dir`.
-pub fn disk_usage_bytes(dir: &Path) -> Result<u64> {
-    use std::os::unix::fs::MetadataExt as _;
-    let mut total = 0;
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        let metadata = entry.metadata()?;
-        total += if metadata.is_dir() {
-            disk_usage_bytes(&entry.path())?
-        } else {
-            metadata.blocks() * 512
-        };
-    }
-    Ok(total)
 }
 
 /// Evicts all files below `dir` from the OS page cache, except for memory-mapped pages.

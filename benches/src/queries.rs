@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 use crate::generate::WorkloadShape;
-use crate::http::{Client, percent_encode};
 use crate::process::Server;
 
 /// The number of rounds in which a query is timed on each server, for `ROUND_MS` each.

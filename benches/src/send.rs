@@ -4,9 +4,9 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use testkit::http::Client;
 
 use crate::generate::Request;
-use crate::http::Client;
 
 /// The throughput and latency statistics of a sequence of write requests.
 #[derive(Clone, Debug, Default)]

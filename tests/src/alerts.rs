@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use model::time::parse_rfc3339;
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::http::{Client, percent_encode};
 
 use crate::receivers::{Received, Receivers};
 

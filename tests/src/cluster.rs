@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::Client;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::http::Client;
+use testkit::node::{LaunchOptions, Node, binary_path, free_loopback_address};
+use testkit::power::Disk;
 
 use crate::alerts::Alerts;
 use crate::clock::Clocks;
-use crate::node::{LaunchOptions, Node, binary_path, free_loopback_address};
 use crate::packets::PacketNetwork;
-use crate::power::Disk;
 use crate::proxy::{LinkEnd, Proxy};
 use crate::tls::Security;
 

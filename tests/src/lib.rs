@@ -1,8 +1,8 @@
 //! The harness of the scenario tests. It runs real processes of the binary, sends them input, and
 //! checks that acknowledged data survives.
 //!
-//! - Processes: `node` starts and stops one node, `three_nodes` a plain cluster of three, and
-//!   `cluster` a cluster behind the fault-injecting `proxy`. `peer` starts third-party binaries.
+//! - Processes: `three_nodes` starts a plain cluster of three [`testkit::node`]s, and `cluster` a
+//!   cluster behind the fault-injecting `proxy`. `peer` starts third-party binaries.
 //! - Mocks: `receivers` records notifications, `scrape_targets` serves scrape targets,
 //!   `mock_kubernetes` is a Kubernetes API server that lists them, and `sink` is a remote write
 //!   endpoint.
@@ -10,7 +10,7 @@
 //!   them), `load` does so continuously, and `history` checks the reads. `alerts` defines alerts
 //!   whose notifications are predictable.
 //! - Faults: `faults` injects faults into a cluster, and `scenario` drives a whole run and verifies
-//!   it. They use `power` (power cuts), `clock` (wrong wall clocks), `packets` (packet loss),
+//!   it. They use [`testkit::power`], `clock` (wrong wall clocks), `packets` (packet loss),
 //!   `limits` (memory and CPU limits) and `trace` (failing system calls).
 //! - PromQL: `promqltest` runs test scripts, `simulated_cluster` evaluates queries by parts,
 //!   `random_query` generates queries and series, and `naive` is a slow reference evaluator.
@@ -18,8 +18,8 @@
 //!   bodies as third-party clients do.
 //! - `production` runs six nodes with all features enabled, secured by `tls`.
 //!
-//! Tests that need root or a tool declare it through [`has_test_prerequisites`]. They print why
-//! they are skipped, or fail if `REQUIRE_TIERS` names their tier.
+//! Tests that need root or a tool declare it through [`testkit::has_test_prerequisites`]. They
+//! print why they are skipped, or fail if `REQUIRE_TIERS` names their tier.
 
 pub mod alerts;
 pub mod clock;
@@ -31,11 +31,9 @@ pub mod load;
 pub mod mock_kubernetes;
 pub mod naive;
 pub mod native;
-pub mod node;
 pub mod oracle;
 pub mod packets;
 pub mod peer;
-pub mod power;
 pub mod production;
 pub mod promqltest;
 pub mod proxy;
@@ -50,29 +48,6 @@ pub mod three_nodes;
 pub mod tls;
 pub mod trace;
 pub mod wire;
-
-/// Returns whether a test of `tier`, a class of tests with a common prerequisite, can run.
-/// `missing` names the absent prerequisite, if any. In that case it prints `skipped: tier …`, which
-/// `scripts/summary.py` counts as a skipped test.
-///
-/// # Panics
-/// If a prerequisite is missing and `REQUIRE_TIERS` (names separated by commas) contains `tier` or
-/// `all`.
-#[allow(
-    clippy::disallowed_methods,
-    clippy::print_stdout,
-    reason = "tests read their tier from the environment and say why they skip"
-)]
-pub fn has_test_prerequisites(tier: &str, missing: Option<String>) -> bool {
-    let Some(missing) = missing else { return true };
-    let required = std::env::var("REQUIRE_TIERS").unwrap_or_default();
-    assert!(
-        !required.split(',').any(|t| t == tier || t == "all"),
-        "tier {tier} is required, but {missing}"
-    );
-    println!("skipped: tier {tier}: {missing}");
-    false
-}
 
 /// Checks that the file `page` in `docs/` contains each of `lines`.
 ///

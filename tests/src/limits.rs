@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-
-use crate::node::LaunchOptions;
+use testkit::node::LaunchOptions;
 
 /// The mount points of the memory and CPU controllers.
 const ROOTS: [&str; 2] = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup/cpu"];

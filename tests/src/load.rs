@@ -11,10 +11,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use benches::http::Client;
 use model::seam::Clock;
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
+use testkit::http::Client;
 
 use crate::history::WriterSpec;
 use crate::oracle::{Reader, Writer};

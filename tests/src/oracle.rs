@@ -14,16 +14,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::{Client, percent_encode};
 use model::Labels;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 
 use crate::history::{
     self, MAX_ROUNDS, MAX_SERIES, Read, ReadResult, Round, WriterLog, WriterSpec,
 };
 use crate::native;
-use crate::node::Node;
 use crate::remote_write::{Series, Version, encode_remote_write_v1, encode_remote_write_v2};
 
 /// The metric names of the float series and of the histogram series.

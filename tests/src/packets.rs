@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
-
-use crate::node::LaunchOptions;
+use testkit::node::LaunchOptions;
 
 /// The client port and the peer port of a node in its namespace.
 const PORTS: (u16, u16) = (9090, 9095);

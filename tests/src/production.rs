@@ -26,8 +26,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::bucket::MockBucket;
 use model::seam::{Clock as _, SystemClock};
+use testkit::bucket::MockBucket;
 
 use crate::cluster::{Cluster, Options};
 use crate::random_query::Random;

@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use benches::http::Client;
 use model::histogram::Span;
 use model::seam::fake::MemorySource;
 use model::seam::{QueryBudget, SelectRequest, SeriesData, SeriesSource as _};
 use model::{Exemplar, Histogram, Labels, MetricKind, TenantId, TimeRange};
+use testkit::http::Client;
 
 /// The data of one series in a write request.
 #[derive(Clone, Debug, Default)]

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::Result;
+use testkit::node::Node;
 
 use crate::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
-use crate::node::Node;
 
 /// Starts node `name` of a three-node cluster, with its data under `dir` and the additional
 /// `flags`. `join` is the peer address of a running node. Returns the node, which is not ready yet,

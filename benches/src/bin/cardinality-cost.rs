@@ -14,11 +14,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use benches::generate::{Generator, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 const ADDRESS: &str = "127.0.0.1:19491";
 const INPUT_METRIC: &str = "http_requests_total";

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use benches::generate::{Generator, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use serde_json::Value;
+use testkit::http::{Client, percent_encode};
 
 const STEP: Duration = Duration::from_millis(500);
 const SERIES: usize = 1000;

@@ -15,11 +15,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use benches::generate::{HistoryGenerator, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 const HOUR_S: i64 = 3600;
 const DAY_S: i64 = 24 * HOUR_S;

@@ -9,11 +9,11 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use benches::generate::{Generator, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 /// The benchmark queries, each with a title for the kind of data that it transfers between the
 /// regions and the frontend.

@@ -15,11 +15,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use benches::generate::{Generator, HistoryGenerator, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::options::Options;
-use benches::process::{Server, disk_usage_bytes, evict_from_page_cache};
+use benches::process::{Server, evict_from_page_cache};
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::disk_usage_bytes;
+use testkit::http::{Client, percent_encode};
 
 const DAY_S: i64 = 86_400;
 const CONNECTIONS: usize = 4;

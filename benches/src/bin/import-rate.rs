@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::generate::{Generator, Request, WorkloadShape};
-use benches::http::Client;
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::http::Client;
 
 const ADDRESS: &str = "127.0.0.1:19470";
 const CONNECTIONS: usize = 4;

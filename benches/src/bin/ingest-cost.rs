@@ -7,11 +7,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use benches::generate::{Generator, Request, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 const ADDRESS: &str = "127.0.0.1:19471";
 const CONNECTIONS: usize = 4;

@@ -18,12 +18,13 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 use benches::beside;
 use benches::generate::{Generator, Request, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::options::Options;
-use benches::process::{Server, disk_usage_bytes};
+use benches::process::Server;
 use benches::queries::{self, Query};
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::disk_usage_bytes;
+use testkit::http::{Client, percent_encode};
 
 /// The number of initial scrapes that are measured separately, because they include the cost of
 /// creating the series.

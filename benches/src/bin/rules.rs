@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use benches::generate::{Generator, Request, SERIES_PER_TARGET, WorkloadShape};
-use benches::http::Client;
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::http::Client;
 
 /// The rule evaluation interval in seconds.
 const INTERVAL_S: u64 = 15;

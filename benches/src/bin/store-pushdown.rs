@@ -10,11 +10,11 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::generate::{Generator, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 const QUERY: &str = "sum by (job) (rate(http_requests_total[5m]))";
 

@@ -75,10 +75,20 @@ impl Context {
         let budget = Arc::new(http_client::BodyBudget::new(1 << 20));
         Self::new(
             ClientContext {
-                connection: http_client::test_server::test_connection_context(),
+                connection: test_connection_context(),
                 budget,
             },
             &mut Registry::default(),
         )
+    }
+}
+
+/// Returns a connection context for tests.
+#[cfg(test)]
+pub(crate) fn test_connection_context() -> http_client::ConnectionContext {
+    http_client::ConnectionContext {
+        firewall: http_client::Firewall::default(),
+        user_agent: http_client::user_agent("test"),
+        clock: Arc::new(model::seam::SystemClock::new()),
     }
 }

@@ -256,21 +256,22 @@ pub(crate) mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU16, Ordering};
 
-    use http_client::test_server::{Server, http_200_response, test_connection_context};
+    use testkit::mock_http::{MockServer, http_200_response};
     use tokio::sync::mpsc;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::Source;
     use crate::config::Discovery;
+    use crate::context::test_connection_context;
     use crate::meta_labels::format_target_groups;
 
     /// Starts a mock server that serves `pages`, keyed by path and query, and responds with 404
     /// otherwise.
     pub(crate) async fn start_mock_service(
         pages: &'static [(&'static str, &'static str)],
-    ) -> Server {
-        Server::start(|request| {
+    ) -> MockServer {
+        MockServer::start(|request| {
             let page = pages.iter().find(|(path, _)| *path == request.uri);
             let mut page = http_200_response("application/json", page.map_or("", |(_, body)| body));
             if !pages.iter().any(|(path, _)| *path == request.uri) {
@@ -307,7 +308,7 @@ pub(crate) mod tests {
     async fn service_discovery_keeps_the_last_targets_on_error_responses() {
         let status = Arc::new(AtomicU16::new(200));
         let server_status = Arc::clone(&status);
-        let server = Server::start(move |_| {
+        let server = MockServer::start(move |_| {
             let mut response = http_200_response(
                 "application/json",
                 r#"[{"ID": "1", "Names": ["/a"], "HostConfig": {"NetworkMode": "host"}}]"#,

@@ -431,15 +431,17 @@ pub fn json_scalar_to_string(value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::test_server::{
-        Server, http_200_response, response_whose_body_never_arrives, response_with_endless_body,
-        response_with_gzipped_body, test_connection_context,
+    use testkit::mock_http::{
+        MockServer, http_200_response, response_whose_body_never_arrives,
+        response_with_endless_body, response_with_gzipped_body,
     };
+
+    use super::*;
+    use crate::common::test_connection_context;
 
     #[tokio::test]
     async fn responses_are_parsed_as_json_or_fail_with_a_descriptive_error() {
-        let server = Server::start(|request| match request.uri.as_str() {
+        let server = MockServer::start(|request| match request.uri.as_str() {
             "/plain" => http_200_response("application/json", "[1, 2]"),
             "/gzip" => response_with_gzipped_body(b"[3]"),
             "/busy" => {

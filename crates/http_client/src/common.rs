@@ -19,6 +19,16 @@ pub struct ConnectionContext {
     pub firewall: crate::Firewall,
 }
 
+/// Returns a connection context for tests.
+#[cfg(test)]
+pub(crate) fn test_connection_context() -> ConnectionContext {
+    ConnectionContext {
+        firewall: crate::Firewall::default(),
+        user_agent: user_agent("test"),
+        clock: Arc::new(model::seam::SystemClock::new()),
+    }
+}
+
 /// Converts `text` to a `User-Agent` value, falling back to `isobar` if it is not valid in a
 /// header.
 pub fn user_agent(text: &str) -> HeaderValue {

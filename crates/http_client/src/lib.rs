@@ -23,8 +23,6 @@ mod resolver;
 mod secret;
 mod session;
 mod socks;
-#[cfg(any(test, feature = "test_server"))]
-pub mod test_server;
 mod tls;
 mod tls_client;
 mod transport;

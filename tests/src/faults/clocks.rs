@@ -2,11 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
+use testkit::http::{Client, percent_encode};
 
 use super::{Fault, run_workload_for_jittered_duration, wait_for_load_progress};
 use crate::oracle::encode_remote_write_v1_request;
 use crate::scenario::{Scenario, all_test_cluster_shard_ids, find_instance_label_routed_to_shard};
-use benches::http::{Client, percent_encode};
 
 const HOUR_MS: i64 = 3_600_000;
 /// The tolerance of a measured clock offset, which includes the latency of the query.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
+use testkit::http::{Client, percent_encode};
 
 use super::oversized::run_count_query;
 use super::wait_for_load_progress;

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::Client;
+use testkit::http::Client;
+use testkit::node::LaunchOptions;
 
 use super::{
     fetch_node_metric_value, run_workload_for_jittered_duration, run_workload_until_condition,
     wait_for_injected_syscalls, wait_for_load_progress,
 };
-use crate::node::LaunchOptions;
 use crate::scenario::{Scenario, all_test_cluster_shard_ids};
 use crate::trace::{SyscallInjector, count_faults_in_strace_output};
 

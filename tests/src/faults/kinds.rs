@@ -179,24 +179,25 @@ impl Requirement {
     ];
 
     /// Returns whether this machine meets the requirement. If not, each call prints the reason
-    /// ([`crate::has_test_prerequisites`]).
+    /// ([`testkit::has_test_prerequisites`]).
     pub fn is_met_by_this_machine(self) -> bool {
         match self {
-            Self::Disks => crate::has_test_prerequisites(
+            Self::Disks => testkit::has_test_prerequisites(
                 "root",
-                crate::power::missing_loop_mount_prerequisite(),
+                testkit::power::missing_loop_mount_prerequisite(),
             ),
-            Self::Strace => crate::has_test_prerequisites(
+            Self::Strace => testkit::has_test_prerequisites(
                 "tools",
                 crate::trace::reason_fault_injection_is_unavailable(),
             ),
             Self::Clocks => {
-                crate::has_test_prerequisites("tools", crate::clock::missing_prerequisite())
+                testkit::has_test_prerequisites("tools", crate::clock::missing_prerequisite())
             }
-            Self::Limits => {
-                crate::has_test_prerequisites("root", crate::limits::missing_cgroup_prerequisite())
-            }
-            Self::Namespaces => crate::has_test_prerequisites(
+            Self::Limits => testkit::has_test_prerequisites(
+                "root",
+                crate::limits::missing_cgroup_prerequisite(),
+            ),
+            Self::Namespaces => testkit::has_test_prerequisites(
                 "root",
                 crate::packets::missing_network_namespace_prerequisite(),
             ),

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
+use testkit::http::{Client, percent_encode};
 
 use super::{RESUME_TIMEOUT, fetch_node_metric_value, wait_for_load_progress};
 use crate::limits::process_memory_bytes;

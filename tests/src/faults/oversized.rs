@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::MAX_ENTRY_BYTES;
+use testkit::http::{Client, percent_encode};
 
 use super::{run_workload_until_condition, wait_for_load_progress};
 use crate::oracle::encode_remote_write_v1_request;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use benches::http::Client;
+use testkit::http::Client;
 
 use super::alerting::{alert_receivers, wait_for_notifying_node};
 use super::{

@@ -10,13 +10,13 @@ use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::node::{Node, binary_path};
 
 use super::client::Api;
 use super::config::{Config, merge_json};
 use super::size_limit::{RETENTION_INTERVAL_MS, list_files};
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use super::{FEATURES_FLAG, Production};
-use crate::node::{Node, binary_path};
 
 const REPOSITORY: &str = "backup";
 

@@ -2,9 +2,9 @@
 //! clients do.
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::Value;
+use testkit::http::{Client, percent_encode};
 
 use super::wait::retry_until_ok;
 use crate::cluster::Cluster;

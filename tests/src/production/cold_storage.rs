@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use benches::bucket::MockBucket;
 use serde_json::json;
+use testkit::bucket::MockBucket;
 
 use super::client::Api;
 use super::config::Config;

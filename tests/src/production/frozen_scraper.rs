@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
+use testkit::node::Node;
 
 use super::Production;
 use super::client::Api;
 use super::config::merge_json;
 use super::wait::{now_ms, retry_until_ok};
 use super::workloads::scrapes::scrape_job_for_stub_targets;
-use crate::node::Node;
 use crate::scrape_targets::Stubs;
 
 /// Enough for the frozen node to have targets in nearly every shard.

@@ -1,9 +1,9 @@
 //! The permanent loss of two nodes that share a shard, and `isobar cluster recover`.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::percent_encode;
 use model::time::format_rfc3339;
 use serde_json::Value;
+use testkit::http::percent_encode;
 
 use super::client::{Api, json_array_items};
 use super::placement::find_member;

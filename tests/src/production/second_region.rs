@@ -7,6 +7,7 @@ mod incidents;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::node::Node;
 
 use self::incidents::{ALERT, Incidents};
 use super::client::{Api, Request, json_array_items};
@@ -14,7 +15,6 @@ use super::config::merge_json;
 use super::region_link::{LinkState, RegionLink};
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use super::{NODES, Production};
-use crate::node::Node;
 use crate::receivers::Receivers;
 
 const EU: usize = 0;

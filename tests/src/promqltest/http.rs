@@ -4,8 +4,8 @@
 
 use std::collections::VecDeque;
 
-use benches::http::{Client, percent_encode};
 use promql::series::SeriesValue;
+use testkit::http::{Client, percent_encode};
 
 use super::query_result::{self, QueryResult};
 use super::run::{Outcome, Store, run_promql_script_on_store};

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::has_test_prerequisites;
-use tests::node::Node;
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
+use testkit::power::{self, Disk};
 use tests::peer::{debian_prometheus_server_path, start_prometheus};
-use tests::power::{self, Disk};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 use tests::scrape_targets::{METRIC, Stubs};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::receivers::{ReceiverBehavior, Receivers};
 use tests::three_nodes;
 

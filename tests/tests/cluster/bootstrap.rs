@@ -5,8 +5,8 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use testkit::node::Node;
 use tests::cluster;
-use tests::node::Node;
 
 /// Accepts connections on `listener` and relays each one to `target` after `delay`.
 fn relay_with_delay(listener: &TcpListener, target: &str, delay: Duration) -> Result<()> {

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
 use serde_json::Value;
-use tests::node::Node;
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
 use tests::wire::encode_read_request;

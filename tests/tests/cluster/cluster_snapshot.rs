@@ -6,15 +6,16 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::has_test_prerequisites;
+use testkit::http::percent_encode;
+use testkit::node::Node;
+use testkit::power::{Disk, missing_loop_mount_prerequisite};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy};
-use tests::node::Node;
 use tests::oracle::Writer;
-use tests::power::{Disk, missing_loop_mount_prerequisite};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
-use tests::{has_test_prerequisites, three_nodes};
+use tests::three_nodes;
 
 const SHARDS: &str = "--cluster.shards=4";
 const ADMIN: &str = "--web.enable-admin-api";

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::node::Node;
 use tests::cluster::{self, CLUSTER_TIMEOUT, run_cluster_command};
-use tests::node::Node;
 use tests::receivers::Receivers;
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 use tests::three_nodes;
@@ -327,7 +327,7 @@ fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_
     // rule file.
     let dir = root.path().join("a-config");
     let wrapper = ["env".to_owned(), format!("--chdir={}", dir.display())].into();
-    let launch = tests::node::LaunchOptions {
+    let launch = testkit::node::LaunchOptions {
         wrapper,
         ..Default::default()
     };

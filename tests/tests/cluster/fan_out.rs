@@ -3,10 +3,10 @@
 //! that names the missing shards (invariants I5, I9 and I10).
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use serde_json::Value;
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::cluster::CLUSTER_TIMEOUT;
-use tests::node::Node;
 use tests::oracle::Writer;
 use tests::three_nodes;
 

@@ -11,14 +11,14 @@ mod support;
 
 use anyhow::{Result, ensure};
 use support::*;
+use testkit::node::Node;
+use testkit::power::{self, Disk};
 use tests::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
-use tests::node::Node;
-use tests::power::{self, Disk};
 use tests::three_nodes;
 
 #[test]
 fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() -> Result<()> {
-    if !tests::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
+    if !testkit::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
 

@@ -6,10 +6,10 @@
 //! `ISOBAR_NODES_COPIES=3` replicates all series to every node.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::fake::MemorySource;
 use serde_json::Value;
-use tests::node::Node;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Version, encode_remote_write_v2, memory_source_to_remote_write_series, send_write_request,

@@ -16,11 +16,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::has_test_prerequisites;
-use tests::node::{Node, free_loopback_address};
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
+use testkit::node::{Node, free_loopback_address};
 use tests::peer::{
     ChildGuard, debian_package_binary, debian_prometheus_server_path, start_prometheus,
 };

@@ -6,9 +6,9 @@ mod security;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use testkit::node::{LaunchOptions, Node, free_loopback_address};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command};
 use tests::faults::stale_directory::copy_dir;
-use tests::node::{LaunchOptions, Node, free_loopback_address};
 use tests::oracle::Writer;
 
 /// The location of a node: a data directory and a peer address that successive processes reuse.
@@ -240,7 +240,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     nodes.remove(0).kill()?;
     let recover = |extra_flags: &[&str]| {
         let data = format!("--storage.tsdb.path={}", sites[1].data.display());
-        let output = std::process::Command::new(tests::node::binary_path())
+        let output = std::process::Command::new(testkit::node::binary_path())
             .args(["cluster", "recover", &data])
             .args(extra_flags)
             .output()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::receivers::Receivers;
 use tests::three_nodes;
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::node::Node;
 use tests::cluster::{fetch_status, run_cluster_command};
 use tests::mock_kubernetes::MockKubernetes;
-use tests::node::Node;
 use tests::scrape_targets::{METRIC, PID_HEADER_CONFIG, Stubs};
 use tests::three_nodes;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
+use testkit::node::{Node, binary_path};
 use tests::mock_kubernetes::MockKubernetes;
-use tests::node::{Node, binary_path};
 use tests::receivers::Receivers;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 

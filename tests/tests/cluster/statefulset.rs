@@ -6,9 +6,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use testkit::node::{Node, binary_path};
 use tests::cluster::{self, CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
 use tests::mock_kubernetes::MockKubernetes;
-use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
 
 const STATEFULSETS_PATH: &str = "apps/v1/statefulsets";

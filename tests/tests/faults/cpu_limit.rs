@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::has_test_prerequisites;
+use testkit::has_test_prerequisites;
+use testkit::node::Node;
 use tests::limits::{Cgroup, missing_cgroup_prerequisite};
-use tests::node::Node;
 
 /// How long to wait for queries to be throttled. It excludes the time of the queries themselves,
 /// which take up to a second each under the CPU limit.

@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::ShardId;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
 use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
-use tests::has_test_prerequisites;
 use tests::oracle::Writer;
 use tests::peer::{ChildGuard, debian_prometheus_server_path};
 use tests::proxy::LinkCondition;
@@ -340,7 +340,7 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
     };
     let dir = tempfile::tempdir()?;
     let mut cluster = Cluster::start(Options::new(13))?;
-    let prometheus_address = tests::node::free_loopback_address()?;
+    let prometheus_address = testkit::node::free_loopback_address()?;
     let config = dir.path().join("peer.yml");
     std::fs::write(
         &config,

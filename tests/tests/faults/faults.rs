@@ -373,7 +373,7 @@ fn env_var_as_number(name: &str) -> Option<u64> {
 #[test]
 fn soak() -> Result<()> {
     let Some(minutes) = env_var_as_number("ISOBAR_SOAK_MINUTES") else {
-        tests::has_test_prerequisites(
+        testkit::has_test_prerequisites(
             "soak",
             Some("ISOBAR_SOAK_MINUTES is not set; `make soak` runs it".to_owned()),
         );

@@ -5,13 +5,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::HttpResponse;
 use model::seam::{Clock as _, SystemClock};
+use testkit::has_test_prerequisites;
+use testkit::http::HttpResponse;
+use testkit::node::Node;
+use testkit::power::{Disk, missing_loop_mount_prerequisite};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, shard_leaders};
-use tests::node::Node;
-use tests::power::{Disk, missing_loop_mount_prerequisite};
 use tests::remote_write::{Series, encode_remote_write_v2};
-use tests::{has_test_prerequisites, three_nodes};
+use tests::three_nodes;
 
 /// The number of series per request. Each has `LABEL_BYTES` bytes of labels, so that the WALs grow
 /// fast.
@@ -79,7 +80,7 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
         node.wait_until_ready()?;
     }
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
-    let initial_bytes = benches::process::disk_usage_bytes(&disks[0].mount_point())?;
+    let initial_bytes = testkit::disk_usage_bytes(&disks[0].mount_point())?;
     ensure!(
         initial_bytes < 56 << 20,
         "a new data directory takes {initial_bytes} bytes of a small disk"

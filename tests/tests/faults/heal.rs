@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::node::Node;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
-use tests::node::Node;
 use tests::oracle::Writer;
 use tests::three_nodes;
 

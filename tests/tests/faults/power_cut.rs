@@ -17,8 +17,8 @@ use prometheus_client::registry::Registry;
 use storage::log::{
     DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, SeededBug, Vote, Wal,
 };
-use tests::has_test_prerequisites;
-use tests::power::{self, Disk};
+use testkit::has_test_prerequisites;
+use testkit::power::{self, Disk};
 
 /// The environment variable with the directory that the child process writes to. Unset in a normal
 /// test run.

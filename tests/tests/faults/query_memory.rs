@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
-use tests::has_test_prerequisites;
+use testkit::has_test_prerequisites;
+use testkit::node::Node;
 use tests::limits::{Cgroup, missing_cgroup_prerequisite};
-use tests::node::Node;
 use tests::remote_write::{Series, encode_remote_write_v1};
 
 /// The timeout of every wait, which only serves to detect a hang. Queries run at a low priority and

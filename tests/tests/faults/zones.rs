@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tempfile::TempDir;
+use testkit::node::{LaunchOptions, Node, free_loopback_address};
 use tests::cluster::{self, CLUSTER_TIMEOUT, fetch_status, is_healthy_status, run_cluster_command};
-use tests::node::{LaunchOptions, Node, free_loopback_address};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const DAY_MS: i64 = 86_400_000;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tests::node::Node;
+use testkit::node::Node;
 
 const WEB_CONFIG: &str = "
 isobar:
@@ -160,9 +160,9 @@ fn changes_are_attributed_to_their_user() -> Result<()> {
 fn every_successful_change_is_logged_at_any_level() -> Result<()> {
     const CHANGES: usize = 300;
     let dir = tempfile::tempdir()?;
-    let address = tests::node::free_loopback_address()?;
-    let options = tests::node::LaunchOptions {
-        listen: Some((address.clone(), tests::node::free_loopback_address()?)),
+    let address = testkit::node::free_loopback_address()?;
+    let options = testkit::node::LaunchOptions {
+        listen: Some((address.clone(), testkit::node::free_loopback_address()?)),
         ..Default::default()
     };
     let flags = ["--log.level=error", "--web.enable-admin-api"];

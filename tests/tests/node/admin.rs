@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::node::Node;
+use testkit::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 /// Returns the total size of the database's SST files in bytes.

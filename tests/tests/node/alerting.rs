@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::peer;
 use tests::receivers::{Receivers, rule_file_with_threshold_alert};
 use tests::three_nodes;
@@ -423,7 +423,7 @@ fn run_and_verify_amtool_commands(run: impl Fn(&[&str]) -> Result<String>) -> Re
 #[test]
 fn amtool_works_unchanged() -> Result<()> {
     let binary_lookup = peer::debian_package_binary("prometheus-alertmanager", "amtool");
-    if !tests::has_test_prerequisites("peers", binary_lookup.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", binary_lookup.clone().err()) {
         return Ok(());
     }
 
@@ -465,7 +465,7 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     let address = node.address.clone();
     let isobar = |args: &[&str]| {
         let args = if args[0] == "alert" { &args[1..] } else { args };
-        let mut command = Command::new(tests::node::binary_path());
+        let mut command = Command::new(testkit::node::binary_path());
         command.arg("alert");
         run_alert_cli(command, &address, args)
     };
@@ -589,7 +589,7 @@ fn self_monitoring_alerts_have_runbooks_and_use_documented_metrics() -> Result<(
     }
     ensure!(alerts > 10);
 
-    let output = Command::new(tests::node::binary_path())
+    let output = Command::new(testkit::node::binary_path())
         .args(["test", "rules", "deploy/rules/isobar_test.yml"])
         .current_dir(&root)
         .output()?;
@@ -912,7 +912,7 @@ fn normalized_notifications(receivers: &Receivers) -> Vec<String> {
 fn notifications_match_debians_alertmanager() -> Result<()> {
     let binary_lookup =
         peer::debian_package_binary("prometheus-alertmanager", "prometheus-alertmanager");
-    if !tests::has_test_prerequisites("peers", binary_lookup.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", binary_lookup.clone().err()) {
         return Ok(());
     }
 
@@ -931,7 +931,7 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
         &config,
         complex_routing_config(&alertmanager_received.address),
     )?;
-    let address = tests::node::free_loopback_address()?;
+    let address = testkit::node::free_loopback_address()?;
     // Debian's Alertmanager loads its templates from /usr/share, so mount the unpacked package's
     // directory there.
     let share = Path::new(&binary)
@@ -960,7 +960,7 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
 
     let post_to_both = |path: &str, body: &Value| -> Result<()> {
         for address in [&node.address, &address] {
-            let mut client = benches::http::Client::new(address);
+            let mut client = testkit::http::Client::new(address);
             let headers = [("content-type", "application/json")];
             let (status, response) = client.fetch_status_and_body(
                 "POST",
@@ -979,7 +979,7 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
 
     poll_until_some_or_timeout("Debian's Alertmanager is ready", || {
         let ready =
-            benches::http::Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[]);
+            testkit::http::Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[]);
         Ok(ready.ok().filter(|(status, _)| *status == 200))
     })?;
     let silence = json!({

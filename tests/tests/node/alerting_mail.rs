@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::receivers::rule_file_with_threshold_alert;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

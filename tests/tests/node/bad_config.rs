@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use tests::node::{Node, binary_path};
+use testkit::node::{Node, binary_path};
 
 /// The maximum growth of peak memory while one invalid file is loaded. Such files come from the
 /// operator.

@@ -8,11 +8,11 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use model::Histogram;
 use model::histogram::Span;
 use model::seam::{Clock as _, SystemClock};
-use tests::node::Node;
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::remote_write::{ProtoWriter, Series, encode_remote_write_v2};
 use tests::wire::{WriteRequest, compress_snappy, encode_read_request};
 

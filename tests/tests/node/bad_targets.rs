@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::remote_write::ProtoWriter;
 
 /// The maximum growth of peak memory for all targets together: the body size limit times their

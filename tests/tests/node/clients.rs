@@ -7,11 +7,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::has_test_prerequisites;
-use tests::node::{LaunchOptions, Node};
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
+use testkit::node::{LaunchOptions, Node};
 use tests::peer::{ChildGuard, debian_prometheus_binary, debian_prometheus_server_path};
 use tests::wire::WriteRequest;
 
@@ -394,7 +394,7 @@ fn grafana_requests_and_the_client_golang_fallback_succeed() -> Result<()> {
 fn start_prometheus(binary: &str, dir: &Path, config: &str) -> Result<(ChildGuard, String)> {
     let file = dir.join("peer.yml");
     std::fs::write(&file, config)?;
-    let address = tests::node::free_loopback_address()?;
+    let address = testkit::node::free_loopback_address()?;
     let child = Command::new(binary)
         .arg(format!("--config.file={}", file.display()))
         .arg(format!(

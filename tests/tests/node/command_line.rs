@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::node::{Node, binary_path};
+use testkit::node::{Node, binary_path};
 
 /// Runs `isobar` with `args` and returns the exit code, standard output and standard error.
 fn run_isobar(args: &[&str]) -> Result<(Option<i32>, String, String)> {

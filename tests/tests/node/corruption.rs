@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::node::{Node, binary_path};
 use tests::cluster::run_cluster_command;
-use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::has_test_prerequisites;
-use tests::node::{Node, binary_path};
+use testkit::has_test_prerequisites;
+use testkit::node::{Node, binary_path};
+use testkit::power::{self, Disk};
 use tests::oracle::Writer;
-use tests::power::{self, Disk};
 use tests::trace::{self, SyscallInjector};
 
 const NO_CONFIG: &[&str] = &["--config.file=/dev/null"];

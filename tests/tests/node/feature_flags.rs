@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 use tests::cluster::CLUSTER_TIMEOUT;
-use tests::has_test_prerequisites;
-use tests::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 

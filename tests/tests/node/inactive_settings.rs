@@ -1,7 +1,7 @@
 //! Flags and keys that are accepted without effect are logged and listed.
 
 use anyhow::{Result, ensure};
-use tests::node::Node;
+use testkit::node::Node;
 
 #[test]
 fn flags_features_and_keys_without_effect_are_logged_and_listed() -> Result<()> {

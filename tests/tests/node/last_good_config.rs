@@ -2,8 +2,8 @@
 //! files has become invalid.
 
 use anyhow::{Result, ensure};
+use testkit::node::Node;
 use tests::cluster::{CLUSTER_TIMEOUT, run_cluster_command};
-use tests::node::Node;
 
 const FILES: [(&str, &str); 5] = [
     (

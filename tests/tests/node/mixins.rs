@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use regex::Regex;
+use testkit::node::Node;
 use tests::cluster::CLUSTER_TIMEOUT;
-use tests::node::Node;
 use tests::sink::start_mock_server;
 
 /// The selectors of the mixins that a node must have series for, one per line.

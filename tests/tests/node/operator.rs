@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use testkit::node::Node;
 use tests::mock_kubernetes::MockKubernetes;
-use tests::node::Node;
 use tests::scrape_targets::Stubs;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -6,10 +6,11 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
+use testkit::has_test_prerequisites;
+use testkit::node::Node;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, shard_leaders};
-use tests::node::Node;
 use tests::peer::script_path;
-use tests::{has_test_prerequisites, three_nodes};
+use tests::three_nodes;
 
 /// Returns the path of a Python interpreter with the OpenTelemetry SDK, or the reason that none is
 /// available.
@@ -215,7 +216,7 @@ fn equal_otlp_deltas_from_twenty_workers_all_add_to_a_counter_that_starts_at_zer
 
     // The workers' deltas for one interval fall into the same millisecond. They differ only in
     // nanoseconds, or only in a resource attribute.
-    let export = |worker: i64, mut client: benches::http::Client| -> Result<()> {
+    let export = |worker: i64, mut client: testkit::http::Client| -> Result<()> {
         let resource =
             json!({"attributes": [{"key": "process.pid", "value": {"intValue": worker / 2}}]});
         for round in [0, 2, 1, 2, 3, 4, 0] {

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use tests::node::{Node, binary_path, free_loopback_address};
+use testkit::node::{Node, binary_path, free_loopback_address};
 
 fn fetch_status_line(address: &str, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use tests::node::{Node, free_loopback_address};
+use testkit::node::{Node, free_loopback_address};
 
 /// Returns the mode, size and ctime of `path` and everything below it.
 fn collect_file_metadata_recursively(

@@ -4,9 +4,9 @@
 //! are in `tests/scripts/limits.test`.
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use serde_json::Value;
-use tests::node::Node;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const FLAGS: &[&str] = &[

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use tests::node::Node;
+use testkit::node::Node;
 use tests::promqltest::{self, Mode, Outcome, RemoteRunner};
 
 /// The modes in which each script runs: local evaluation over all series, and distributed
@@ -75,7 +75,7 @@ fn run_promql_test_scripts(
     }
 
     for reason in reasons.keys() {
-        tests::has_test_prerequisites("evals", Some(reason.clone()));
+        testkit::has_test_prerequisites("evals", Some(reason.clone()));
     }
     let failed = total.failures.len();
     let skipped = total.skipped;
@@ -112,7 +112,7 @@ fn upstream_promql_test_scripts_dir() -> Option<PathBuf> {
     let dir = std::env::var_os("ISOBAR_PROMQLTEST_DIR");
     if dir.is_none() {
         let reason = "ISOBAR_PROMQLTEST_DIR is not set; see CONTRIBUTING.md";
-        tests::has_test_prerequisites("upstream", Some(reason.to_owned()));
+        testkit::has_test_prerequisites("upstream", Some(reason.to_owned()));
     }
     dir.map(PathBuf::from)
 }

@@ -3,11 +3,11 @@
 //! headers, and the parts of a request that are stored.
 
 use anyhow::{Result, ensure};
-use benches::http::Client;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
-use tests::node::Node;
+use testkit::http::Client;
+use testkit::node::Node;
 use tests::remote_write::{
     ProtoWriter, Series, Version, encode_remote_write_v1, encode_remote_write_v2,
     send_write_request,

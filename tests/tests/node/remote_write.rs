@@ -9,13 +9,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::Client;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
 use serde_json::json;
+use testkit::has_test_prerequisites;
+use testkit::http::Client;
+use testkit::node::Node;
 use tests::cluster::{Cluster, Options};
-use tests::has_test_prerequisites;
-use tests::node::Node;
 use tests::peer::{ChildGuard, debian_prometheus_server_path};
 use tests::remote_write::{
     ProtoWriter, Series, Version, WriteResponse, encode_remote_write_v1, encode_remote_write_v2,

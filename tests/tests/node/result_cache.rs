@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use model::seam::{Clock as _, SeriesData, SystemClock};
 use model::{TimeRange, stale_nan};
 use serde_json::{Value, json};
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::cluster::{self, CLUSTER_TIMEOUT};
-use tests::node::Node;
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::node::{LaunchOptions, Node};
 use tests::clock::{self, Clocks};
 use tests::cluster::{fetch_status, run_cluster_command};
-use tests::node::{LaunchOptions, Node};
 use tests::remote_write::{
     Series, Version, WriteResponse, encode_remote_write_v2, send_write_request,
 };
@@ -83,7 +83,7 @@ fn start_ready_node(data: &Path, flags: &[&str], options: &LaunchOptions) -> Res
 
 #[test]
 fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
-    if !tests::has_test_prerequisites("tools", clock::missing_prerequisite()) {
+    if !testkit::has_test_prerequisites("tools", clock::missing_prerequisite()) {
         return Ok(());
     }
 

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use tests::node::binary_path;
+use testkit::node::binary_path;
 use tests::receivers::rule_file_with_threshold_alert;
 
 #[test]

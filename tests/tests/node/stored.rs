@@ -9,8 +9,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use testkit::node::{Node, binary_path};
 use tests::cluster::{CLUSTER_TIMEOUT, poll_healthy, spawn_cluster_node};
-use tests::node::{Node, binary_path};
 
 const FLAGS: &[&str] = &[
     "--config.file=/dev/null",

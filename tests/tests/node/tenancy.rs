@@ -5,9 +5,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use api::{Endpoint, ParameterLocation, ResponseMedia, all_http_endpoints};
-use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
-use tests::node::Node;
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::wire::{WriteRequest, encode_read_request};
 
 /// A marker that appears in the names and values of the tenant `red`, and nowhere else.

@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
-use tests::node::{Node, binary_path};
+use testkit::node::{Node, binary_path};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

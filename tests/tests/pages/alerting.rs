@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tests::node::{Node, binary_path};
+use testkit::node::{Node, binary_path};
 use tests::peer::{ChildGuard, script_path};
 
 use super::browser::{self, Browser};
@@ -261,7 +261,7 @@ fn check_notification_links(browser: &mut Browser, node: &Node) -> Result<()> {
 
 #[test]
 fn alerting_pages_work() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

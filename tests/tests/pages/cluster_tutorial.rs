@@ -1,7 +1,7 @@
 //! Runs the commands of the cluster tutorial, and checks what its text says about their output.
 
 use anyhow::Result;
-use tests::node::free_loopback_address;
+use testkit::node::free_loopback_address;
 
 use super::terminal::Terminal;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::remote_write::{Version, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
 
@@ -179,7 +179,7 @@ fn check_help_links_point_to_manual(browser: &mut Browser, node: &Node) -> Resul
 
 #[test]
 fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

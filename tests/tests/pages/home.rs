@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use tests::node::{Node, free_loopback_address};
+use testkit::node::{Node, free_loopback_address};
 use tests::remote_write::Series;
 
 use super::browser::{self, Browser};
@@ -51,7 +51,7 @@ fn wait_for_sample(node: &mut Node, query: &str) -> Result<()> {
 
 #[test]
 fn the_verdict_follows_a_node_from_empty_to_failing() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -130,7 +130,7 @@ fn the_verdict_follows_a_node_from_empty_to_failing() -> Result<()> {
 
 #[test]
 fn a_reader_of_one_tenant_sees_only_its_state() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -168,7 +168,7 @@ fn a_reader_of_one_tenant_sees_only_its_state() -> Result<()> {
 
 #[test]
 fn a_frontend_shows_the_state_of_its_regions() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

@@ -25,7 +25,7 @@ use model::histogram::Span;
 use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
 
@@ -142,7 +142,7 @@ fn build_web_ui_test_series(end: i64) -> Vec<Series> {
 
 #[test]
 fn every_web_ui_page_shows_its_content() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -736,7 +736,7 @@ fn check_pages_in_small_window(browser: &mut Browser, base_url: &str) -> Result<
 
 #[test]
 fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 use super::browser::{self, Browser};
@@ -77,7 +77,7 @@ fn history_with_one_incident() -> Vec<Series> {
 
 #[test]
 fn every_template_finds_the_incident_and_an_alert_is_stored() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use tests::node::Node;
+use testkit::node::Node;
 
 use super::browser::{self, Browser};
 use super::{js_for_element_with_text, open_and_check_page, write_config_file_and_build_flag};
 
 #[test]
 fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::three_nodes;
 
 use super::browser::{self, Browser};
@@ -144,7 +144,7 @@ fn saved_dashboards_are_replicated_private_and_limited() -> Result<()> {
 
 #[test]
 fn dashboards_are_saved_from_the_query_page_and_from_a_file() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

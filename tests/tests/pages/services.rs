@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::histogram::Span;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
-use tests::node::Node;
+use testkit::node::Node;
 use tests::peer::{ChildGuard, script_path};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
@@ -280,7 +280,7 @@ fn check_metrics_browser(browser: &mut Browser, node: &Node, range: &str) -> Res
 
 #[test]
 fn every_job_is_listed_with_its_state_and_opens_to_its_details() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -307,7 +307,7 @@ fn every_job_is_listed_with_its_state_and_opens_to_its_details() -> Result<()> {
 
 #[test]
 fn hundreds_of_jobs_take_no_more_queries_than_a_few() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -367,7 +367,7 @@ fn start_python_service(
 
 #[test]
 fn the_default_metrics_of_python_libraries_are_recognised() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("python_services");
@@ -376,7 +376,7 @@ fn the_default_metrics_of_python_libraries_are_recognised() -> Result<()> {
         .arg("services")
         .output()?;
     let reason = String::from_utf8_lossy(&installed.stderr).into_owned();
-    if !tests::has_test_prerequisites("peers", (!installed.status.success()).then_some(reason)) {
+    if !testkit::has_test_prerequisites("peers", (!installed.status.success()).then_some(reason)) {
         return Ok(());
     }
     let python = String::from_utf8(installed.stdout)?;

@@ -10,7 +10,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use tests::node::binary_path;
+use testkit::node::binary_path;
 
 /// The versions that the tutorial's `pip install` may choose.
 const CONSTRAINTS: &str = concat!(

@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::node::Node;
 
 use super::browser::{self, Browser};
 
@@ -122,7 +122,7 @@ fn dashboard_transformation_test_cases() -> Vec<(Value, &'static str, Value, Val
 
 #[test]
 fn dashboard_transformations_return_the_expected_fields() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::node::free_loopback_address;
+use testkit::node::free_loopback_address;
 
 use super::browser::{self, Browser};
 use super::terminal::{TIMEOUT, Terminal};
@@ -66,7 +66,7 @@ fn shows(text: &str) -> String {
 
 #[test]
 fn the_tutorial_leads_from_an_empty_directory_to_a_page() -> Result<()> {
-    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

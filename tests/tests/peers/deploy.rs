@@ -11,12 +11,12 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::SystemClock;
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
+use testkit::has_test_prerequisites;
+use testkit::node::{LaunchOptions, Node, binary_path};
 use tests::cluster::{
     CLUSTER_TIMEOUT, fetch_status, is_healthy_status, poll_healthy, run_cluster_command,
 };
-use tests::has_test_prerequisites;
 use tests::history::WriterSpec;
-use tests::node::{LaunchOptions, Node, binary_path};
 use tests::oracle::{Reader, Writer};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use model::{Histogram, Labels, stale_nan};
-use tests::node::{Node, binary_path};
+use testkit::node::{Node, binary_path};
 use tests::peer::prometheus3_binary;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
@@ -93,7 +93,7 @@ fn round_trip_through_promtool(
 #[test]
 fn dump_round_trips_through_promtool_and_reports_omitted_samples() -> Result<()> {
     let promtool = prometheus3_binary("promtool");
-    if !tests::has_test_prerequisites("peers", promtool.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", promtool.clone().err()) {
         return Ok(());
     }
 

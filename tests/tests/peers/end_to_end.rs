@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use tests::has_test_prerequisites;
-use tests::node::{Node, binary_path};
+use testkit::has_test_prerequisites;
+use testkit::node::{Node, binary_path};
 use tests::peer::{ChildGuard, debian_prometheus_server_path, script_path};
 
 /// Starts the example services on free ports. Returns the process, and the job and address of each
@@ -171,7 +171,7 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
         ),
     )?;
 
-    let prometheus_address = tests::node::free_loopback_address()?;
+    let prometheus_address = testkit::node::free_loopback_address()?;
     let peer = Command::new(&prometheus)
         .arg(format!("--config.file={}", config.display()))
         .arg(format!(
@@ -218,8 +218,8 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
         .context("a count")?;
     // Prometheus may miss scrapes on a busy machine, so its own count is the reference. In this
     // Prometheus version, a range selector includes its start, so it may count one more sample.
-    let count = benches::http::percent_encode("min(count_over_time(up[14s]))");
-    let body = benches::http::Client::new(&prometheus_address)
+    let count = testkit::http::percent_encode("min(count_over_time(up[14s]))");
+    let body = testkit::http::Client::new(&prometheus_address)
         .get(&format!("/api/v1/query?query={count}&time={later}"))?;
     let response: serde_json::Value = serde_json::from_slice(&body)?;
     let sent: f64 = response["data"]["result"][0]["value"][1]

@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 use tests::cluster::{Cluster, Options};
-use tests::node::Node;
 use tests::peer::{ChildGuard, prometheus3_binary};
 use tests::remote_write::{
     Series, Version, encode_remote_write_v1, encode_remote_write_v2, send_write_request,
@@ -250,7 +250,7 @@ fn wait_until_both_replicas_write(cluster: &Cluster) -> Result<Vec<Value>> {
 #[test]
 fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    if !tests::has_test_prerequisites("peers", binary.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", binary.clone().err()) {
         return Ok(());
     }
 

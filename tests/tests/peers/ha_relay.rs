@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::Client;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
-use tests::node::Node;
+use testkit::http::Client;
+use testkit::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 
@@ -124,7 +124,7 @@ fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()>
 #[test]
 fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    if !tests::has_test_prerequisites("peers", binary.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", binary.clone().err()) {
         return Ok(());
     }
     let binary = binary.map_err(anyhow::Error::msg)?;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::has_test_prerequisites;
-use tests::node::{LaunchOptions, Node, binary_path};
+use testkit::has_test_prerequisites;
+use testkit::node::{LaunchOptions, Node, binary_path};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
 

@@ -11,11 +11,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
-use tests::node::{Node, binary_path, free_loopback_address};
+use testkit::http::{Client, percent_encode};
+use testkit::node::{Node, binary_path, free_loopback_address};
 use tests::peer::{ChildGuard, debian_package_binary, prometheus3_binary, script_path};
 use tests::sink::start_mock_server;
 
@@ -191,7 +191,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         alertmanager("amtool"),
     ];
     let binaries: Result<Vec<_>, _> = binaries.into_iter().collect();
-    if !tests::has_test_prerequisites("peers", binaries.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", binaries.clone().err()) {
         return Ok(());
     }
 

@@ -10,10 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::{Client, percent_encode};
 use model::Labels;
 use serde_json::Value;
-use tests::node::Node;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
@@ -319,7 +319,7 @@ fn first_difference_between_query_responses(
 #[allow(clippy::print_stdout, reason = "a conformance run prints its counts")]
 fn random_queries_agree_with_prometheus_3() -> Result<()> {
     let found = env_var("ISOBAR_PROMETHEUS").map_or_else(|| prometheus3_binary("prometheus"), Ok);
-    if !tests::has_test_prerequisites("peers", found.as_ref().err().cloned()) {
+    if !testkit::has_test_prerequisites("peers", found.as_ref().err().cloned()) {
         return Ok(());
     }
     let binary = found.map_err(anyhow::Error::msg)?;

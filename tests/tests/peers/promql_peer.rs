@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::has_test_prerequisites;
-use tests::node::Node;
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 use tests::oracle::{SeriesToSend, encode_remote_write_v1_request};
 use tests::peer::start_prometheus;
 

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use benches::http::Client;
 use model::Histogram;
 use model::histogram::Span;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::{Node, binary_path};
+use testkit::http::Client;
+use testkit::node::{Node, binary_path};
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
@@ -134,7 +134,7 @@ fn test_grafana_dashboard_json() -> Value {
 #[test]
 fn query_compare_treats_ha_replicas_as_equal_and_reports_real_differences() -> Result<()> {
     let prometheus = prometheus3_binary("prometheus");
-    if !tests::has_test_prerequisites("peers", prometheus.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", prometheus.clone().err()) {
         return Ok(());
     }
 

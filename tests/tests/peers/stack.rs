@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use serde_json::Value;
+use testkit::has_test_prerequisites;
+use testkit::http::percent_encode;
+use testkit::node::{LaunchOptions, Node, binary_path};
 use tests::cluster::CLUSTER_TIMEOUT;
-use tests::has_test_prerequisites;
-use tests::node::{LaunchOptions, Node, binary_path};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
 use tests::receivers::Receivers;

@@ -22,12 +22,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use benches::generate::{Generator, Request, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
 use benches::send::send_write_requests;
 use benches::targets::MockTargets;
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 /// The number of initial scrapes that are kept out of the main measurement, because they include
 /// the cost of creating the series.

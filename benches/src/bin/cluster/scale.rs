@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::generate::{Generator, Request, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::process::Server;
 use benches::send::{send_write_requests, send_write_requests_paced};
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 use crate::{Testbed, format_cell, remove_dir, sleep, sum_metric_across_nodes, total_cpu_seconds};
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::generate::{Generator, HistoryGenerator, SERIES_PER_TARGET, WorkloadShape};
-use benches::http::{Client, percent_encode};
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::http::{Client, percent_encode};
 
 use crate::{
     Testbed, remove_dir, sleep, sum_metric_across_nodes, total_cpu_seconds, wait_until_all_idle,

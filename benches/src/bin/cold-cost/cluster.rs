@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::bucket::MockBucket;
-use benches::http::Client;
 use benches::process::{Server, evict_from_page_cache};
 use serde_json::{Value, json};
+use testkit::bucket::MockBucket;
+use testkit::http::Client;
 
 const NODES: usize = 3;
 const SHARDS: usize = 8;

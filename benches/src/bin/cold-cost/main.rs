@@ -14,8 +14,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use benches::generate::{HistoryGenerator, WorkloadShape};
 use benches::options::Options;
-use benches::process::disk_usage_bytes;
 use benches::send::send_write_requests;
+use testkit::disk_usage_bytes;
 
 use cluster::Cluster;
 use queries::{Queries, Response, send_query};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use benches::bucket::BucketRequest;
-use benches::http::{Client, percent_encode};
 use serde_json::Value;
+use testkit::bucket::BucketRequest;
+use testkit::http::{Client, percent_encode};
 
 use crate::DAY_S;
 use crate::cluster::Cluster;

@@ -15,10 +15,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::Request;
 use http_client::HttpConfig;
-use http_client::test_server::{self, http_200_response};
 use model::TenantId;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use testkit::mock_http::{self, http_200_response};
 
 use crate::support::{Server, TestResponse, build_test_server_with_settings};
 
@@ -277,7 +277,7 @@ async fn discovered_keys_rotate_and_outlast_an_outage_and_a_reload() {
     let [first, second, third] = ["1", "2", "3"].map(SigningKey::generate);
     let published = Arc::new(Mutex::new(first.public_jwk()));
     let key = Arc::clone(&published);
-    let mock = test_server::Server::start(move |request| {
+    let mock = mock_http::MockServer::start(move |request| {
         let issuer = format!("http://{}/realm", request.header("host"));
         let document = match request.uri.as_str() {
             "/realm/.well-known/openid-configuration" => {

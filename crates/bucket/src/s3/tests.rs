@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http_client::Secret;
-use http_client::test_server::{Server, TestResponse, prometheus_text_format_response};
+use testkit::mock_http::{MockServer, TestResponse, prometheus_text_format_response};
 
 use super::*;
 use crate::destination::{Destination, Encryption};
@@ -17,7 +17,7 @@ fn s3_config_with_access_keys() -> S3Config {
 }
 
 fn open_s3_store_on_mock_server(
-    server: &Server,
+    server: &MockServer,
     settings: S3Config,
     variables: &[(&str, &str)],
 ) -> S3Store {
@@ -50,7 +50,7 @@ fn s3_error_response(status: u16, fields: &str) -> TestResponse {
 
 #[tokio::test]
 async fn s3_uploads_have_the_configured_headers() {
-    let server = Server::start(|_| prometheus_text_format_response("")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("")).await;
     let settings = S3Config {
         session_token: Some(Secret::new("t")),
         put_user_metadata: [
@@ -84,8 +84,8 @@ async fn s3_uploads_have_the_configured_headers() {
 
 #[tokio::test]
 async fn s3_credentials_come_from_the_aws_profile_and_the_endpoint_from_the_config_file() {
-    let server = Server::start(|_| prometheus_text_format_response("")).await;
-    let other = Server::start(|_| prometheus_text_format_response("")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("")).await;
+    let other = MockServer::start(|_| prometheus_text_format_response("")).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(
         &file,
@@ -119,7 +119,7 @@ async fn s3_credentials_come_from_the_aws_profile_and_the_endpoint_from_the_conf
 #[tokio::test]
 async fn s3_bucket_region_is_discovered_only_once() {
     for (hint, requests) in [("<Region>eu-west-2</Region>", 3), ("", 4)] {
-        let server = Server::start(move |request| match request.header("authorization") {
+        let server = MockServer::start(move |request| match request.header("authorization") {
             _ if request.uri.contains("?location") => prometheus_text_format_response(
                 "<LocationConstraint>eu-west-2</LocationConstraint>",
             ),
@@ -137,7 +137,7 @@ async fn s3_bucket_region_is_discovered_only_once() {
 
 #[tokio::test]
 async fn truncated_s3_listing_is_continued_or_fails() {
-    let server = Server::start(|request| {
+    let server = MockServer::start(|request| {
         let is_last = request.uri.contains("marker=d%2F1") && request.uri.contains("prefix=d");
         prometheus_text_format_response(format!(
             "<R><IsTruncated>{}</IsTruncated><Contents><Key>d/{}</Key><Size>1</Size>\
@@ -181,7 +181,7 @@ async fn truncated_s3_listing_is_continued_or_fails() {
 async fn s3_request_retries_are_limited_by_max_retries() {
     for (max_retries, succeeds) in [(1, false), (2, true)] {
         let requests = AtomicUsize::new(0);
-        let server = Server::start(move |_| match requests.fetch_add(1, Ordering::SeqCst) {
+        let server = MockServer::start(move |_| match requests.fetch_add(1, Ordering::SeqCst) {
             0 | 1 => s3_error_response(503, "<Code>SlowDown</Code>"),
             _ => s3_error_response(404, "<Code>NoSuchKey</Code>"),
         })
@@ -309,7 +309,7 @@ async fn legacy_s3_encryption_environment_variables_are_honored() {
         ),
     ];
 
-    let server = Server::start(|_| prometheus_text_format_response("")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("")).await;
     for (settings, variables, expected) in cases {
         let keys = [
             ("AWS_ACCESS_KEY_ID", "key"),

@@ -84,7 +84,7 @@ impl Lightsail {
 #[cfg(test)]
 mod tests {
     use http_client::Secret;
-    use http_client::test_server::{Server, http_200_response};
+    use testkit::mock_http::{MockServer, http_200_response};
 
     use super::*;
     use crate::refresh::Kind;
@@ -92,7 +92,7 @@ mod tests {
 
     #[tokio::test]
     async fn lightsail_instances_are_discovered_across_response_pages() {
-        let server = Server::start(|request| {
+        let server = MockServer::start(|request| {
             assert_eq!(request.header("x-amz-target"), "Lightsail_20161128.GetInstances");
             let first = r#"{"instances": [{"name": "a", "privateIpAddress": "10.0.0.1", "publicIpAddress": "192.0.2.1",
                 "location": {"availabilityZone": "eu-1a"}, "blueprintId": "b", "bundleId": "c", "supportCode": "d",

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use http_client::test_server::{Server, http_200_response};
 use parking_lot::Mutex;
+use testkit::mock_http::{MockServer, http_200_response};
 
 use super::*;
 use crate::refresh::Kind;
@@ -25,12 +25,12 @@ fn azure_virtual_machine_json(name: &str, interface: &str) -> String {
 
 /// Starts a mock of the Azure APIs. With `is_throttled`, the first request for a network interface
 /// gets a 429.
-async fn start_mock_azure(is_throttled: bool) -> Server {
+async fn start_mock_azure(is_throttled: bool) -> MockServer {
     let is_throttled = AtomicBool::new(is_throttled);
     let base_url: Arc<Mutex<String>> = Arc::default();
     let url = Arc::clone(&base_url);
 
-    let server = Server::start(move |request| {
+    let server = MockServer::start(move |request| {
         let (path, query) = request.uri.split_once('?').unwrap_or((&request.uri, ""));
         if path.starts_with(NIC_PATH) && is_throttled.swap(false, Ordering::SeqCst) {
             let mut throttled = http_200_response("application/json", "");
@@ -80,7 +80,7 @@ async fn start_mock_azure(is_throttled: bool) -> Server {
     server
 }
 
-fn azure_config(server: &Server, method: Method, variables: &[(&str, &str)]) -> Azure {
+fn azure_config(server: &MockServer, method: Method, variables: &[(&str, &str)]) -> Azure {
     let host = server.url("");
     let look_up = |name: &str| match name {
         "AZURE_POD_IDENTITY_AUTHORITY_HOST" => Some(host.clone()),

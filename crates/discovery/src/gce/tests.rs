@@ -4,7 +4,7 @@ use aws_lc_rs::encoding::{AsDer as _, Pkcs8V1Der};
 use aws_lc_rs::rsa::{KeyPair, KeySize};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http_client::test_server::{Server, http_200_response};
+use testkit::mock_http::{MockServer, http_200_response};
 
 use super::*;
 use crate::refresh::Kind;
@@ -23,8 +23,8 @@ const FIRST_PAGE: &str = r#"{"items": [{
 const SECOND_PAGE: &str =
     r#"{"items": [{"id": "2", "name": "b", "networkInterfaces": [{"networkIP": "10.0.0.2"}]}]}"#;
 
-async fn start_mock_google() -> Server {
-    Server::start(|request| {
+async fn start_mock_google() -> MockServer {
+    MockServer::start(|request| {
         let path = request.uri.split('?').next().unwrap_or_default();
         let body = match path {
             "/compute/v1/projects/p/zones/z/instances" if request.uri.contains("pageToken=2") => {
@@ -42,7 +42,7 @@ async fn start_mock_google() -> Server {
     .await
 }
 
-fn gce_config(server: &Server, variables: &[(&str, &str)]) -> Gce {
+fn gce_config(server: &MockServer, variables: &[(&str, &str)]) -> Gce {
     let host = server.host_and_port();
     let look_up = |name: &str| match name {
         "GCE_METADATA_HOST" => Some(host.clone()),

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::StreamBody;
 use http_body_util::combinators::BoxBody;
-use http_client::test_server::{RecordedRequest, Server, TestResponse, http_200_response};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use testkit::mock_http::{MockServer, RecordedRequest, TestResponse, http_200_response};
 use tokio::sync::{mpsc, watch};
 
 /// A mock Kubernetes API server and its objects.
 pub(super) struct MockApiServer {
-    pub(super) server: Server,
+    pub(super) server: MockServer,
     state: Arc<Mutex<State>>,
     /// Incremented on every state change, to wake up the open watches.
     events: watch::Sender<u64>,
@@ -54,7 +54,7 @@ impl MockApiServer {
         let events = watch::Sender::new(0);
         let server_state = Arc::clone(&state);
         let server_events = events.clone();
-        let server = Server::start(move |request| {
+        let server = MockServer::start(move |request| {
             handle_mock_kubernetes_api_request(&server_state, &server_events, request)
         })
         .await;

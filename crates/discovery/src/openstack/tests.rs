@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use http_client::test_server::{Server, http_200_response};
 use parking_lot::Mutex;
+use testkit::mock_http::{MockServer, http_200_response};
 
 use super::*;
 use crate::refresh::Kind;
@@ -21,7 +21,7 @@ const SECOND_PAGE: &str = r#"{"servers": [{"id": "s3", "flavor": {"id": "2"}, "a
 async fn assert_role_discovers_targets(role: Role, expected: &str) {
     let base_url: Arc<Mutex<String>> = Arc::default();
     let url = Arc::clone(&base_url);
-    let server = Server::start(move |request| {
+    let server = MockServer::start(move |request| {
         let body = match request.uri.as_str() {
             "/identity/v3/auth/tokens" => {
                 let endpoint = |name: &str| {

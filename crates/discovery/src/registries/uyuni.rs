@@ -227,7 +227,8 @@ fn decode_xml_rpc_value(value: &Value) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use http_client::test_server::{Server, http_200_response};
+
+    use testkit::mock_http::{MockServer, http_200_response};
 
     use super::*;
     use crate::refresh::Kind;
@@ -295,7 +296,7 @@ mod tests {
 
     #[tokio::test]
     async fn uyuni_exporters_are_discovered() {
-        let server = Server::start(|request| {
+        let server = MockServer::start(|request| {
             http_200_response(
                 "text/xml",
                 mock_uyuni_response(&String::from_utf8_lossy(&request.body)),

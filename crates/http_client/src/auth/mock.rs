@@ -13,18 +13,17 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use model::percent::percent_decode;
 use model::seam::fake::ManualClock;
 use serde_json::{Value, json};
+use testkit::mock_http::{MockServer, RecordedRequest, TestResponse, http_200_response};
 
 use crate::api::Api;
 use crate::common::ConnectionContext;
+use crate::common::test_connection_context;
 use crate::config::HttpConfig;
-use crate::test_server::{
-    RecordedRequest, Server, TestResponse, http_200_response, test_connection_context,
-};
 
 static KEY: LazyLock<KeyPair> = LazyLock::new(|| KeyPair::generate(KeySize::Rsa2048).unwrap());
 
 pub(super) struct Mock {
-    pub(super) server: Server,
+    pub(super) server: MockServer,
     /// A manual clock that starts at the Unix epoch. The credentials that the mock server issues
     /// expire an hour later.
     pub(super) clock: Arc<ManualClock>,
@@ -40,7 +39,7 @@ impl Mock {
     pub(super) async fn start_with_overrides(
         overrides: impl Fn(&RecordedRequest) -> Option<TestResponse> + Send + Sync + 'static,
     ) -> Self {
-        let server = Server::start(move |request| {
+        let server = MockServer::start(move |request| {
             overrides(request).unwrap_or_else(|| mock_cloud_credentials_response(request))
         })
         .await;

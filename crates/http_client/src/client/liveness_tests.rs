@@ -7,6 +7,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use model::seam::fake::ManualClock;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use testkit::mock_http::{
+    MockServer, prometheus_text_format_response, response_whose_body_never_arrives,
+    spawn_tcp_listener,
+};
 use tokio::sync::watch;
 
 use super::tests::{http_config_with, new_test_http_client};
@@ -14,9 +18,6 @@ use super::*;
 use crate::config::Auth;
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{
-    Server, prometheus_text_format_response, response_whose_body_never_arrives, spawn_tcp_listener,
-};
 
 /// An HTTP/2 server whose open connections can be made to stop reading, without being closed.
 struct HangingServer {
@@ -144,7 +145,7 @@ async fn connection_of_a_timed_out_request_is_not_reused() {
 
 #[tokio::test]
 async fn delivery_succeeds_if_the_response_body_stalls_after_the_status() {
-    let server = Server::start(|_| response_whose_body_never_arrives()).await;
+    let server = MockServer::start(|_| response_whose_body_never_arrives()).await;
     let credentials = Source::Inline(Secret::new("t"));
     let config = http_config_with(|c| {
         c.auth = Auth::Header {

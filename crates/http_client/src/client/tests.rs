@@ -6,16 +6,16 @@ use model::seam::fake::ManualClock;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use testkit::mock_http::{
+    MockServer, prometheus_text_format_response, redirect_response, response_with_gzipped_body,
+    spawn_tcp_listener,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::config::{Auth, OAuth2, Pem, ProxyConfig, TlsVersion};
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{
-    Server, prometheus_text_format_response, redirect_response, response_with_gzipped_body,
-    spawn_tcp_listener,
-};
 
 fn test_http_client_context(clock: &Arc<ManualClock>) -> ClientContext {
     ClientContext {
@@ -60,7 +60,7 @@ fn inline_secret(text: &str) -> Source {
 
 #[tokio::test]
 async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
-    let server = Server::start(|_| prometheus_text_format_response("ok")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("ok")).await;
     let dir = tempfile::tempdir().unwrap();
     let token = dir.path().join("token");
     std::fs::write(&token, " one\n").unwrap();
@@ -119,12 +119,12 @@ async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
 
 #[tokio::test]
 async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
-    let other = Server::start(|_| prometheus_text_format_response("there")).await;
+    let other = MockServer::start(|_| prometheus_text_format_response("there")).await;
     let other_url = format!("http://localhost:{}/x", other.address.port());
     let bounce_url = Arc::new(parking_lot::Mutex::new(String::new()));
     let other_location = other_url.clone();
     let bounce_location = Arc::clone(&bounce_url);
-    let server = Server::start(move |request| match request.uri.as_str() {
+    let server = MockServer::start(move |request| match request.uri.as_str() {
         "/same" => redirect_response("/end"),
         "/other" => redirect_response(&other_location),
         "/loop" => redirect_response("/loop"),
@@ -197,7 +197,7 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
 
     // After a redirect to another host and back, the original host gets no credentials either.
     let home = server.url("/end");
-    let bouncer = Server::start(move |_| redirect_response(&home)).await;
+    let bouncer = MockServer::start(move |_| redirect_response(&home)).await;
     *bounce_url.lock() = format!("http://localhost:{}/", bouncer.address.port());
     server.take_requests();
     assert_eq!(
@@ -216,7 +216,7 @@ const CA: &str = include_str!("testdata/ca.pem");
 const CERT: &str = include_str!("testdata/client.pem");
 const KEY: &str = include_str!("testdata/client.key");
 
-async fn start_tls_server(requires_client_cert: bool) -> Server {
+async fn start_tls_server(requires_client_cert: bool) -> MockServer {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -236,7 +236,7 @@ async fn start_tls_server(requires_client_cert: bool) -> Server {
 
     let cert = CertificateDer::from_pem_slice(include_bytes!("testdata/server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("testdata/server.key")).unwrap();
-    Server::start_with_tls(
+    MockServer::start_with_tls(
         Some(builder.with_single_cert(vec![cert], key).unwrap()),
         |_| prometheus_text_format_response("secure"),
     )
@@ -411,7 +411,7 @@ fn proxy_config(url: &str, no_proxy: &str) -> Option<ProxyConfig> {
 
 #[tokio::test]
 async fn proxies_receive_absolute_urls_or_connect_requests() {
-    let proxy = Server::start(|_| prometheus_text_format_response("by proxy")).await;
+    let proxy = MockServer::start(|_| prometheus_text_format_response("by proxy")).await;
     let through = |no_proxy: &str| {
         new_test_http_client(&http_config_with(|c| {
             c.proxy = proxy_config(&format!("http://u:p@{}", proxy.host_and_port()), no_proxy);
@@ -438,7 +438,7 @@ async fn proxies_receive_absolute_urls_or_connect_requests() {
         ("target.test", "Bearer t")
     );
 
-    let direct = Server::start(|_| prometheus_text_format_response("direct")).await;
+    let direct = MockServer::start(|_| prometheus_text_format_response("direct")).await;
     assert_eq!(
         fetch_text(&through(""), &direct.url("/")).await.unwrap(),
         "by proxy",
@@ -480,7 +480,7 @@ async fn requests_go_through_https_and_socks_proxies() {
     );
     assert_eq!(secure.take_requests()[0].uri, "http://target.test/m");
 
-    let target = Server::start(|_| prometheus_text_format_response("by socks")).await;
+    let target = MockServer::start(|_| prometheus_text_format_response("by socks")).await;
     let to = target.address;
     let socks = spawn_tcp_listener(move |mut stream| async move {
         let mut greeting = [0; 4];
@@ -634,7 +634,7 @@ async fn tls_handshake_errors_list_the_supported_settings() {
 
 #[tokio::test]
 async fn request_client_sends_bodies_and_returns_any_status() {
-    let server = Server::start(|request| match request.uri.as_str() {
+    let server = MockServer::start(|request| match request.uri.as_str() {
         "/moved" => {
             let mut response = redirect_response("/hook");
             *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
@@ -709,7 +709,7 @@ async fn request_client_sends_bodies_and_returns_any_status() {
 #[tokio::test]
 async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
     let big = vec![b'x'; 900 << 10];
-    let server = Server::start(move |request| {
+    let server = MockServer::start(move |request| {
         if request.uri == "/z" {
             response_with_gzipped_body(&big)
         } else {
@@ -726,7 +726,7 @@ async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
 
 #[tokio::test]
 async fn http_proxy_is_not_used_for_https() {
-    let proxy = Server::start(|_| prometheus_text_format_response("by proxy")).await;
+    let proxy = MockServer::start(|_| prometheus_text_format_response("by proxy")).await;
     let client = new_test_http_client(&http_config_with(|c| {
         c.proxy = proxy_config(&format!("http://{}", proxy.host_and_port()), "").map(|both| {
             ProxyConfig {
@@ -768,15 +768,15 @@ fn oauth2_config(url: &str) -> OAuth2 {
     }
 }
 
-fn json_response(status: u16, body: &str) -> crate::test_server::TestResponse {
-    let mut response = crate::test_server::http_200_response("application/json", body.to_owned());
+fn json_response(status: u16, body: &str) -> testkit::mock_http::TestResponse {
+    let mut response = testkit::mock_http::http_200_response("application/json", body.to_owned());
     *response.status_mut() = StatusCode::from_u16(status).unwrap();
     response
 }
 
 #[tokio::test]
 async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
-    let tokens = Server::start(|request| {
+    let tokens = MockServer::start(|request| {
         let name = if String::from_utf8_lossy(&request.body).contains("client_id") {
             "form"
         } else {
@@ -788,7 +788,7 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
         )
     })
     .await;
-    let target = Server::start(|_| prometheus_text_format_response("ok")).await;
+    let target = MockServer::start(|_| prometheus_text_format_response("ok")).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
     std::fs::write(&file, "s/cret\n").unwrap();
@@ -841,14 +841,14 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
 
 #[tokio::test]
 async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
-    let by_form = Server::start(|request| {
+    let by_form = MockServer::start(|request| {
         match String::from_utf8_lossy(&request.body).contains("client_secret=s%2Fcret") {
             true => json_response(200, r#"{"access_token":"a","expires_in":3600}"#),
             false => json_response(401, r#"{"error":"invalid_client"}"#),
         }
     })
     .await;
-    let target = Server::start(|_| prometheus_text_format_response("ok")).await;
+    let target = MockServer::start(|_| prometheus_text_format_response("ok")).await;
     let client_with = |settings: OAuth2| {
         new_test_http_client(&http_config_with(|c| {
             c.auth = Auth::OAuth2(Box::new(settings))
@@ -865,7 +865,7 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
         "Bearer a"
     );
 
-    let rejecting = Server::start(|_| {
+    let rejecting = MockServer::start(|_| {
         json_response(
             400,
             r#"{"error":"invalid_scope","error_description":"s/cret"}"#,
@@ -882,7 +882,7 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
         error,
         "oauth2: token server returned HTTP status 400 Bad Request: \"invalid_scope\""
     );
-    let empty = Server::start(|_| json_response(200, "{}")).await;
+    let empty = MockServer::start(|_| json_response(200, "{}")).await;
     let error = fetch_text(
         &client_with(oauth2_config(&empty.url("/"))),
         &target.url("/"),
@@ -920,9 +920,9 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
 
 #[tokio::test]
 async fn authorization_header_is_dropped_on_redirect_to_another_host() {
-    let other = Server::start_on_other_host(|_| prometheus_text_format_response("")).await;
+    let other = MockServer::start_on_other_host(|_| prometheus_text_format_response("")).await;
     let location = other.url("/");
-    let server = Server::start(move |_| redirect_response(&location)).await;
+    let server = MockServer::start(move |_| redirect_response(&location)).await;
     let request = OutboundRequest {
         method: Method::POST,
         url: &Secret::new(server.url("/")),

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use discovery::{Discovery, TargetGroup};
-use http_client::test_server::{Server, http_200_response, prometheus_text_format_response};
 use http_client::{Pem, Secret};
 use model::Failure;
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::fake::RecordingSink;
 use model::seam::{BoxFuture, SystemClock, WriteBatch, WriteReport};
+use testkit::mock_http::{MockServer, http_200_response, prometheus_text_format_response};
 use tokio::sync::mpsc;
 
 use super::*;
@@ -106,7 +106,7 @@ fn relabel_rule_with_drop_action(source: &str, regex: &str) -> Rule {
 
 #[tokio::test]
 async fn timed_targets_are_scraped_and_listed_with_their_status() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let targets = [
         server.host_and_port(),
@@ -172,7 +172,7 @@ async fn timed_targets_are_scraped_and_listed_with_their_status() {
 
 #[tokio::test]
 async fn scrape_config_reload_is_all_or_nothing() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\nb 2\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\nb 2\n")).await;
     let mut fixture = Fixture::new();
     fixture
         .apply_scrape_job_configs(vec![scrape_job_with_static_targets(
@@ -224,7 +224,7 @@ async fn scrape_config_reload_is_all_or_nothing() {
 
 #[tokio::test]
 async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let ca = tempfile::tempdir().unwrap().path().join("ca.pem");
     let broken = scrape_job_with_static_targets("broken", &[server.host_and_port()], |job| {
@@ -260,7 +260,7 @@ async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
 
 #[tokio::test]
 async fn removed_target_is_marked_stale_but_reconfigured_target_is_not() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let jobs_with = |targets: &[String]| vec![scrape_job_with_static_targets("j", targets, |_| ())];
     fixture
@@ -302,7 +302,7 @@ async fn removed_target_is_marked_stale_but_reconfigured_target_is_not() {
 
 #[tokio::test]
 async fn too_many_targets_fail_all_scrapes_of_the_job() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let targets = [
         server.host_and_port(),
@@ -330,10 +330,10 @@ async fn too_many_targets_fail_all_scrapes_of_the_job() {
 
 #[tokio::test]
 async fn targets_are_discovered_over_http() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let host = server.host_and_port();
     let count = AtomicUsize::new(0);
-    let discovery = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
+    let discovery = MockServer::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
         0 => http_200_response("text/html", "no"),
         1..4 => http_200_response(
             "application/json; charset=utf-8",

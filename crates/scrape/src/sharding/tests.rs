@@ -4,12 +4,12 @@ use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use discovery::{Discovery, TargetGroup};
-use http_client::test_server::{Server, prometheus_text_format_response};
 use model::seam::{
     BoxFuture, FencingToken, SampleSink, SystemClock, TargetsView as _, WriteBatch, WriteReport,
 };
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
+use testkit::mock_http::{MockServer, prometheus_text_format_response};
 use tokio::sync::mpsc;
 
 use super::*;
@@ -184,7 +184,7 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    async fn new(server: &Server) -> Self {
+    async fn new(server: &MockServer) -> Self {
         let group = |n: usize| TargetGroup {
             targets: vec![server.host_and_port()],
             labels: [("instance", format!("t{n}"))].into_iter().collect(),
@@ -278,7 +278,7 @@ impl TestCluster {
 
 #[tokio::test]
 async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
     cluster.wait_until_targets_scraped_by(&NODES).await;
 
@@ -341,7 +341,7 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
 
 #[tokio::test]
 async fn fencing_off_former_scrapers_is_retried_for_an_unresponsive_shard() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
     cluster.wait_until_targets_scraped_by(&NODES).await;
 
@@ -377,7 +377,7 @@ async fn fencing_off_former_scrapers_is_retried_for_an_unresponsive_shard() {
 
 #[tokio::test]
 async fn scrape_fencing_epochs_never_decrease_after_reading_a_stale_assignment_table() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
     cluster.wait_until_targets_scraped_by(&NODES).await;
     let state = Arc::clone(&cluster.state);

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use discovery::TargetGroup;
 use formats::negotiate::ScrapeProtocol;
-use http_client::test_server::{
-    self, Server, http_200_response, prometheus_text_format_response,
-    response_whose_body_never_arrives, response_with_endless_body, response_with_gzipped_body,
-};
 use model::Labels;
 use model::seam::WriteBatch;
 use model::seam::fake::{ManualClock, RecordingSink};
 use prometheus_client::registry::Registry;
+use testkit::mock_http::{
+    self, MockServer, http_200_response, prometheus_text_format_response,
+    response_whose_body_never_arrives, response_with_endless_body, response_with_gzipped_body,
+};
 
 use super::*;
 use crate::manager::Manager;
@@ -106,7 +106,7 @@ const REPORT_DOWN: &str = "up 0, scrape_duration_seconds, scrape_samples_scraped
 #[tokio::test]
 async fn successful_scrape_writes_samples_and_report() {
     let server =
-        Server::start(|_| prometheus_text_format_response("# HELP a A.\na 1\nb{x=\"1\"} 2\n"))
+        MockServer::start(|_| prometheus_text_format_response("# HELP a A.\na 1\nb{x=\"1\"} 2\n"))
             .await;
     let mut fixture = Fixture::new(&server.host_and_port(), |job| job.scheme = "http".into());
     let batch = fixture.scrape_into_batch(7000).await;
@@ -155,7 +155,7 @@ async fn successful_scrape_writes_samples_and_report() {
 #[tokio::test]
 async fn failed_scrape_writes_only_report_series() {
     let count = AtomicUsize::new(0);
-    let server = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
+    let server = MockServer::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
         0 => prometheus_text_format_response("a 1\n"),
         1 => {
             let mut response = prometheus_text_format_response("a 1\n");
@@ -214,7 +214,7 @@ async fn unreachable_target_is_reported_down() {
 
 #[tokio::test]
 async fn endless_gzip_bomb_and_stalled_bodies_fail_the_scrape() {
-    let server = Server::start(|request| match request.uri.as_str() {
+    let server = MockServer::start(|request| match request.uri.as_str() {
         "/endless" => response_with_endless_body(b"a 1\n"),
         "/bomb" => response_with_gzipped_body(&vec![b'#'; 8 << 20]),
         "/stuck" => response_whose_body_never_arrives(),
@@ -256,7 +256,7 @@ async fn oversized_target_is_read_in_full_only_after_backoff() {
     let size = Arc::new(AtomicUsize::new(4 << 20));
     let server_count = Arc::clone(&request_count);
     let body_size = Arc::clone(&size);
-    let server = Server::start(move |_| {
+    let server = MockServer::start(move |_| {
         server_count.fetch_add(1, Ordering::Relaxed);
         prometheus_text_format_response(format!(
             "a 1\n{}\n",
@@ -292,7 +292,7 @@ async fn oversized_target_is_read_in_full_only_after_backoff() {
 
 #[tokio::test]
 async fn job_settings_are_applied_to_the_request() {
-    let server = Server::start(|request| {
+    let server = MockServer::start(|request| {
         if request.header("accept-encoding") == "gzip" {
             response_with_gzipped_body(b"z 1\n")
         } else {
@@ -325,7 +325,7 @@ async fn job_settings_are_applied_to_the_request() {
 
 #[tokio::test]
 async fn exceeding_sample_limit_fails_the_scrape_but_reports_sample_counts() {
-    let server = Server::start(|_| prometheus_text_format_response("a 1\nb 1\nc 1\n")).await;
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\nb 1\nc 1\n")).await;
     let mut fixture = Fixture::new(&server.host_and_port(), |job| {
         job.sample_limit = 2;
         job.extra_scrape_metrics = true;
@@ -343,7 +343,7 @@ async fn large_body_parsed_on_blocking_thread_gives_same_result() {
     let body: String = (0..20_000)
         .map(|i| format!("m{{i=\"{i}\"}} {i}\n"))
         .collect();
-    let server = Server::start(move |_| prometheus_text_format_response(body.clone())).await;
+    let server = MockServer::start(move |_| prometheus_text_format_response(body.clone())).await;
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     for added in [20_000.0, 0.0] {
         let floats = RecordingSink::float_samples(&fixture.scrape_into_batch(7000).await);
@@ -354,7 +354,7 @@ async fn large_body_parsed_on_blocking_thread_gives_same_result() {
 
 #[tokio::test]
 async fn fallback_protocol_applies_without_content_type() {
-    let server = Server::start(|_| http_200_response("", "a 1\n")).await;
+    let server = MockServer::start(|_| http_200_response("", "a 1\n")).await;
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
     assert!(fixture.last_error().contains("blank Content-Type"));
@@ -362,7 +362,7 @@ async fn fallback_protocol_applies_without_content_type() {
         job.fallback_protocol = Some(ScrapeProtocol::PrometheusText0_0_4)
     });
     assert!(fixture.scrape_as_text().await.starts_with("a 1, up 1"));
-    let _ = test_server::redirect_response("/");
+    let _ = mock_http::redirect_response("/");
 }
 
 /// A protobuf scrape body with one histogram family `h`: two observations in native bucket 1 of
@@ -377,7 +377,7 @@ async fn native_histograms_are_requested_and_stored() {
         NATIVE_HISTOGRAM_BODY.len(),
         usize::from(NATIVE_HISTOGRAM_BODY[0]) + 1
     );
-    let server = Server::start(|request| {
+    let server = MockServer::start(|request| {
         let accepts_protobuf = request
             .header("accept")
             .starts_with("application/vnd.google.protobuf;");
@@ -445,7 +445,7 @@ async fn native_histograms_are_requested_and_stored() {
 #[tokio::test]
 async fn truncated_protobuf_body_fails_the_scrape() {
     let count = AtomicUsize::new(0);
-    let server = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
+    let server = MockServer::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
         0 => http_200_response("application/vnd.google.protobuf", NATIVE_HISTOGRAM_BODY),
         _ => http_200_response(
             "application/vnd.google.protobuf",
@@ -472,7 +472,7 @@ async fn truncated_protobuf_body_fails_the_scrape() {
 
 #[tokio::test]
 async fn rejected_samples_appear_in_target_warning() {
-    let server = Server::start(|request| match request.uri.as_str() {
+    let server = MockServer::start(|request| match request.uri.as_str() {
         "/twice" => prometheus_text_format_response("a 1\na 2\nb 3\n"),
         _ => prometheus_text_format_response("a 1\n"),
     })

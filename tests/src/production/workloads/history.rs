@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use benches::bucket::MockBucket;
-use benches::http::percent_encode;
 use model::TenantId;
 use serde_json::json;
+use testkit::bucket::MockBucket;
+use testkit::http::percent_encode;
 use topology::{ShardMap, placement_key};
 
 use super::Workload;

@@ -3,8 +3,8 @@
 //! paging alerts.
 
 use anyhow::{Result, ensure};
-use benches::http::percent_encode;
 use serde_json::{Value, json};
+use testkit::http::percent_encode;
 
 use super::Workload;
 use crate::cluster::Cluster;

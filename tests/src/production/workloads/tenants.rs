@@ -3,8 +3,8 @@
 //! still stored and delivered. Its sender compresses with zstd, as vmagent does.
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::Client;
 use serde_json::json;
+use testkit::http::Client;
 
 use super::Workload;
 use crate::cluster::Cluster;

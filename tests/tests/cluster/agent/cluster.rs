@@ -4,14 +4,15 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::has_test_prerequisites;
+use testkit::node::Node;
 use tests::cluster::{run_cluster_command, spawn_cluster_node};
-use tests::node::Node;
 use tests::peer::{debian_prometheus_server_path, start_prometheus};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
-use tests::{has_test_prerequisites, three_nodes};
+use tests::three_nodes;
 
 use super::{
     TIMEOUT, query_prometheus_value, sequence_numbers_of_forwarded_scrapes,

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::sink::start_mock_server;
 
 /// The prefix of every secret in the test configuration.

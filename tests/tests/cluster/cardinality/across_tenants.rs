@@ -1,10 +1,10 @@
 //! Tests of queries and rule groups that read several tenants.
 
 use anyhow::{Result, ensure};
-use benches::http::percent_encode;
 use serde_json::{Value, json};
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::cluster::{Cluster, Options};
-use tests::node::Node;
 use tests::remote_write::Series;
 
 use crate::cardinality::support::{

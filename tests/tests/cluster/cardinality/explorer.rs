@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use serde_json::json;
-use tests::node::binary_path;
+use testkit::node::binary_path;
 use tests::remote_write::Series;
 
 use crate::cardinality::support::{

@@ -1,7 +1,7 @@
 //! Tests of the limits on queries: they take effect at a reload, cover all nodes, and spare rules.
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
+use testkit::http::percent_encode;
 use tests::cluster::{Cluster, Options};
 
 use crate::cardinality::support::{

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 use tests::cluster::{Cluster, Options};
-use tests::node::Node;
 use tests::remote_write::{Series, encode_remote_write_v1};
 
 /// A generous timeout that is only meant to detect a hang.

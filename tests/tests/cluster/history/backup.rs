@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
+use testkit::node::{Node, binary_path};
 use tests::cluster::CLUSTER_TIMEOUT;
-use tests::node::{Node, binary_path};
 use tests::three_nodes;
 
 use crate::history::s3::S3Server;
@@ -63,7 +63,7 @@ pub(crate) fn run_tsdb_restore_command(data: &Path, source: &[&str]) -> Result<S
 #[test]
 fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> {
     let weed = tests::peer::seaweedfs_binary();
-    if !tests::has_test_prerequisites("peers", weed.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", weed.clone().err()) {
         return Ok(());
     }
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use testkit::node::Node;
+use testkit::power::{self, Disk};
 use tests::cluster::{self, CLUSTER_TIMEOUT};
-use tests::node::Node;
-use tests::power::{self, Disk};
 use tests::three_nodes;
 
 use crate::history::support::*;
@@ -79,7 +79,7 @@ fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() ->
 
 #[test]
 fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
-    if !tests::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
+    if !testkit::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
     // If `latency` has the short retention too, whole day files expire. If it has the long one, the
@@ -123,7 +123,7 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
 
 #[test]
 fn moving_to_a_smaller_disk_lowers_a_percentage_size_limit_only_after_the_delay() -> Result<()> {
-    if !tests::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
+    if !testkit::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
     let large = Disk::new(1024)?;

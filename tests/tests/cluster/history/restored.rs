@@ -3,8 +3,8 @@
 
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::node::Node;
 use tests::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
-use tests::node::Node;
 use tests::receivers::Receivers;
 use tests::remote_write::Series;
 use tests::sink::Sink;

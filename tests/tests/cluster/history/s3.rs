@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::Client;
 use serde_json::json;
-use tests::node::free_loopback_address;
+use testkit::http::Client;
+use testkit::node::free_loopback_address;
 
 pub(crate) struct S3Server {
     process: Child,

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::node::Node;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, run_cluster_command};
-use tests::node::Node;
 use tests::oracle::Writer;
 use tests::remote_write::Series;
 

@@ -4,11 +4,11 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::cluster::CLUSTER_TIMEOUT;
-use tests::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tests::has_test_prerequisites;
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
 use tests::peer::{debian_prometheus_server_path, start_prometheus};
 use tests::sink::start_mock_server;
 use tests::wire::WriteRequest;

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::{Node, binary_path};
+use testkit::node::{Node, binary_path};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::receivers::Receivers;
 use tests::wire::WriteRequest;

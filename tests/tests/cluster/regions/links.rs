@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::random_query::{QueryGenerator, Random, random_series};
 use tests::remote_write::{encode_remote_write_v1, memory_source_to_remote_write_series};
@@ -86,7 +86,7 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
                 percent_encode(&text)
             );
             let query_at = |address| -> Result<String> {
-                let (_, body) = benches::http::Client::new(address).fetch_status_and_body(
+                let (_, body) = testkit::http::Client::new(address).fetch_status_and_body(
                     "GET",
                     &path,
                     &[],
@@ -218,7 +218,7 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
 
     let command = ["federation", "status", "--server", &frontend.address];
     let output = String::from_utf8(
-        std::process::Command::new(tests::node::binary_path())
+        std::process::Command::new(testkit::node::binary_path())
             .args(command)
             .output()?
             .stdout,

@@ -4,10 +4,10 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::http::percent_encode;
+use testkit::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{

@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::has_test_prerequisites;
-use tests::node::Node;
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
+use testkit::node::Node;
 use tests::peer::{ChildGuard, prometheus3_binary, start_prometheus};
 use tests::wire::WriteRequest;
 

@@ -5,10 +5,10 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
 use anyhow::{Result, ensure};
-use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::has_test_prerequisites;
+use testkit::has_test_prerequisites;
+use testkit::http::{Client, percent_encode};
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::sink::start_mock_server;
 

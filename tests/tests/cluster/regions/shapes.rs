@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::Node;
+use testkit::node::Node;
 
 use super::{
     REGIONS, TIMEOUT, build_remote_write_body_for_region, build_silence_json, region_config_entry,
@@ -216,7 +216,7 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     let expired_path = create(&connected_frontend)?;
     connected_frontend.kill()?;
 
-    let partitioned_frontend = frontend(&tests::node::free_loopback_address()?)?;
+    let partitioned_frontend = frontend(&testkit::node::free_loopback_address()?)?;
     let created_path = create(&partitioned_frontend)?;
     let mut silence = get(&partitioned_frontend, &extended_path)?;
     silence["endsAt"] = "2101-01-01T00:00:00.000Z".into();
@@ -280,7 +280,7 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
 fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let za = start_single_node(dir.path(), "za")?;
-    let address = tests::node::free_loopback_address()?;
+    let address = testkit::node::free_loopback_address()?;
     let regions = [
         region_config_entry("eu", &address, ""),
         region_config_entry("za", &za.address, ""),

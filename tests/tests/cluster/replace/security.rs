@@ -6,11 +6,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
+use testkit::node::Node;
 use tests::cluster::{
     CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders,
     spawn_cluster_node,
 };
-use tests::node::Node;
 use tests::oracle::Writer;
 use tests::remote_write::{self, Series, Version, encode_remote_write_v1};
 

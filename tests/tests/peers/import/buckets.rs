@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tests::node::Node;
+use testkit::node::Node;
 
 use crate::import::block_writer::{BlockSeries, write_thanos_tsdb_block};
 use crate::import::support::{

@@ -6,12 +6,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::Client;
 use model::histogram::ResetHint;
 use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, Labels, LabelsBuilder, MatchOp, Matcher, STALE_NAN_BITS, TimeRange};
 use serde_json::Value;
-use tests::node::{Node, binary_path, free_loopback_address};
+use testkit::http::Client;
+use testkit::node::{Node, binary_path, free_loopback_address};
 use tests::peer::{ChildGuard, prometheus3_binary};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
@@ -26,7 +26,7 @@ pub(crate) fn recent_midnight_ms() -> i64 {
 /// Returns the path of `prometheus` or `promtool`, or `None` if the test must be skipped.
 pub(crate) fn prometheus3_binary_or_skip(name: &str) -> Option<String> {
     let found = prometheus3_binary(name);
-    tests::has_test_prerequisites("peers", found.clone().err())
+    testkit::has_test_prerequisites("peers", found.clone().err())
         .then(|| found.ok())
         .flatten()
 }

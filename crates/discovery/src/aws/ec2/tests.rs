@@ -1,7 +1,7 @@
 //! Tests of EC2 discovery against a mock of the AWS services.
 
 use http_client::Secret;
-use http_client::test_server::{RecordedRequest, Server, TestResponse, http_200_response};
+use testkit::mock_http::{MockServer, RecordedRequest, TestResponse, http_200_response};
 
 use super::*;
 use crate::refresh::Kind;
@@ -62,7 +62,7 @@ fn mock_aws_response(request: &RecordedRequest) -> TestResponse {
 }
 
 /// Returns an account whose AWS endpoints all point to the mock `server`.
-fn aws_account_using_mock_server(server: &Server) -> Account {
+fn aws_account_using_mock_server(server: &MockServer) -> Account {
     let look_up = |name: &str| match name {
         "AWS_ENDPOINT_URL_STS" => Some(server.url("/sts")),
         "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(server.url("")),
@@ -76,7 +76,7 @@ fn aws_account_using_mock_server(server: &Server) -> Account {
 
 #[tokio::test]
 async fn ec2_instances_are_discovered_across_paginated_responses() {
-    let server = Server::start(mock_aws_response).await;
+    let server = MockServer::start(mock_aws_response).await;
     let keys = Some((Secret::new("KEY"), Secret::new("CANARY")));
     let account = Account {
         region: "eu-1".into(),
@@ -124,7 +124,7 @@ async fn ec2_instances_are_discovered_across_paginated_responses() {
 
 #[tokio::test]
 async fn instance_metadata_provides_the_region_and_the_credentials_to_assume_a_role() {
-    let server = Server::start(mock_aws_response).await;
+    let server = MockServer::start(mock_aws_response).await;
     let account = Account {
         role_arn: "arn:r".into(),
         ..aws_account_using_mock_server(&server)

@@ -1,8 +1,9 @@
 //! Tests of the credential chain against a loopback mock.
 
+use testkit::mock_http::response_whose_body_never_arrives;
+
 use super::*;
 use crate::auth::mock::{Mock, http_response_with_status, parse_urlencoded_form_body};
-use crate::test_server::response_whose_body_never_arrives;
 
 const KEYS: &str = "AWS_ACCESS_KEY_ID=ENV AWS_SECRET_ACCESS_KEY=s";
 const CONFIG: &str = r#"

@@ -2,13 +2,14 @@
 
 use std::sync::OnceLock;
 
+use testkit::mock_http::RecordedRequest;
+
 use super::*;
 use crate::api::Request;
 use crate::auth::mock::{
     Mock, encode_pem, http_response_with_status, parse_urlencoded_form_body, test_private_key_pem,
     test_public_key, verify_jwt,
 };
-use crate::test_server::RecordedRequest;
 
 const IDS: &str = "AZURE_TENANT_ID=tenant AZURE_CLIENT_ID=client";
 const RESOURCE: &str = "resource=api%3A%2F%2Fmonitor%2F";

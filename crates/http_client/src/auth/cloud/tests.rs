@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use testkit::mock_http::{MockServer, prometheus_text_format_response, redirect_response};
+
 use super::*;
 use crate::auth::aws::Account;
 use crate::auth::mock::{Mock, http_response_with_status, signing_key_id};
 use crate::auth::{azure, google};
 use crate::request_client::{CallError, OutboundRequest, RequestClient};
-use crate::test_server::{Server, prometheus_text_format_response, redirect_response};
 
 fn client_with_cloud_auth_provider(mock: &Mock, provider: Provider) -> RequestClient {
     let http = HttpConfig {
@@ -105,7 +106,7 @@ async fn sigv4_request_is_not_sent_until_the_aws_role_is_assumed() {
 
 #[tokio::test]
 async fn redirect_to_another_host_gets_no_aws_credentials() {
-    let other = Server::start_on_other_host(|_| prometheus_text_format_response("")).await;
+    let other = MockServer::start_on_other_host(|_| prometheus_text_format_response("")).await;
     let location = other.url("/");
     let mock = Mock::start_with_overrides(move |request| {
         (request.uri == "/write").then(|| redirect_response(&location))

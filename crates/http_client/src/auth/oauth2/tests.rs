@@ -4,9 +4,9 @@ use super::*;
 use crate::auth::mock::{
     Mock, http_response_with_status, parse_urlencoded_form_body, test_private_key_pem, verify_jwt,
 };
+use crate::common::test_connection_context;
 use crate::config::TlsConfig;
 use crate::secret::Source;
-use crate::test_server::test_connection_context;
 
 fn test_oauth2_settings(mock: &Mock) -> OAuth2 {
     OAuth2 {

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use discovery::Discovery;
-use http_client::test_server::{Server, http_200_response, prometheus_text_format_response};
 use http_client::{HttpConfig, Secret};
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::TargetsView as _;
+use testkit::mock_http::{MockServer, http_200_response, prometheus_text_format_response};
 
 use super::*;
 use crate::sharding::tests::{NODES, TARGETS, TestCluster};
@@ -18,11 +18,11 @@ use crate::{JobConfig, Manager};
 const DROPPED_TARGETS: usize = 4;
 
 /// Starts an HTTP discovery service. The returned counter sets how many targets it serves.
-async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>) {
+async fn start_discovery_service(targets: &MockServer) -> (MockServer, Arc<AtomicUsize>) {
     let host = targets.host_and_port();
     let count = Arc::new(AtomicUsize::new(TARGETS + DROPPED_TARGETS));
     let served_count = Arc::clone(&count);
-    let server = Server::start_on_other_host(move |_| {
+    let server = MockServer::start_on_other_host(move |_| {
         let group = |n| format!(r#"{{"targets": ["{host}"], "labels": {{"instance": "t{n}"}}}}"#);
         let groups: Vec<String> = (0..served_count.load(Ordering::SeqCst))
             .map(group)
@@ -36,7 +36,7 @@ async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>)
     (server, count)
 }
 
-fn configure_http_discovery(job: &mut JobConfig, service: &Server) {
+fn configure_http_discovery(job: &mut JobConfig, service: &MockServer) {
     let url = Secret::new(service.url("/"));
     let refresh = Duration::from_millis(400);
     job.discovery = vec![Discovery::Http {
@@ -57,7 +57,7 @@ fn configure_http_discovery(job: &mut JobConfig, service: &Server) {
 }
 
 /// Returns the nodes that have queried `service` since the last call.
-fn take_nodes_that_queried_discovery(service: &Server) -> BTreeSet<String> {
+fn take_nodes_that_queried_discovery(service: &MockServer) -> BTreeSet<String> {
     service
         .take_requests()
         .iter()
@@ -89,7 +89,7 @@ async fn poll_until_condition_holds(description: &str, mut condition: impl Async
 
 #[tokio::test]
 async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
-    let targets = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let targets = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let (service, count) = start_discovery_service(&targets).await;
     let mut cluster =
         TestCluster::start_with_scrape_job(|job, _| configure_http_discovery(job, &service)).await;
@@ -189,9 +189,9 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
 
 #[tokio::test]
 async fn node_with_different_configuration_runs_its_own_discovery() {
-    let targets = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let targets = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
     let (service, _) = start_discovery_service(&targets).await;
-    let broken = Server::start_on_other_host(|_| http_200_response("text/plain", "no")).await;
+    let broken = MockServer::start_on_other_host(|_| http_200_response("text/plain", "no")).await;
     let mut cluster = TestCluster::start_with_scrape_job(|job, index| {
         configure_http_discovery(job, &service);
         // The first node uses a broken discovery service.

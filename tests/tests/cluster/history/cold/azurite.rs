@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::Client;
 use serde_json::{Value, json};
+use testkit::http::Client;
 use tests::cluster::CLUSTER_TIMEOUT;
 use tests::peer::ChildGuard;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use testkit::node::{LaunchOptions, Node, free_loopback_address};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
-use tests::node::{LaunchOptions, Node, free_loopback_address};
 
 use crate::history::backup::build_isobar_tsdb_command;
 use crate::history::support::*;

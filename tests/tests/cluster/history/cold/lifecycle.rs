@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::node::Node;
 use tests::cluster::run_cluster_command;
-use tests::node::Node;
 use tests::remote_write::Series;
 
 use super::deployment::*;
@@ -30,7 +30,7 @@ struct Scenario {
 #[test]
 fn days_move_to_s3_outlast_an_outage_and_come_back_with_identical_results() -> Result<()> {
     let weed = tests::peer::seaweedfs_binary();
-    if !tests::has_test_prerequisites("peers", weed.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", weed.clone().err()) {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

@@ -55,7 +55,7 @@ fn use_bucket_for_cold_days_and_backups(
 #[test]
 fn cold_days_and_backups_work_on_azurite() -> Result<()> {
     let binary = tests::peer::azurite_binary();
-    if !tests::has_test_prerequisites("peers", binary.clone().err()) {
+    if !testkit::has_test_prerequisites("peers", binary.clone().err()) {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

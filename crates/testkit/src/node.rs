@@ -13,9 +13,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use benches::http::{Client, percent_encode};
-use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+
+use crate::http::{Client, percent_encode};
+use crate::wait::start_countdown;
 
 /// The longest wait for a log line of a starting or exiting process.
 const LOG_TIMEOUT: Duration = Duration::from_secs(120);
@@ -205,7 +206,7 @@ impl Node {
     /// Waits for a log line that contains `text`, and returns it. Fails with the log if the process
     /// exits first.
     pub fn wait_for_log(&mut self, text: &str) -> Result<String> {
-        let time_left = start_log_wait_countdown();
+        let time_left = start_countdown(LOG_TIMEOUT);
         loop {
             match self.lines.recv_timeout(time_left()) {
                 Ok(line) => {
@@ -391,7 +392,7 @@ impl Node {
     /// Waits for the process to exit, and returns its exit status and complete log. Fails on
     /// timeout.
     pub fn wait_for_exit(&mut self) -> Result<(ExitStatus, Vec<String>)> {
-        let time_left = start_log_wait_countdown();
+        let time_left = start_countdown(LOG_TIMEOUT);
         loop {
             match self.lines.recv_timeout(time_left()) {
                 Ok(line) => self.log.push(line),
@@ -406,13 +407,6 @@ impl Node {
         }
         Ok((self.child.wait()?, std::mem::take(&mut self.log)))
     }
-}
-
-/// Returns a function that reports how much of [`LOG_TIMEOUT`], counted from now, remains.
-fn start_log_wait_countdown() -> impl Fn() -> Duration {
-    let clock = SystemClock::new();
-    let deadline = clock.monotonic_time() + LOG_TIMEOUT;
-    move || deadline.saturating_sub(clock.monotonic_time())
 }
 
 impl Drop for Node {

@@ -15,13 +15,10 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use model::seam::SystemClock;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
-
-use crate::common::ConnectionContext;
 
 pub type TestResponse = Response<BoxBody<Bytes, Infallible>>;
 
@@ -46,19 +43,19 @@ impl RecordedRequest {
 }
 
 /// An HTTP server for tests, which runs until it is dropped.
-pub struct Server {
+pub struct MockServer {
     pub address: SocketAddr,
     requests: Arc<Mutex<Vec<RecordedRequest>>>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Drop for Server {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Server {
+impl MockServer {
     pub async fn start(
         handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
     ) -> Self {
@@ -224,13 +221,4 @@ pub fn response_with_gzipped_body(body: &[u8]) -> TestResponse {
         .headers_mut()
         .insert("content-encoding", "gzip".parse().unwrap());
     response
-}
-
-/// Returns a connection context for tests.
-pub fn test_connection_context() -> ConnectionContext {
-    ConnectionContext {
-        firewall: crate::Firewall::default(),
-        user_agent: http::HeaderValue::from_static("test"),
-        clock: Arc::new(SystemClock::new()),
-    }
 }
