@@ -5,7 +5,6 @@ mod failover;
 mod faults;
 mod full_logs;
 mod heal;
-mod power_cut;
 mod production;
 mod query_memory;
 mod zones;

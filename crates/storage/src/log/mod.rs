@@ -35,6 +35,8 @@ pub mod files;
 mod log_test;
 mod metrics;
 #[cfg(test)]
+mod power_cut_test;
+#[cfg(test)]
 mod power_test;
 mod record;
 mod salvage;
@@ -121,7 +123,7 @@ pub type FlushCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// Deliberate bugs in the WAL and its users, which tests enable to prove that the harness detects
 /// them.
-#[cfg(feature = "seeded_bugs")]
+#[cfg(any(test, feature = "seeded_bugs"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeededBug {
     /// Seeded bug: log entries are acknowledged without fsync.
@@ -213,7 +215,7 @@ pub struct LogConfig {
     /// The maximum number of bytes written with one fsync. Default 8 MiB.
     pub batch_bytes: usize,
     /// A seeded bug to enable, to prove that tests detect it.
-    #[cfg(feature = "seeded_bugs")]
+    #[cfg(any(test, feature = "seeded_bugs"))]
     pub seeded_bug: Option<SeededBug>,
 }
 
@@ -223,7 +225,7 @@ impl Default for LogConfig {
             segment_bytes: 64 << 20,
             cache_bytes: 4 << 20,
             batch_bytes: 8 << 20,
-            #[cfg(feature = "seeded_bugs")]
+            #[cfg(any(test, feature = "seeded_bugs"))]
             seeded_bug: None,
         }
     }

@@ -307,7 +307,6 @@ proptest! {
     }
 }
 
-#[cfg(feature = "seeded_bugs")]
 #[test]
 fn wal_crash_test_detects_a_missing_fsync() {
     let cut = Step::PowerCut { seed: 1, keep: 0 };

@@ -62,7 +62,7 @@ pub(crate) fn open_wal_from_scan(
     config.segment_bytes = config.segment_bytes.max(64 << 10);
     let metrics = LogMetrics::new(registry);
     metrics.corrupt_records.inc_by(scanned.corrupt_records);
-    #[cfg(feature = "seeded_bugs")]
+    #[cfg(any(test, feature = "seeded_bugs"))]
     if config.seeded_bug == Some(super::SeededBug::CutAtDamage) {
         scanned.groups.values_mut().for_each(|group| {
             group.truncate_log_to_intact_entries();
@@ -234,7 +234,7 @@ impl Writer {
             state.closing && state.queue.is_empty()
         };
 
-        #[cfg(feature = "seeded_bugs")]
+        #[cfg(any(test, feature = "seeded_bugs"))]
         inject_early_acknowledgement_bug(shared, &mut batch);
         if let Err(error) = self.write_batch(shared, &mut batch) {
             self.fail_permanently(shared, batch, &error);
@@ -358,7 +358,7 @@ impl Writer {
         Ok(())
     }
 
-    #[cfg(feature = "seeded_bugs")]
+    #[cfg(any(test, feature = "seeded_bugs"))]
     #[allow(
         clippy::unused_self,
         reason = "the variant without the feature has the same signature"
@@ -389,7 +389,7 @@ impl Writer {
         }
     }
 
-    #[cfg(not(feature = "seeded_bugs"))]
+    #[cfg(not(any(test, feature = "seeded_bugs")))]
     #[allow(
         clippy::unused_self,
         reason = "the variant with the feature has the same signature"
@@ -701,7 +701,7 @@ fn take_batch_of_queued_wal_records(
 }
 
 /// Implements the seeded bug that acknowledges entries before they are written.
-#[cfg(feature = "seeded_bugs")]
+#[cfg(any(test, feature = "seeded_bugs"))]
 fn inject_early_acknowledgement_bug(shared: &Shared, batch: &mut [PendingRecord]) {
     if shared.config.seeded_bug == Some(super::SeededBug::EarlyFlushed) {
         for record in batch.iter_mut().filter(|record| record.kind == Kind::Entry) {

@@ -14,11 +14,10 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use model::seam::SystemClock;
 use prometheus_client::registry::Registry;
-use storage::log::{
-    DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, SeededBug, Vote, Wal,
-};
 use testkit::has_test_prerequisites;
 use testkit::power::{self, Disk};
+
+use super::{DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, SeededBug, Vote, Wal};
 
 /// The environment variable with the directory that the child process writes to. Unset in a normal
 /// test run.
@@ -134,7 +133,7 @@ fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> 
     let mut child = Command::new(std::env::current_exe()?)
         .args([
             "--exact",
-            "power_cut::writer_process",
+            "log::power_cut_test::writer_process",
             "--nocapture",
             "--test-threads=1",
         ])
