@@ -15,7 +15,7 @@
 //! - PromQL: `promqltest` runs test scripts, `simulated_cluster` evaluates queries by parts,
 //!   `random_query` generates queries and series, and `naive` is a slow reference evaluator.
 //! - Protocols: `remote_write` encodes and sends requests of both versions, and `wire` encodes
-//!   bodies as third-party clients do.
+//!   bodies as third-party clients do. `endpoints` lists a node's HTTP endpoints.
 //! - `production` runs six nodes with all features enabled, secured by `tls`.
 //!
 //! Tests that need root or a tool declare it through [`testkit::has_test_prerequisites`]. They
@@ -24,6 +24,7 @@
 pub mod alerts;
 pub mod clock;
 pub mod cluster;
+pub mod endpoints;
 pub mod faults;
 pub mod history;
 pub mod limits;

@@ -12,6 +12,7 @@ use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
 use testkit::node::{LaunchOptions, Node};
+use tests::endpoints::fetch_endpoints;
 use tests::peer::{ChildGuard, debian_prometheus_binary, debian_prometheus_server_path};
 use tests::wire::WriteRequest;
 
@@ -622,24 +623,24 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
     })?;
 
     let mut successful_requests = 0;
-    for endpoint in api::all_http_endpoints() {
-        if endpoint.media == api::ResponseMedia::Events || !endpoint.methods.contains(&"GET") {
+    for endpoint in fetch_endpoints(&node, &[])? {
+        if endpoint.is_event_stream || endpoint.method != "GET" {
             continue;
         }
-        let mut path = endpoint.path.replace("{*", "{");
+        let mut path = endpoint.path.clone();
         let mut query = Vec::new();
-        for parameter in endpoint.parameters {
+        for parameter in &endpoint.parameters {
             let example = if parameter.name == "scrapePool" {
                 "job1"
             } else {
-                parameter.example
+                &parameter.example
             };
-            if parameter.location == api::ParameterLocation::Path {
+            if parameter.location == "path" {
                 path = path.replace(&format!("{{{}}}", parameter.name), example);
             } else if parameter.required {
                 query.push(format!(
                     "{}={}",
-                    percent_encode(parameter.name),
+                    percent_encode(&parameter.name),
                     percent_encode(example)
                 ));
             }

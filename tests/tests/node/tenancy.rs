@@ -4,10 +4,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use api::{Endpoint, ParameterLocation, ResponseMedia, all_http_endpoints};
 use model::seam::{Clock as _, SystemClock};
 use testkit::http::percent_encode;
 use testkit::node::Node;
+use tests::endpoints::{Endpoint, fetch_endpoints};
 use tests::wire::{WriteRequest, encode_read_request};
 
 /// A marker that appears in the names and values of the tenant `red`, and nowhere else.
@@ -55,28 +55,28 @@ fn build_remote_write_body_with_canary_string(mark: &str, now: i64, value: f64) 
 
 /// Returns a request path for `endpoint` with parameters that select all data.
 fn build_api_url_selecting_all_data(endpoint: &Endpoint, now: i64) -> String {
-    let mut path = endpoint.path.replace("{*", "{");
+    let mut path = endpoint.path.clone();
     let mut query = Vec::new();
-    for parameter in endpoint.parameters {
-        let value = match parameter.name {
+    for parameter in &endpoint.parameters {
+        let value = match parameter.name.as_str() {
             "query" | "match[]" | "match_target" => "{__name__=~\".+\"}".to_owned(),
             "start" => (now / 1_000 - 3_600).to_string(),
             "end" | "time" => (now / 1_000).to_string(),
             "step" => "10s".to_owned(),
             "name" | "label" => "__name__".to_owned(),
             "limit" => "1000".to_owned(),
-            "stats" | "timeout" | "scrapePool" | "labels" => parameter.example.to_owned(),
-            "path" | "namespace" | "group" | "id" => parameter.example.to_owned(),
+            "stats" | "timeout" | "scrapePool" | "labels" => parameter.example.clone(),
+            "path" | "namespace" | "group" | "id" => parameter.example.clone(),
             // Omit all other parameters: they could narrow the response and hide a leak between
             // tenants.
             _ => continue,
         };
-        if parameter.location == ParameterLocation::Path {
+        if parameter.location == "path" {
             path = path.replace(&format!("{{{}}}", parameter.name), &value);
         } else {
             query.push(format!(
                 "{}={}",
-                percent_encode(parameter.name),
+                percent_encode(&parameter.name),
                 percent_encode(&value)
             ));
         }
@@ -134,47 +134,46 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
     // Count the responses that show the tenant `red` its own marker string, to prove that the check
     // can detect a leak.
     let mut canary_responses = 0;
-    for endpoint in all_http_endpoints() {
-        if endpoint.media == ResponseMedia::Events
+    for endpoint in fetch_endpoints(&node, &[("X-Scope-OrgID", "red")])? {
+        if endpoint.is_event_stream
             || endpoint.path.contains("admin")
             || endpoint.path.starts_with("/-/")
         {
             continue;
         }
-        for method in endpoint.methods {
-            if *method == "DELETE" || (*method == "POST" && endpoint.code == 204) {
-                continue;
-            }
+        let method = endpoint.method.as_str();
+        if method == "DELETE" || (method == "POST" && endpoint.code == 204) {
+            continue;
+        }
 
-            let path = build_api_url_selecting_all_data(&endpoint, now);
-            for tenant in [Some("red"), Some("blue"), None, Some("nobody")] {
-                let (status, text) = if endpoint.path == "/api/v1/read" {
-                    let body = encode_read_request(now - 60_000, now, "__name__", ".+", false);
-                    let streamed = encode_read_request(now - 60_000, now, "__name__", ".+", true);
-                    let (status, text) = request_as_tenant(&node, tenant, "POST", &path, &body)?;
-                    (
-                        status,
-                        text + &request_as_tenant(&node, tenant, "POST", &path, &streamed)?.1,
-                    )
-                } else {
-                    request_as_tenant(&node, tenant, method, &path, &[])?
-                };
+        let path = build_api_url_selecting_all_data(&endpoint, now);
+        for tenant in [Some("red"), Some("blue"), None, Some("nobody")] {
+            let (status, text) = if endpoint.path == "/api/v1/read" {
+                let body = encode_read_request(now - 60_000, now, "__name__", ".+", false);
+                let streamed = encode_read_request(now - 60_000, now, "__name__", ".+", true);
+                let (status, text) = request_as_tenant(&node, tenant, "POST", &path, &body)?;
+                (
+                    status,
+                    text + &request_as_tenant(&node, tenant, "POST", &path, &streamed)?.1,
+                )
+            } else {
+                request_as_tenant(&node, tenant, method, &path, &[])?
+            };
+            ensure!(
+                status < 500 || status == 501,
+                "{method} {path}: {status} {text}"
+            );
+            if tenant == Some("red") {
+                canary_responses += usize::from(text.contains(CANARY));
+            } else {
+                ensure!(!text.contains(CANARY), "{tenant:?} {method} {path}: {text}");
+            }
+            // `/metrics` is exempt, because the node's own metrics belong to no tenant.
+            if tenant == Some("nobody") && endpoint.path != "/metrics" {
                 ensure!(
-                    status < 500 || status == 501,
-                    "{method} {path}: {status} {text}"
+                    !text.contains("own_blue") && !text.contains("house_job\""),
+                    "{path}: {text}"
                 );
-                if tenant == Some("red") {
-                    canary_responses += usize::from(text.contains(CANARY));
-                } else {
-                    ensure!(!text.contains(CANARY), "{tenant:?} {method} {path}: {text}");
-                }
-                // `/metrics` is exempt, because the node's own metrics belong to no tenant.
-                if tenant == Some("nobody") && endpoint.path != "/metrics" {
-                    ensure!(
-                        !text.contains("own_blue") && !text.contains("house_job\""),
-                        "{path}: {text}"
-                    );
-                }
             }
         }
     }
@@ -297,24 +296,23 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
     }
 
     let mut own_data_responses = 0;
-    for endpoint in all_http_endpoints()
+    for endpoint in fetch_endpoints(&node, &[("Authorization", ROOT), ("X-Scope-OrgID", "red")])?
         .iter()
-        .filter(|endpoint| endpoint.media != ResponseMedia::Events)
+        .filter(|endpoint| !endpoint.is_event_stream)
     {
-        for method in endpoint.methods {
-            let path = build_api_url_selecting_all_data(endpoint, now);
-            let body = match endpoint.path.as_str() {
-                "/api/v1/read" => encode_read_request(now - 60_000, now, "__name__", ".+", false),
-                _ => Vec::new(),
-            };
-            for tenant in ["red", "", "anonymous"] {
-                let (status, text) = request(ALICE, tenant, method, &path, &body)?;
-                ensure!(
-                    !text.contains(CANARY),
-                    "{tenant:?} {method} {path}: {status} {text}"
-                );
-                own_data_responses += usize::from(text.contains("own_blue"));
-            }
+        let method = endpoint.method.as_str();
+        let path = build_api_url_selecting_all_data(endpoint, now);
+        let body = match endpoint.path.as_str() {
+            "/api/v1/read" => encode_read_request(now - 60_000, now, "__name__", ".+", false),
+            _ => Vec::new(),
+        };
+        for tenant in ["red", "", "anonymous"] {
+            let (status, text) = request(ALICE, tenant, method, &path, &body)?;
+            ensure!(
+                !text.contains(CANARY),
+                "{tenant:?} {method} {path}: {status} {text}"
+            );
+            own_data_responses += usize::from(text.contains("own_blue"));
         }
     }
     ensure!(

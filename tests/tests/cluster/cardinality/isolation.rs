@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
+use tests::endpoints::fetch_endpoints;
 use tests::receivers::Receivers;
 
 use crate::cardinality::support::{
@@ -449,22 +450,23 @@ fn each_role_permits_only_the_matching_requests() -> Result<()> {
         "/import/samples",
         "/v2/alerts",
     ];
-    for endpoint in api::all_http_endpoints()
-        .iter()
-        .filter(|endpoint| !["/-/ready", "/-/healthy"].contains(&&*endpoint.path))
+    for endpoint in fetch_endpoints(
+        &node,
+        &[("Authorization", "Bearer a"), ("X-Scope-OrgID", "a")],
+    )?
+    .iter()
+    .filter(|endpoint| !["/-/ready", "/-/healthy"].contains(&&*endpoint.path))
     {
-        let path = endpoint.path.replace(['{', '}', '*'], "");
-        for method in endpoint.methods {
-            let is_write =
-                *method == "POST" && write_paths.iter().any(|suffix| path.ends_with(suffix));
-            assert_eq!(
-                sender.send_request(method, &path, &[])?.0 != 403,
-                is_write,
-                "{method} {path}"
-            );
-            if is_write || matches!(*method, "DELETE" | "PUT") || path.contains("/admin/") {
-                reader.expect_status(403, method, &path, "")?;
-            }
+        let path = endpoint.path.replace(['{', '}'], "");
+        let method = endpoint.method.as_str();
+        let is_write = method == "POST" && write_paths.iter().any(|suffix| path.ends_with(suffix));
+        assert_eq!(
+            sender.send_request(method, &path, &[])?.0 != 403,
+            is_write,
+            "{method} {path}"
+        );
+        if is_write || matches!(method, "DELETE" | "PUT") || path.contains("/admin/") {
+            reader.expect_status(403, method, &path, "")?;
         }
     }
     Ok(())
