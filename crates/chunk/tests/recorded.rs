@@ -22,7 +22,8 @@ fn read_u64_words(path: &Path) -> Vec<u64> {
 #[test]
 fn real_exporter_values_round_trip_and_compress_well() {
     let Some(dir) = std::env::var_os("ISOBAR_RECORDED_DIR") else {
-        println!("skipped: tier recorded: ISOBAR_RECORDED_DIR is not set");
+        let missing = "ISOBAR_RECORDED_DIR is not set";
+        testkit::has_test_prerequisites("recorded", Some(missing.to_owned()));
         return;
     };
 

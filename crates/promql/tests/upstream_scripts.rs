@@ -48,9 +48,8 @@ fn query_from_eval_line(line: &str) -> Option<&str> {
 #[test]
 fn every_upstream_promql_test_script_parses() {
     let Some(dir) = upstream_promql_test_scripts_dir() else {
-        println!(
-            "skipped: tier upstream: ISOBAR_PROMQLTEST_DIR is not set; see CONTRIBUTING.md"
-        );
+        let missing = "ISOBAR_PROMQLTEST_DIR is not set; see CONTRIBUTING.md";
+        testkit::has_test_prerequisites("upstream", Some(missing.to_owned()));
         return;
     };
 

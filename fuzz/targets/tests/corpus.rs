@@ -184,7 +184,8 @@ fn every_corpus_directory_and_seed_belongs_to_a_fuzz_target() {
 )]
 fn fuzz_seeds_are_written_to_the_requested_directory() {
     let Ok(dir) = std::env::var("ISOBAR_SEEDS") else {
-        println!("skipped: tier fuzz: ISOBAR_SEEDS names no directory to write the seed corpus to");
+        let missing = "ISOBAR_SEEDS names no directory to write the seed corpus to";
+        testkit::has_test_prerequisites("fuzz", Some(missing.to_owned()));
         return;
     };
     for (target, name, bytes) in generate_fuzz_seeds() {

@@ -67,11 +67,10 @@ fn normalize_error(error: &str) -> String {
     reason = "the environment selects the seed"
 )]
 fn random_templates_produce_the_same_output_as_in_go() {
-    if !is_recent_go_installed() {
-        println!(
-            "skipped: tier peers: Go {} or newer is not installed",
-            OLDEST_GO.map(|n| n.to_string()).join(".")
-        );
+    let oldest = OLDEST_GO.map(|n| n.to_string()).join(".");
+    let missing =
+        (!is_recent_go_installed()).then(|| format!("Go {oldest} or newer is not installed"));
+    if !testkit::has_test_prerequisites("peers", missing) {
         return;
     }
 
