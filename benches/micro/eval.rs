@@ -12,6 +12,7 @@ use model::seam::{
 };
 use model::{Failure, Labels, MetricMetadata, StepGrid, TenantId, TimeRange};
 use promql::{ParseOptions, parse};
+use testkit::Random;
 
 const SERIES: usize = 2000;
 const SAMPLES: i64 = 6 * 240;
@@ -65,13 +66,7 @@ impl SeriesSource for InMemorySource {
 /// Generates an in-memory source of counter series from a fixed seed, with ten series per
 /// `instance` label.
 fn generate_in_memory_counter_series() -> InMemorySource {
-    let mut state = 7u64;
-    let mut next_random = move || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state
-    };
+    let mut random = Random::xorshift(7);
 
     let bounds = [
         "0.1", "0.5", "1", "2.5", "5", "10", "30", "60", "120", "+Inf",
@@ -91,7 +86,7 @@ fn generate_in_memory_counter_series() -> InMemorySource {
         };
         let mut value = 0.0;
         for sample in 0..SAMPLES {
-            value += (next_random() % 1000) as f64 * 0.25;
+            value += random.below(1000) as f64 * 0.25;
             data.timestamps
                 .push(sample * 15_000 + (i as i64 % 15) * 1000);
             data.values.push(value);

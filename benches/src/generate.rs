@@ -5,6 +5,8 @@
 //! counter changes at every scrape, so the resulting sizes are not representative of production
 //! data. Use them only to compare servers with each other.
 
+use testkit::Random;
+
 mod history;
 
 pub use history::HistoryGenerator;
@@ -56,23 +58,6 @@ pub struct Request {
     pub samples: u64,
 }
 
-/// A deterministic random number generator (xorshift).
-#[derive(Clone, Debug)]
-struct Xorshift(u64);
-
-impl Xorshift {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    fn random_fraction(&mut self) -> f64 {
-        (self.next() >> 11) as f64 / (1u64 << 53) as f64
-    }
-}
-
 /// A generated series: its protobuf-encoded labels, how its value changes, and its current value.
 struct Series {
     labels: Vec<u8>,
@@ -92,7 +77,7 @@ enum ValuePattern {
 pub struct Generator {
     shape: WorkloadShape,
     series: Vec<Series>,
-    rng: Xorshift,
+    rng: Random,
     step: usize,
     queues: usize,
 }
@@ -105,7 +90,7 @@ impl Generator {
 
     /// Creates a generator that adds the `external` labels to every series.
     pub fn with_external_labels(shape: &WorkloadShape, external: &[(&str, &str)]) -> Self {
-        let mut rng = Xorshift(shape.seed | 1);
+        let mut rng = Random::xorshift(shape.seed);
         let targets = (shape.series / SERIES_PER_TARGET).max(1);
         let mut series = Vec::with_capacity(targets * SERIES_PER_TARGET);
         for target in 0..targets {
@@ -190,21 +175,21 @@ impl Generator {
 }
 
 impl Series {
-    fn generate_next_sample_value(&mut self, load: f64, rng: &mut Xorshift) {
+    fn generate_next_sample_value(&mut self, load: f64, rng: &mut Random) {
         match self.kind {
             ValuePattern::Counter { rate } => {
-                self.value += (rate * load * (0.5 + rng.random_fraction())).round()
+                self.value += (rate * load * (0.5 + rng.fraction())).round()
             }
             ValuePattern::Seconds { rate } => {
                 self.value =
-                    ((self.value + rate * load * rng.random_fraction()) * 1000.0).round() / 1000.0;
+                    ((self.value + rate * load * rng.fraction()) * 1000.0).round() / 1000.0;
             }
             ValuePattern::Gauge { mean } => {
-                let drift = (rng.random_fraction() - 0.5) * mean * 0.1;
+                let drift = (rng.fraction() - 0.5) * mean * 0.1;
                 self.value = (self.value * 0.95 + mean * 0.05 + drift).round();
             }
             ValuePattern::Bucket { share } => {
-                self.value += (40.0 * load * share * (0.8 + 0.4 * rng.random_fraction())).round()
+                self.value += (40.0 * load * share * (0.8 + 0.4 * rng.fraction())).round()
             }
         }
     }
@@ -217,13 +202,13 @@ fn generate_series(
     number: usize,
     name_override: Option<&str>,
     external: &[(&str, &str)],
-    rng: &mut Xorshift,
+    rng: &mut Random,
 ) -> Series {
     let (name, extra, kind) = match number {
         0..20 => {
             let method = ["GET", "POST", "PUT", "DELETE"][number % 4];
             let status = ["200", "201", "400", "404", "500"][number / 4];
-            let rate = 60.0 * rng.random_fraction();
+            let rate = 60.0 * rng.fraction();
             (
                 "http_requests_total",
                 vec![("method", method.to_owned()), ("status", status.to_owned())],
@@ -240,7 +225,7 @@ fn generate_series(
             )
         }
         40..70 => {
-            let mean = 10f64.powf(2.0 + 6.0 * rng.random_fraction()).round();
+            let mean = 10f64.powf(2.0 + 6.0 * rng.fraction()).round();
             (
                 "container_memory_bytes",
                 vec![("container", format!("c{}", number - 40))],
@@ -314,7 +299,7 @@ fn generate_series(
     Series {
         labels,
         kind,
-        value: (1000.0 * rng.random_fraction()).round(),
+        value: (1000.0 * rng.fraction()).round(),
     }
 }
 

@@ -211,7 +211,7 @@ fn pick_nodes_leading_most_and_fewest_shards(s: &Scenario) -> Result<(usize, usi
 
 /// Lets the load run for `min_ms` plus a seeded random time below `jitter_ms`.
 fn run_workload_for_jittered_duration(s: &mut Scenario, min_ms: u64, jitter_ms: usize) {
-    let extra_ms = s.random.next_random_below(jitter_ms) as u64;
+    let extra_ms = s.random.below(jitter_ms) as u64;
     s.load.run_for(Duration::from_millis(min_ms + extra_ms));
 }
 

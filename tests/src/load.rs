@@ -14,11 +14,11 @@ use anyhow::{Result, ensure};
 use model::seam::Clock;
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
+use testkit::Random;
 use testkit::http::Client;
 
 use crate::history::WriterSpec;
 use crate::oracle::{Reader, Writer};
-use crate::random_query::Random;
 
 const SERIES_PER_WRITER: u64 = 14;
 /// The delay between two write requests of a writer.
@@ -176,7 +176,7 @@ impl Load {
             let reader = Reader::new(number, Arc::clone(clock)).with_timeout(READ_TIMEOUT);
             let shared = Arc::clone(&shared);
             let specs = specs.clone();
-            let random = Random::new(seed ^ 0xbeef ^ (number as u64) << 20);
+            let random = Random::xorshift_star(seed ^ 0xbeef ^ (number as u64) << 20);
             std::thread::Builder::new()
                 .spawn(move || run_query_client_loop(&shared, reader, &specs, random))
         });
@@ -327,10 +327,10 @@ fn run_query_client_loop(
         node = if failed {
             (node + 1) % shared.addresses.len()
         } else {
-            random.next_random_below(shared.addresses.len())
+            random.below(shared.addresses.len())
         };
 
-        let spec = specs[random.next_random_below(specs.len())];
+        let spec = specs[random.below(specs.len())];
         let address = &shared.addresses[node];
         let result = if random.chance_one_in(3) {
             reader.read_count_and_sum(spec, node, address)

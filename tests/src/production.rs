@@ -27,10 +27,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::Random;
 use testkit::bucket::MockBucket;
 
 use crate::cluster::{Cluster, Options};
-use crate::random_query::Random;
 use crate::tls::Security;
 
 pub use actions::{ACTIONS, Action};
@@ -154,7 +154,7 @@ impl Production {
             bucket,
             has_cold_storage: plan.has_cold_storage(),
             start_day,
-            random: Random::new(plan.seed),
+            random: Random::xorshift_star(plan.seed),
             clock,
         })
     }
@@ -177,7 +177,7 @@ impl Production {
                 ensure!(!plan.actions.is_empty(), "no action is selected");
                 remaining.clone_from(&plan.actions);
             }
-            let action = remaining.swap_remove(self.random.next_random_below(remaining.len()));
+            let action = remaining.swap_remove(self.random.below(remaining.len()));
             self.run_action_and_verify_recovery(action)?;
             completed += 1;
         }
@@ -270,10 +270,7 @@ impl Production {
     /// Returns the API of a random running node.
     fn random_node_api(&mut self) -> Api {
         let running = self.cluster.running_node_indexes();
-        Api::for_node(
-            &self.cluster,
-            running[self.random.next_random_below(running.len())],
-        )
+        Api::for_node(&self.cluster, running[self.random.below(running.len())])
     }
 
     #[allow(clippy::print_stdout, reason = "a long run shows its progress")]

@@ -20,13 +20,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
+use testkit::Random;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-
-use crate::random_query::Random;
 
 /// The maximum number of bytes that are read and forwarded at once.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -187,7 +186,7 @@ impl Proxy {
             peer_addresses: HashMap::new(),
             client_addresses: HashMap::new(),
             connections: Vec::new(),
-            random: Random::new(seed),
+            random: Random::xorshift_star(seed),
             baseline: LinkCondition::default(),
         };
         let shared = Arc::new(Shared {
@@ -400,7 +399,7 @@ impl Shared {
     ) -> Delivery {
         let mut state = self.state.lock();
         let ends = Self::sender_and_receiver_of_connection(&state, connection, is_reverse);
-        let random = state.random.next();
+        let random = state.random.next_u53();
         let link = state.links.entry(ends).or_default();
 
         let now = Instant::now();

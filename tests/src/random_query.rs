@@ -10,73 +10,33 @@ use std::sync::Arc;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::seam::fake::MemorySource;
 use model::{Histogram, Labels, stale_nan};
-
-/// A small generator of random numbers (xorshift).
-#[derive(Clone, Debug)]
-pub struct Random(u64);
-
-impl Random {
-    /// Creates a generator whose sequence is determined by `seed`.
-    pub fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    /// Returns the next random number, which has 53 bits.
-    #[allow(
-        clippy::should_implement_trait,
-        reason = "the generator is endless and not an iterator"
-    )]
-    pub fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 11
-    }
-
-    /// Returns a random number in `0..limit`.
-    pub fn next_random_below(&mut self, limit: usize) -> usize {
-        (self.next() % limit as u64) as usize
-    }
-
-    /// Returns true with a probability of 1 in `n`.
-    pub fn chance_one_in(&mut self, n: usize) -> bool {
-        self.next_random_below(n) == 0
-    }
-
-    /// Returns a random element of `choices`.
-    pub fn pick_random_element<'a, T: ?Sized>(&mut self, choices: &[&'a T]) -> &'a T {
-        choices[self.next_random_below(choices.len())]
-    }
-}
+use testkit::Random;
 
 /// The first and the last timestamp of the generated series, in milliseconds.
 pub const TIME_RANGE_MS: (i64, i64) = (0, 1_200_000);
 
 fn random_float(random: &mut Random) -> f64 {
-    match random.next_random_below(40) {
+    match random.below(40) {
         0 => f64::NAN,
         1 => f64::INFINITY,
         2 => f64::NEG_INFINITY,
         3 => 1e300,
         4 => -0.0,
         5 => 1e-9,
-        _ => {
-            random.next_random_below(2000) as f64 / 8.0 - 100.0
-                + random.next_random_below(3) as f64 * 0.1
-        }
+        _ => random.below(2000) as f64 / 8.0 - 100.0 + random.below(3) as f64 * 0.1,
     }
 }
 
 fn random_exponential_histogram(random: &mut Random, base_count: f64) -> Histogram {
-    let schema = [0, 0, 1, 3][random.next_random_below(4)];
-    let zero_threshold = [0.0, 0.001, 0.001, 1.5][random.next_random_below(4)];
+    let schema = [0, 0, 1, 3][random.below(4)];
+    let zero_threshold = [0.0, 0.001, 0.001, 1.5][random.below(4)];
     let first_bucket = if zero_threshold > 1.0 {
         9
     } else {
-        random.next_random_below(3) as i32 - 1
+        random.below(3) as i32 - 1
     };
-    let buckets: Vec<f64> = (0..1 + random.next_random_below(4))
-        .map(|_| (random.next_random_below(5) as f64 + base_count).floor())
+    let buckets: Vec<f64> = (0..1 + random.below(4))
+        .map(|_| (random.below(5) as f64 + base_count).floor())
         .collect();
     let spans = vec![Span {
         offset: first_bucket,
@@ -87,10 +47,10 @@ fn random_exponential_histogram(random: &mut Random, base_count: f64) -> Histogr
     } else {
         Vec::new()
     };
-    let zero_count = random.next_random_below(4) as f64;
+    let zero_count = random.below(4) as f64;
     let count = zero_count + buckets.iter().chain(&negative).sum::<f64>();
 
-    let reset_hint = match random.next_random_below(8) {
+    let reset_hint = match random.below(8) {
         0 => ResetHint::Reset,
         1 => ResetHint::NotReset,
         2 => ResetHint::Gauge,
@@ -116,19 +76,19 @@ fn random_exponential_histogram(random: &mut Random, base_count: f64) -> Histogr
 }
 
 fn random_custom_histogram(random: &mut Random, base_count: f64) -> Histogram {
-    let bounds: &[f64] = random.pick_random_element(&[
+    let bounds: &[f64] = random.pick(&[
         &[1.0, 2.0, 5.0][..],
         &[1.0, 2.0, 5.0],
         &[1.0, 5.0],
         &[2.0, 5.0, 10.0],
     ]);
     let buckets: Vec<f64> = (0..=bounds.len())
-        .map(|_| (random.next_random_below(4) as f64 + base_count).floor())
+        .map(|_| (random.below(4) as f64 + base_count).floor())
         .collect();
     Histogram {
         schema: CUSTOM_BUCKETS_SCHEMA,
         count: buckets.iter().sum(),
-        sum: random.next_random_below(100) as f64 / 4.0,
+        sum: random.below(100) as f64 / 4.0,
         positive_spans: vec![Span {
             offset: 0,
             length: buckets.len() as u32,
@@ -151,8 +111,8 @@ enum Kind {
 }
 
 fn add_random_samples(source: &mut MemorySource, labels: &Labels, kind: Kind, random: &mut Random) {
-    let mut time = TIME_RANGE_MS.0 + random.next_random_below(30_000) as i64;
-    let mut level = random.next_random_below(50) as f64;
+    let mut time = TIME_RANGE_MS.0 + random.below(30_000) as i64;
+    let mut level = random.below(50) as f64;
     let started = time;
     let has_start_timestamps = random.chance_one_in(3);
     let end_time = if random.chance_one_in(5) {
@@ -171,9 +131,9 @@ fn add_random_samples(source: &mut MemorySource, labels: &Labels, kind: Kind, ra
         };
 
         if random.chance_one_in(25) {
-            (level, start) = (random.next_random_below(3) as f64, time);
+            (level, start) = (random.below(3) as f64, time);
         } else {
-            level += random.next_random_below(9) as f64;
+            level += random.below(9) as f64;
         }
 
         let start = if has_start_timestamps { start } else { 0 };
@@ -196,9 +156,9 @@ fn add_random_samples(source: &mut MemorySource, labels: &Labels, kind: Kind, ra
             source.push_with_start(labels, time, value, None, start);
         }
 
-        time += 15_000 + random.next_random_below(200) as i64;
+        time += 15_000 + random.below(200) as i64;
         if random.chance_one_in(20) {
-            time += 60_000 * (1 + random.next_random_below(7) as i64);
+            time += 60_000 * (1 + random.below(7) as i64);
         }
     }
 }
@@ -237,7 +197,7 @@ pub fn random_series(random: &mut Random) -> MemorySource {
                 if random.chance_one_in(5) {
                     continue;
                 }
-                let zone = ["", "z0", "z1"][random.next_random_below(3)];
+                let zone = ["", "z0", "z1"][random.below(3)];
                 let typed = if random.chance_one_in(6) {
                     "counter"
                 } else {
@@ -264,15 +224,12 @@ pub fn random_series(random: &mut Random) -> MemorySource {
                 &mut bucket_random.clone(),
             );
         }
-        bucket_random.next();
+        bucket_random.next_u53();
         *random = bucket_random;
 
         add_random_samples(
             &mut source,
-            &build_labels(
-                "target_info",
-                &[("version", ["1", "2"][random.next_random_below(2)])],
-            ),
+            &build_labels("target_info", &[("version", ["1", "2"][random.below(2)])]),
             Kind::Info,
             random,
         );
@@ -294,7 +251,7 @@ impl QueryGenerator {
     /// evaluator supports.
     pub fn new(seed: u64, whole_language: bool) -> Self {
         Self {
-            random: Random::new(seed),
+            random: Random::xorshift_star(seed),
             whole_language,
         }
     }
@@ -310,17 +267,17 @@ impl QueryGenerator {
 
     fn random_metric_name(&mut self) -> &'static str {
         if self.whole_language {
-            self.random.pick_random_element(&[
+            self.random.pick(&[
                 "c_total", "d_total", "g", "k", "h", "u", "m", "b_bucket", "c_total", "g",
             ])
         } else {
             self.random
-                .pick_random_element(&["c_total", "d_total", "g", "k", "b_bucket"])
+                .pick(&["c_total", "d_total", "g", "k", "b_bucket"])
         }
     }
 
     fn random_matchers(&mut self) -> String {
-        match self.random.next_random_below(8) {
+        match self.random.below(8) {
             0 => r#"{job="j0"}"#.into(),
             1 => r#"{instance=~"i[0-2]"}"#.into(),
             2 => r#"{code!="500"}"#.into(),
@@ -342,7 +299,7 @@ impl QueryGenerator {
             } else {
                 &[" offset 1m", " offset -30s", " @ 600"]
             };
-            return self.random.pick_random_element(choices).to_owned();
+            return self.random.pick(choices).to_owned();
         }
         String::new()
     }
@@ -354,7 +311,7 @@ impl QueryGenerator {
                 r#"{__name__=~"c_total|d_total"}"#,
                 "c_total smoothed",
             ];
-            return self.random.pick_random_element(&choices).to_owned();
+            return self.random.pick(&choices).to_owned();
         }
         format!(
             "{}{}{}",
@@ -365,14 +322,14 @@ impl QueryGenerator {
     }
 
     fn random_range_vector(&mut self, depth: usize) -> String {
-        let range = self.random.pick_random_element(&["1m", "2m", "5m", "90s"]);
+        let range = self.random.pick(&["1m", "2m", "5m", "90s"]);
         if depth > 1
             && self
                 .random
                 .chance_one_in(if self.whole_language { 5 } else { 8 })
         {
             let inner = self.random_vector_expr(depth - 2);
-            let step = self.random.pick_random_element(&["30s", "", "1m"]);
+            let step = self.random.pick(&["30s", "", "1m"]);
             return format!(
                 "({inner})[{range}:{step}]{}",
                 self.random_offset_or_at_modifier()
@@ -388,7 +345,7 @@ impl QueryGenerator {
 
     fn random_scalar(&mut self, depth: usize) -> String {
         let choice_count = if self.whole_language { 8 } else { 3 };
-        match self.random.next_random_below(choice_count) {
+        match self.random.below(choice_count) {
             0 => "2".into(),
             1 => "0.5".into(),
             2 => "-3".into(),
@@ -402,7 +359,7 @@ impl QueryGenerator {
 
     fn random_by_or_without_clause(&mut self) -> String {
         self.random
-            .pick_random_element(&[
+            .pick(&[
                 "",
                 " by (job)",
                 " by (code, zone)",
@@ -422,7 +379,7 @@ impl QueryGenerator {
             "sum", "avg", "count", "min", "max", "group", "stddev", "stdvar",
         ];
 
-        match self.random.next_random_below(choice_count) {
+        match self.random.below(choice_count) {
             choice @ 0..=7 => format!("{}{grouping} ({inner})", plain[choice]),
             // Apply `topk` and `bottomk` only to raw samples. Due to rounding, computed values may
             // tie in the query engine but not in the reference evaluator, or vice versa.
@@ -430,40 +387,31 @@ impl QueryGenerator {
                 let op = ["topk", "bottomk"][choice - 8];
                 format!(
                     "{op}{grouping} ({}, {})",
-                    1 + self.random.next_random_below(3),
+                    1 + self.random.below(3),
                     self.random_selector()
                 )
             }
             10 if !self.whole_language => {
                 format!(
                     "quantile{grouping} ({}, {inner})",
-                    self.random.pick_random_element(&["0.3", "0.9", "1.2"])
+                    self.random.pick(&["0.3", "0.9", "1.2"])
                 )
             }
             8 | 9 => format!("sum{grouping} ({inner})"),
             10 => format!("avg{grouping} ({inner})"),
-            11 => format!(
-                "topk{grouping} ({}, {inner})",
-                1 + self.random.next_random_below(3)
-            ),
-            12 => format!(
-                "bottomk{grouping} ({}, {inner})",
-                1 + self.random.next_random_below(3)
-            ),
+            11 => format!("topk{grouping} ({}, {inner})", 1 + self.random.below(3)),
+            12 => format!("bottomk{grouping} ({}, {inner})", 1 + self.random.below(3)),
             13 => {
                 format!(
                     "quantile{grouping} ({}, {inner})",
-                    self.random.pick_random_element(&["0.3", "0.9", "1.2"])
+                    self.random.pick(&["0.3", "0.9", "1.2"])
                 )
             }
             14 => format!("count_values{grouping} (\"v\", {inner})"),
-            15 => format!(
-                "limitk{grouping} ({}, {inner})",
-                1 + self.random.next_random_below(3)
-            ),
+            15 => format!("limitk{grouping} ({}, {inner})", 1 + self.random.below(3)),
             16 => format!(
                 "limit_ratio{grouping} ({}, {inner})",
-                self.random.pick_random_element(&["0.5", "-0.4", "1.3"])
+                self.random.pick(&["0.5", "-0.4", "1.3"])
             ),
             17 => format!(
                 "topk{grouping} ({}, {inner})",
@@ -475,7 +423,7 @@ impl QueryGenerator {
 
     fn random_vector_matching(&mut self, is_set_operator: bool) -> String {
         let choice_count = if is_set_operator { 5 } else { 10 };
-        match self.random.next_random_below(choice_count) {
+        match self.random.below(choice_count) {
             0 => " on (job, instance, code, zone)".into(),
             1 => " ignoring (le)".into(),
             2 => " on (instance)".into(),
@@ -498,9 +446,9 @@ impl QueryGenerator {
 
         let lhs = self.random_vector_expr(depth - 1);
         let rhs = self.random_vector_expr(depth - 1);
-        match self.random.next_random_below(6) {
+        match self.random.below(6) {
             0 => {
-                let op = self.random.pick_random_element(&arithmetic);
+                let op = self.random.pick(&arithmetic);
                 let scalar = self.random_scalar(depth - 1);
                 if self.random.chance_one_in(2) {
                     format!("({lhs}) {op} {scalar}")
@@ -509,7 +457,7 @@ impl QueryGenerator {
                 }
             }
             1 => {
-                let op = self.random.pick_random_element(&comparison);
+                let op = self.random.pick(&comparison);
                 let scalar = self.random_scalar(depth - 1);
                 let bool_modifier = if self.random.chance_one_in(3) {
                     " bool"
@@ -519,11 +467,11 @@ impl QueryGenerator {
                 format!("({lhs}) {op}{bool_modifier} {scalar}")
             }
             2 => {
-                let op = self.random.pick_random_element(&sets);
+                let op = self.random.pick(&sets);
                 format!("({lhs}) {op}{} ({rhs})", self.random_vector_matching(true))
             }
             3 => {
-                let op = self.random.pick_random_element(&comparison);
+                let op = self.random.pick(&comparison);
                 let bool_modifier = if self.random.chance_one_in(3) {
                     " bool"
                 } else {
@@ -535,7 +483,7 @@ impl QueryGenerator {
                 )
             }
             _ => {
-                let op = self.random.pick_random_element(&arithmetic);
+                let op = self.random.pick(&arithmetic);
                 format!("({lhs}) {op}{} ({rhs})", self.random_vector_matching(false))
             }
         }
@@ -567,7 +515,7 @@ impl QueryGenerator {
         ];
 
         let choice_count = if self.whole_language { 26 } else { 21 };
-        match self.random.next_random_below(choice_count) {
+        match self.random.below(choice_count) {
             19 if !self.whole_language => format!("last_over_time({range})"),
             20 => format!("quantile_over_time(0.7, {range})"),
             21 => format!("predict_linear({range}, 60)"),
@@ -581,13 +529,13 @@ impl QueryGenerator {
 
     fn random_instant_function(&mut self, depth: usize) -> String {
         let inner = self.random_vector_expr(depth - 1);
-        match self.random.next_random_below(20) {
+        match self.random.below(20) {
             0 => format!("abs({inner})"),
             1 => format!("clamp_max({inner}, {})", self.random_scalar(depth - 1)),
             2 => format!("round({inner}, 0.5)"),
             3 => format!(
                 "histogram_quantile({}, {inner})",
-                self.random.pick_random_element(&["0.5", "0.9", "2"])
+                self.random.pick(&["0.5", "0.9", "2"])
             ),
             4 => format!("histogram_count({inner})"),
             5 => format!("histogram_sum({inner})"),
@@ -618,10 +566,7 @@ impl QueryGenerator {
             return self.random_selector();
         }
 
-        match self
-            .random
-            .next_random_below(if self.whole_language { 13 } else { 11 })
-        {
+        match self.random.below(if self.whole_language { 13 } else { 11 }) {
             0 => self.random_selector(),
             1..=3 => self.random_range_function(depth),
             4 | 5 => self.random_aggregation(depth),
@@ -630,7 +575,7 @@ impl QueryGenerator {
             9 => self.random_aggregation(depth),
             _ if !self.whole_language => {
                 let inner = self.random_vector_expr(depth - 1);
-                match self.random.next_random_below(5) {
+                match self.random.below(5) {
                     0 => format!("abs({inner})"),
                     1 => format!("clamp_max({inner}, 30)"),
                     // `round` and `sgn` amplify rounding errors, so apply them only to raw samples.

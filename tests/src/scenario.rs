@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use model::seam::{Clock, SystemClock};
 use model::{Labels, ShardId, TenantId};
+use testkit::Random;
 use topology::{ShardMap, placement_key};
 
 use crate::alerts::NotificationStats;
@@ -24,7 +25,6 @@ use crate::faults::{BackgroundFault, Fault};
 use crate::history::{self, Read, WriterSpec};
 use crate::load::Load;
 use crate::oracle::{Reader, Writer};
-use crate::random_query::Random;
 
 /// The time within which a cluster must recover fully after healing.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -313,7 +313,7 @@ impl Scenario {
 
         let scenario = Self {
             name: name.to_owned(),
-            random: Random::new(seed),
+            random: Random::xorshift_star(seed),
             cluster,
             clock,
             load,

@@ -1,9 +1,9 @@
 //! Generates weeks of history for the targets of [`super::Generator`], with churn. Each request
 //! holds an hour or more of each of its series, which is much faster to send than single scrapes.
 
-use super::{
-    Request, SERIES_PER_TARGET, Series, WorkloadShape, Xorshift, generate_series, put_varint,
-};
+use testkit::Random;
+
+use super::{Request, SERIES_PER_TARGET, Series, WorkloadShape, generate_series, put_varint};
 
 /// The default number of samples per series in one request.
 const STEPS_PER_REQUEST: usize = 60;
@@ -16,7 +16,7 @@ pub struct HistoryGenerator {
     shape: WorkloadShape,
     targets: Vec<Vec<Series>>,
     targets_created: usize,
-    rng: Xorshift,
+    rng: Random,
     step: usize,
     steps_per_request: usize,
 }
@@ -28,7 +28,7 @@ impl HistoryGenerator {
             shape: shape.clone(),
             targets: Vec::new(),
             targets_created: 0,
-            rng: Xorshift(shape.seed | 1),
+            rng: Random::xorshift(shape.seed),
             step: 0,
             steps_per_request: STEPS_PER_REQUEST,
         };
@@ -76,7 +76,7 @@ impl HistoryGenerator {
             ..
         } = self.shape;
         let scrape = |step: usize| {
-            let jitter = self.rng.next() % 4 * (target as u64 % 2);
+            let jitter = self.rng.below_u64(4) * (target as u64 % 2);
             (
                 (start_ms + step as i64 * interval_ms) as u64 + jitter,
                 1.0 + 0.5 * (step as f64 / 40.0).sin(),
@@ -139,7 +139,7 @@ impl HistoryGenerator {
 
         let hours = (steps.len() as i64 * self.shape.interval_ms) as f64 / 3_600_000.0;
         for target in 1..self.targets.len() {
-            if self.rng.random_fraction() < HOURLY_CHURN * hours {
+            if self.rng.fraction() < HOURLY_CHURN * hours {
                 self.targets[target] = self.create_target();
             }
         }

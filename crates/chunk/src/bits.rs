@@ -130,19 +130,19 @@ fn unpack_full_block(bytes: &[u8], width: u32, out: &mut Block) {
 
 #[cfg(test)]
 mod tests {
+    use testkit::Random;
+
     use super::*;
 
     #[test]
     fn bit_packing_round_trips_for_every_width_and_length() {
-        let mut state = 1u64;
+        let mut random = Random::new(1);
         for width in 1..=64u32 {
             for count in 1..=BLOCK_LEN {
                 let values: Vec<u64> = (0..count)
                     .map(|_| {
-                        state = state
-                            .wrapping_mul(6_364_136_223_846_793_005)
-                            .wrapping_add(1_442_695_040_888_963_407);
-                        (state ^ (state >> 29)) >> (64 - width)
+                        let bits = random.next_u64();
+                        (bits ^ (bits >> 29)) >> (64 - width)
                     })
                     .collect();
 

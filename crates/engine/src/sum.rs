@@ -601,6 +601,7 @@ pub(crate) fn multiply_with_rounding_error(a: f64, b: f64) -> (f64, f64) {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use testkit::Random;
 
     fn exact_sum(values: &[f64]) -> f64 {
         let mut sums = ExactSums::new(1);
@@ -643,10 +644,9 @@ mod tests {
         #[test]
         fn sum_does_not_depend_on_order(mut values in prop::collection::vec(any_float(), 0..40), seed in any::<u64>()) {
             let first = exact_sum(&values);
-            let mut state = seed | 1;
+            let mut random = Random::new(seed | 1);
             for at in (1..values.len()).rev() {
-                state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-                values.swap(at, (state >> 33) as usize % (at + 1));
+                values.swap(at, random.below(at + 1));
             }
             prop_assert!(first.to_bits() == exact_sum(&values).to_bits() || (first.is_nan() && exact_sum(&values).is_nan()));
         }

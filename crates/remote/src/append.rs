@@ -181,6 +181,7 @@ mod tests {
 
     use model::seam::ScrapeMark;
     use model::{Labels, TenantId};
+    use testkit::Random;
 
     use super::*;
 
@@ -205,13 +206,7 @@ mod tests {
             list
         });
 
-        let mut random = 1_u64;
-        let mut random_below = |limit: u64| {
-            random = random
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1);
-            (random >> 33) % limit
-        };
+        let mut random = Random::new(1);
 
         let mut tables = [
             SeriesTable::new(HashMap::new()),
@@ -220,7 +215,7 @@ mod tests {
         let mut segment = 1;
         let mut cache_hits = 0;
         for timestamp in 1..2_000 {
-            if random_below(8) == 0 {
+            if random.below_u64(8) == 0 {
                 segment += 1;
                 tables.iter_mut().for_each(|table| {
                     table.remove_unused_series_and_targets(segment - 1, timestamp)
@@ -228,9 +223,9 @@ mod tests {
             }
 
             // Pick the first series list most of the time, so that the cache gets hits.
-            let mut shared = lists[random_below(8).saturating_sub(4) as usize].clone();
+            let mut shared = lists[random.below_u64(8).saturating_sub(4) as usize].clone();
             let mark = ScrapeMark {
-                target: random_below(2),
+                target: random.below_u64(2),
                 timestamp,
             };
             shared.scrape = Some(mark);

@@ -13,6 +13,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use prometheus_client::registry::Registry;
 use storage::log::LogConfig;
 use tempfile::TempDir;
+use testkit::Random;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -304,15 +305,7 @@ fn build_large_write_batch(step: usize) -> Arc<ShardBatch> {
         ..ShardBatch::clone(&build_test_write_batch(0..0, 0))
     };
     for n in 0..20 {
-        let mut state = (step * 20 + n) as u64;
-        let long_value: String = (0..512)
-            .map(|_| {
-                state = state
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1_442_695_040_888_963_407);
-                format!("{state:016x}")
-            })
-            .collect();
+        let long_value = Random::new((step * 20 + n) as u64).hex_digits(8192);
 
         let number = (step * 20 + n).to_string();
         let labels =

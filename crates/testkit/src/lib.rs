@@ -8,7 +8,9 @@ pub mod mock_http;
 pub mod node;
 pub mod power;
 mod prerequisites;
+mod random;
 mod wait;
 
 pub use disk_usage::disk_usage_bytes;
 pub use prerequisites::has_test_prerequisites;
+pub use random::Random;

@@ -11,7 +11,8 @@ use model::seam::{QueryBudget, SeriesData};
 use model::{StepGrid, TenantId};
 use promql::ParseOptions;
 use rpc::codec;
-use tests::random_query::{Random, TIME_RANGE_MS, random_series as some_series};
+use testkit::Random;
+use tests::random_query::{TIME_RANGE_MS, random_series as some_series};
 
 /// If `data` decodes, checks that its re-encoding is stable over another round trip.
 fn assert_reencoding_is_stable<T, E>(
@@ -131,7 +132,7 @@ fn range_query_eval_context() -> EvalContext {
 
 /// Returns the encoded partial results of the example queries, as fuzzing seeds.
 pub(crate) fn partial_query_result_fuzz_seeds() -> Vec<Vec<u8>> {
-    let source = some_series(&mut Random::new(1));
+    let source = some_series(&mut Random::xorshift_star(1));
     let run = |parts: &Vec<Part>| {
         evaluate_pushed_down_subexpressions(parts, &source, &range_query_eval_context(), 0)
             .expect("reading from memory succeeds")

@@ -10,13 +10,14 @@ use model::seam::QueryBudget;
 use model::seam::fake::MemorySource;
 use model::{StepGrid, TenantId};
 use promql::parse;
+use testkit::Random;
 use tests::naive::{LabelMap, NaiveEvaluator};
-use tests::random_query::{Random, TIME_RANGE_MS, random_series};
+use tests::random_query::{TIME_RANGE_MS, random_series};
 
 use crate::text::OPTIONS;
 
 static SERIES: LazyLock<(MemorySource, NaiveEvaluator)> = LazyLock::new(|| {
-    let source = random_series(&mut Random::new(1));
+    let source = random_series(&mut Random::xorshift_star(1));
     let naive = NaiveEvaluator::from_source(&source, 300_000);
     (source, naive)
 });

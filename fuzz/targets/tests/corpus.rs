@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use fuzz_targets::{Target, find, generate_fuzz_seeds, targets};
 use peak_alloc::PeakAlloc;
+use testkit::Random;
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
@@ -42,34 +43,21 @@ fn load_corpus(target: &str) -> Vec<(String, Vec<u8>)> {
     files.into_iter().map(read).chain(generated).collect()
 }
 
-/// A small random number generator with a fixed seed, so that failures are reproducible.
-struct Random(u64);
-
-impl Random {
-    fn random_below(&mut self, end: usize) -> usize {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % end.max(1)
-    }
-}
-
 /// Returns a copy of `input` with a few bytes changed, cut off or repeated.
 fn mutate_fuzz_input(input: &[u8], random: &mut Random) -> Vec<u8> {
     const SPECIAL_BYTES: [u8; 8] = [0, 1, 0x7f, 0x80, 0xff, b'"', b'\\', b'{'];
     let mut out = input.to_vec();
-    for _ in 0..=random.random_below(4) {
+    for _ in 0..=random.below(4) {
         if out.is_empty() {
             break;
         }
-        let offset = random.random_below(out.len());
-        match random.random_below(4) {
-            0 => out[offset] ^= 1 << random.random_below(8),
-            1 => out[offset] = SPECIAL_BYTES[random.random_below(SPECIAL_BYTES.len())],
+        let offset = random.below(out.len());
+        match random.below(4) {
+            0 => out[offset] ^= 1 << random.below(8),
+            1 => out[offset] = SPECIAL_BYTES[random.below(SPECIAL_BYTES.len())],
             2 => out.truncate(offset),
             _ => {
-                let end = (offset + random.random_below(20)).min(out.len());
+                let end = (offset + random.below(20)).min(out.len());
                 let piece = out[offset..end].to_vec();
                 out.splice(offset..offset, piece);
             }
@@ -112,7 +100,7 @@ fn fuzz_with_mutated_inputs_until_deadline(
     let mut count = 0;
 
     while std::time::Instant::now() < deadline {
-        let from = random.random_below(pool.len());
+        let from = random.below(pool.len());
         let mutated = mutate_fuzz_input(&pool[from], random);
         assert_fuzz_target_within_memory_limit(
             target,
@@ -123,8 +111,8 @@ fn fuzz_with_mutated_inputs_until_deadline(
 
         if pool.len() < 200 {
             pool.push(mutated);
-        } else if random.random_below(10) == 0 {
-            let to = random.random_below(pool.len());
+        } else if random.below(10) == 0 {
+            let to = random.below(pool.len());
             pool[to] = mutated;
         }
     }
@@ -136,7 +124,7 @@ fn fuzz_with_mutated_inputs_until_deadline(
 
 #[test]
 fn fuzz_corpora_and_their_mutations_run_within_memory_limits() {
-    let mut random = Random(42);
+    let mut random = Random::new(42);
     for target in targets() {
         let files = load_corpus(target.name);
         assert!(!files.is_empty(), "{} has a corpus", target.name);

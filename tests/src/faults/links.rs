@@ -87,7 +87,7 @@ pub(super) fn break_peer_link_and_check_writes(
 pub(super) fn isolate_random_nodes(s: &mut Scenario) -> Result<u64> {
     let held_before = s.cluster.proxy.total_traffic_counters().held_bytes;
     for _ in 0..4 {
-        let node = s.random.next_random_below(s.cluster.len());
+        let node = s.random.below(s.cluster.len());
         for (from, to) in s.cluster.peer_links(node) {
             s.cluster
                 .proxy
@@ -134,14 +134,14 @@ pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
     let before = s.cluster.proxy.total_traffic_counters();
     let count = s.cluster.len();
     for turn in 0..12 {
-        let from = s.random.next_random_below(count);
-        let to = (from + 1 + s.random.next_random_below(count - 1)) % count;
+        let from = s.random.below(count);
+        let to = (from + 1 + s.random.below(count - 1)) % count;
         if turn % 2 == 0 {
             s.cluster
                 .proxy
                 .reset_connections(LinkEnd::Node(from), LinkEnd::Node(to));
         } else {
-            let bytes = s.random.next_random_below(30_000) as u64;
+            let bytes = s.random.below(30_000) as u64;
             s.cluster.proxy.reset_connection_after_bytes(
                 LinkEnd::Node(from),
                 LinkEnd::Node(to),
@@ -172,16 +172,14 @@ pub(super) fn cut_client_connections(s: &mut Scenario) -> Result<u64> {
         let from = LinkEnd::Client;
         let to = LinkEnd::Node(turn % s.cluster.len());
         if s.random.chance_one_in(4) {
-            s.cluster.proxy.reset_connection_after_bytes(
-                to,
-                from,
-                s.random.next_random_below(400) as u64,
-            );
+            s.cluster
+                .proxy
+                .reset_connection_after_bytes(to, from, s.random.below(400) as u64);
         } else {
             s.cluster.proxy.reset_connection_after_bytes(
                 from,
                 to,
-                250 + s.random.next_random_below(4_000) as u64,
+                250 + s.random.below(4_000) as u64,
             );
         }
         run_workload_for_jittered_duration(s, 50, 100);

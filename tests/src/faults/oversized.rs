@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::MAX_ENTRY_BYTES;
+use testkit::Random;
 use testkit::http::{Client, percent_encode};
 
 use super::{run_workload_until_condition, wait_for_load_progress};
@@ -25,15 +26,7 @@ const SCRAPE_INTERVAL_SECONDS: i64 = 2;
 
 /// Returns a long label value that is unique and compresses poorly.
 fn long_label_value(series: usize, label: usize) -> String {
-    let mut state = (series * LONG_LABELS + label) as u64 + 1;
-    let mut text = String::with_capacity(VALUE_BYTES + 16);
-    while text.len() < VALUE_BYTES {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        text.push_str(&format!("{state:016x}"));
-    }
-    text
+    Random::new((series * LONG_LABELS + label) as u64 + 1).hex_digits(VALUE_BYTES)
 }
 
 /// Runs an instant query that returns one count on `node`. An empty result counts as 0.

@@ -92,7 +92,7 @@ pub const ACTIONS: &[Action] = &[
 fn restart_each_node(production: &mut Production) -> Result<()> {
     production.await_progress_and_verify_workloads()?;
 
-    let first = production.random.next_random_below(NODES);
+    let first = production.random.below(NODES);
     for node in (first..NODES).chain(0..first) {
         production.cluster.stop_node(node)?;
         production.cluster.restart_stopped_nodes()?;
@@ -110,7 +110,7 @@ fn kill_zone(production: &mut Production) -> Result<()> {
             })
             .sum()
     };
-    let zone = production.random.next_random_below(ZONES);
+    let zone = production.random.below(ZONES);
     let nodes: Vec<usize> = (0..NODES)
         .filter(|node| production.cluster.node_zone(*node) == Some(zone))
         .collect();
@@ -164,9 +164,7 @@ fn kill_zone_with_space_to_rebuild_replicas(production: &mut Production) -> Resu
 }
 
 fn drain_node(production: &mut Production) -> Result<()> {
-    let name = production
-        .cluster
-        .node_name(production.random.next_random_below(NODES));
+    let name = production.cluster.node_name(production.random.below(NODES));
     let api = production.random_node_api();
     ensure!(
         find_member(&api.cluster_status()?, name)?["replicas"] != 0,
@@ -197,7 +195,7 @@ fn drain_node(production: &mut Production) -> Result<()> {
 }
 
 fn replace_node(production: &mut Production) -> Result<()> {
-    let node = production.random.next_random_below(NODES);
+    let node = production.random.below(NODES);
     let api = Api::for_node(&production.cluster, node);
     let old_id = api.cluster_status()?["node"].take();
 
@@ -252,7 +250,7 @@ fn fill_disk(production: &mut Production) -> Result<()> {
     /// The free space to leave on the disk: a third of `--storage.min-free`.
     const REMAINING_BYTES: u64 = 16 << 20;
 
-    let node = production.random.next_random_below(NODES);
+    let node = production.random.below(NODES);
     let name = production.cluster.node_name(node);
     let api = Api::for_node(&production.cluster, node);
     let disk = production
@@ -281,17 +279,17 @@ fn fill_disk(production: &mut Production) -> Result<()> {
 }
 
 fn flip_bit_in_day_file(production: &mut Production) -> Result<()> {
-    let node = production.random.next_random_below(NODES);
+    let node = production.random.below(NODES);
     // Kill the node before corrupting its file: a running node would keep serving the intact block
     // from its cache.
     production.cluster.kill_node(node)?;
 
     let files = history::list_day_files_of_history_workload(&production.cluster.data_dir(node))?;
     ensure!(!files.is_empty(), "the node has no day files");
-    let path = &files[production.random.next_random_below(files.len())];
+    let path = &files[production.random.below(files.len())];
     let mut corrupt = std::fs::read(path)?;
     let middle = corrupt.len() / 2;
-    corrupt[middle] ^= 1 << production.random.next_random_below(8);
+    corrupt[middle] ^= 1 << production.random.below(8);
     std::fs::write(path, &corrupt)?;
 
     production.cluster.restart_stopped_nodes()?;

@@ -21,7 +21,7 @@ pub(super) fn shorten_and_revert_retention_rule(production: &mut Production) -> 
     production.await_progress_and_verify_workloads()?;
     production
         .cluster
-        .kill_node(production.random.next_random_below(NODES))?;
+        .kill_node(production.random.below(NODES))?;
 
     let api = production.random_node_api();
     let mut shorter = production.config.document.clone();

@@ -12,7 +12,7 @@ use super::{NODES, Production, SHARDS};
 
 pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()> {
     let status = production.random_node_api().cluster_status()?;
-    let shard = &status["shards"][production.random.next_random_below(SHARDS as usize)];
+    let shard = &status["shards"][production.random.below(SHARDS as usize)];
     let [first, second, survivor] = nodes_hosting_shard(production, &status, shard)?[..] else {
         bail!("expected three replicas: {shard}");
     };

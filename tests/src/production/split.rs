@@ -9,7 +9,7 @@ use super::{NODES, Production, SHARDS};
 
 /// Splits two shards. The size limit stays in force, because a split must delete nothing.
 pub(super) fn split_shards(production: &mut Production) -> Result<()> {
-    let victim = production.random.next_random_below(NODES);
+    let victim = production.random.below(NODES);
     let api = Api::for_node(&production.cluster, (victim + 1) % NODES);
     let count = || Ok::<_, anyhow::Error>(json_array_items(&api.cluster_status()?["shards"]).len());
     let before = count()?;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::Random;
 use testkit::has_test_prerequisites;
 use testkit::http::percent_encode;
 use testkit::node::Node;
@@ -283,19 +284,16 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
 
     // Write incompressible values, so that the snapshot has enough data to fetch from other nodes.
-    let mut state = 7_u64;
+    let mut random = Random::new(7);
     let now = SystemClock::new().now_ms();
     for part in 0..20 {
         let series: Vec<Series> = (0..100)
             .map(|n| {
                 let mut series = build_test_series_for_instance(n);
                 for step in 0..50 {
-                    state = state
-                        .wrapping_mul(6_364_136_223_846_793_005)
-                        .wrapping_add(1_442_695_040_888_963_407);
                     series = series.with_float(
                         now - 3_000_000 + (part * 50 + step) * 1_000,
-                        (state >> 11) as f64,
+                        random.next_u53() as f64,
                     );
                 }
                 series

@@ -8,9 +8,10 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use model::seam::fake::MemorySource;
 use serde_json::Value;
+use testkit::Random;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
-use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
+use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Version, encode_remote_write_v2, memory_source_to_remote_write_series, send_write_request,
 };
@@ -103,7 +104,7 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     for dataset_index in 0..count.div_ceil(QUERIES_PER_DATASET) {
         let seed = first_seed + dataset_index;
         let tenant = format!("seed-{seed}");
-        let mut random = Random::new(seed);
+        let mut random = Random::xorshift_star(seed);
         let source = random_series(&mut random);
         write_series_to_nodes_round_robin(&mut single_client, &tenant, &source)?;
         write_series_to_nodes_round_robin(&mut clients, &tenant, &source)?;
@@ -111,11 +112,11 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
         let mut queries = QueryGenerator::new(seed, true);
         for index in 0..QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET) {
             let text = queries.next_query();
-            let start = random.next_random_below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
+            let start = random.below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
             let (path, times) = if random.chance_one_in(4) {
                 ("/api/v1/query", format!("time={start}"))
             } else {
-                let step = [15, 30, 61][random.next_random_below(3)];
+                let step = [15, 30, 61][random.below(3)];
                 (
                     "/api/v1/query_range",
                     format!(

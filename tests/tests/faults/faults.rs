@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::Random;
 use tests::cluster::{Cluster, Options};
 use tests::faults::{Fault, Requirement};
-use tests::random_query::Random;
 use tests::scenario;
 
 /// Runs one scenario and prints its report. `ISOBAR_FAULTS_SEED=N` selects a different seed.
@@ -397,7 +397,7 @@ fn soak() -> Result<()> {
     let background = supported_background_faults();
 
     let clock = SystemClock::new();
-    let mut random = Random::new(seed);
+    let mut random = Random::xorshift_star(seed);
     let mut fault_effects: BTreeMap<Fault, u64> = BTreeMap::new();
     let mut acked = 0;
     let mut samples = 0;
@@ -454,9 +454,7 @@ fn soak() -> Result<()> {
                 let applicable: Vec<usize> = (0..remaining.len())
                     .filter(|i| is_applicable(&remaining[*i]))
                     .collect();
-                faults.push(
-                    remaining.swap_remove(applicable[random.next_random_below(applicable.len())]),
-                );
+                faults.push(remaining.swap_remove(applicable[random.below(applicable.len())]));
             }
 
             let active_background: Vec<Fault> = if number % 3 == 1 && !namespaces {

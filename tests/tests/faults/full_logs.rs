@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::Random;
 use testkit::has_test_prerequisites;
 use testkit::http::HttpResponse;
 use testkit::node::Node;
@@ -23,16 +24,10 @@ const MAX_REJECTION_TIME: Duration = Duration::from_secs(2);
 
 /// Returns a compressed write request whose series are unique to `number`.
 fn build_write_request_with_new_series(number: u64, timestamp: i64) -> Result<Vec<u8>> {
-    let mut state = number + 1;
+    let mut random = Random::new(number + 1);
     let series: Vec<Series> = (0..SERIES)
         .map(|n| {
-            let mut text = String::with_capacity(LABEL_BYTES + 16);
-            while text.len() < LABEL_BYTES {
-                state = state
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1_442_695_040_888_963_407);
-                text.push_str(&format!("{state:016x}"));
-            }
+            let text = random.hex_digits(LABEL_BYTES);
             let base_labels = [
                 ("__name__", "long"),
                 ("instance", "a"),

@@ -12,7 +12,8 @@ use model::seam::QueryBudget;
 use model::seam::fake::MemorySource;
 use model::{Labels, StepGrid, TenantId};
 use promql::{ParseOptions, parse};
-use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
+use testkit::Random;
+use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::simulated_cluster::{
     SimulatedCluster, check_query_results_and_annotations_match,
     check_query_values_match_or_both_fail, evaluate_query_without_distribution,
@@ -150,7 +151,7 @@ fn random_distributed_queries_match_local_evaluation() {
 
     for block in 0..count.div_ceil(queries_per_data_set) {
         let seed = first_seed + block;
-        let mut random = Random::new(seed);
+        let mut random = Random::xorshift_star(seed);
         let source = random_series(&mut random);
         let clusters = [(1, 1), (2, 2), (3, 3), (8, 3), (8, 2)]
             .map(|(shards, nodes)| SimulatedCluster::from_source(&source, shards, nodes));
@@ -163,8 +164,8 @@ fn random_distributed_queries_match_local_evaluation() {
                 .unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
 
             let instant = random.chance_one_in(4);
-            let start = random.next_random_below(TIME_RANGE_MS.1 as usize) as i64;
-            let step = [15_000, 30_000, 61_000][random.next_random_below(3)];
+            let start = random.below(TIME_RANGE_MS.1 as usize) as i64;
+            let step = [15_000, 30_000, 61_000][random.below(3)];
             let grid = if instant {
                 StepGrid::for_instant_query(start)
             } else {

@@ -10,8 +10,9 @@ use engine::{EvalContext, Value};
 use model::seam::QueryBudget;
 use model::{StepGrid, TenantId};
 use promql::{ParseOptions, parse};
+use testkit::Random;
 use tests::naive::{LabelMap, NaiveEvaluator};
-use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
+use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 
 /// Whether two values are equal up to rounding. NaNs are equal to each other.
 fn is_approximately_equal(a: f64, b: f64) -> bool {
@@ -81,7 +82,7 @@ fn the_engine_agrees_with_the_naive_evaluator() {
 
     for block in 0..count.div_ceil(queries_per_dataset) {
         let seed = first_seed + block;
-        let mut random = Random::new(seed ^ 0x5eed);
+        let mut random = Random::xorshift_star(seed ^ 0x5eed);
         let source = random_series(&mut random);
         let naive = NaiveEvaluator::from_source(&source, 300_000);
         let mut queries = QueryGenerator::new(seed, false);
@@ -91,7 +92,7 @@ fn the_engine_agrees_with_the_naive_evaluator() {
             let expr = parse(&text, &ParseOptions::ALL)
                 .unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
             let grid = StepGrid::for_range_query(
-                random.next_random_below(TIME_RANGE_MS.1 as usize) as i64,
+                random.below(TIME_RANGE_MS.1 as usize) as i64,
                 TIME_RANGE_MS.1 + 60_000,
                 47_000,
             );

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::Random;
 use testkit::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
@@ -30,7 +31,7 @@ fn post_without_body(node: &Node, path: &str) -> Result<(u16, Value)> {
 
 /// Writes 100 series for each of two jobs, with 200 incompressible samples each.
 fn write_samples_for_two_jobs(node: &Node, base: i64) -> Result<()> {
-    let mut state = 7u64;
+    let mut random = Random::new(7);
     for job in ["kept", "gone"] {
         let mut batch = Vec::new();
         for instance in 0..100 {
@@ -40,10 +41,8 @@ fn write_samples_for_two_jobs(node: &Node, base: i64) -> Result<()> {
                 ("instance", &format!("i{instance}")),
             ]);
             for step in 0..200 {
-                state = state
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1_442_695_040_888_963_407);
-                series = series.with_float(base - 3_000_000 + step * 15_000, (state >> 11) as f64);
+                series =
+                    series.with_float(base - 3_000_000 + step * 15_000, random.next_u53() as f64);
             }
             batch.push(series);
         }

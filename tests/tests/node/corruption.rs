@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use testkit::Random;
 use testkit::node::{Node, binary_path};
 use tests::cluster::run_cluster_command;
 use tests::oracle::Writer;
@@ -311,7 +312,7 @@ fn salvage_leaves_intact_data_alone_and_creates_no_directory() -> Result<()> {
 /// Returns a write request for 250 series with 200 samples each up to `now`. The values are
 /// incompressible, so that the database has many blocks.
 fn incompressible_write_request(name: &str, now: i64) -> Vec<u8> {
-    let mut state = 7u64;
+    let mut random = Random::new(7);
     let mut batch = Vec::new();
     for instance in 0..250 {
         let mut series = Series::from_labels(&[
@@ -320,10 +321,7 @@ fn incompressible_write_request(name: &str, now: i64) -> Vec<u8> {
             ("instance", &instance.to_string()),
         ]);
         for step in 0..200 {
-            state = state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            series = series.with_float(now - 3_000_000 + step * 15_000, (state >> 11) as f64);
+            series = series.with_float(now - 3_000_000 + step * 15_000, random.next_u53() as f64);
         }
         batch.push(series);
     }

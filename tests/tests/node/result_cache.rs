@@ -8,10 +8,11 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SeriesData, SystemClock};
 use model::{TimeRange, stale_nan};
 use serde_json::{Value, json};
+use testkit::Random;
 use testkit::http::percent_encode;
 use testkit::node::Node;
 use tests::cluster::{self, CLUSTER_TIMEOUT};
-use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
+use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series,
     send_write_request,
@@ -116,7 +117,7 @@ struct Dataset {
 
 impl Dataset {
     fn write_most_samples(node: &Node, seed: u64, midnight_ms: i64) -> Result<Self> {
-        let mut random = Random::new(seed);
+        let mut random = Random::xorshift_star(seed);
         let start_ms = midnight_ms - TIME_RANGE_MS.1 / 2;
         let shift = |time: i64| if time == 0 { 0 } else { time + start_ms };
         let mut written = memory_source_to_remote_write_series(&random_series(&mut random))?;
@@ -150,7 +151,7 @@ impl Dataset {
     }
 
     fn random_range(&mut self) -> TimeRange {
-        let after = self.start_ms + self.random.next_random_below(TIME_RANGE_MS.1 as usize) as i64;
+        let after = self.start_ms + self.random.below(TIME_RANGE_MS.1 as usize) as i64;
         TimeRange {
             after,
             until: after + 40_000,
@@ -197,10 +198,7 @@ impl Dataset {
 
     fn delete_some_samples(&mut self, node: &Node) -> Result<()> {
         let TimeRange { after, until } = self.random_range();
-        let selector = percent_encode(
-            self.random
-                .pick_random_element(&["{job='j0'}", "{code='200'}"]),
-        );
+        let selector = percent_encode(self.random.pick(&["{job='j0'}", "{code='200'}"]));
         let range = format!("start={}&end={}", after / 1000, until / 1000);
         post_admin_request(
             node,
@@ -321,8 +319,8 @@ fn cached_responses_equal_uncached_ones_whatever_changes() -> Result<()> {
         for (number, query) in queries.iter().enumerate() {
             let step = [10, 15, 30][number % 3];
             // The range mostly advances, but also stays and moves back.
-            let start = data.start_ms / 1000
-                + step * (round as i64 / 2 + data.random.next_random_below(2) as i64);
+            let start =
+                data.start_ms / 1000 + step * (round as i64 / 2 + data.random.below(2) as i64);
             let lookback = ["40s", "5m"][number % 2];
             let path = format!(
                 "query_range?query={}&start={start}&end={}&step={step}&lookback_delta={lookback}",

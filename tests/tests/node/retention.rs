@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::Random;
 use testkit::node::{LaunchOptions, Node};
 use tests::clock::{self, Clocks};
 use tests::cluster::{fetch_status, run_cluster_command};
@@ -31,7 +32,7 @@ fn write_incompressible_samples(
     instances: u64,
     times: &[i64],
 ) -> Result<WriteResponse> {
-    let mut state = 7u64;
+    let mut random = Random::new(7);
     let mut all_series = Vec::new();
     for instance in 0..instances {
         let mut series = Series::from_labels(&[
@@ -40,10 +41,7 @@ fn write_incompressible_samples(
             ("instance", &instance.to_string()),
         ]);
         for &time in times {
-            state = state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            series = series.with_float(time, (state >> 11) as f64);
+            series = series.with_float(time, random.next_u53() as f64);
         }
         all_series.push(series);
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use testkit::Random;
 use testkit::node::Node;
 use tests::three_nodes;
 
@@ -37,14 +38,10 @@ fn dashboard(uid: &str, title: &str) -> String {
 
 /// Returns `length` hexadecimal digits that do not compress to less than half.
 fn random_digits(length: usize) -> String {
-    let mut state = 1_u64;
-    let mut next = || {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        format!("{:08x}", state >> 32)
-    };
-    (0..length / 8).map(|_| next()).collect()
+    let mut random = Random::new(1);
+    (0..length / 8)
+        .map(|_| format!("{:08x}", random.next_u64() >> 32))
+        .collect()
 }
 
 #[test]

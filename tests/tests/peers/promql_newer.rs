@@ -12,10 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, bail, ensure};
 use model::Labels;
 use serde_json::Value;
+use testkit::Random;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
-use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
+use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series,
     send_write_request,
@@ -344,7 +345,7 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             &format!("{FEATURES},promql-extended-range-selectors"),
         )?;
 
-        let mut random = Random::new(seed);
+        let mut random = Random::xorshift_star(seed);
         let requests = split_series_into_ordered_write_requests(
             memory_source_to_remote_write_series(&random_series(&mut random))?,
         )?;
@@ -380,11 +381,11 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
         let mut queries = QueryGenerator::new(seed, true);
         for _ in 0..QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET) {
             let text = queries.next_query();
-            let start = random.next_random_below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
+            let start = random.below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
             let (path, times) = if random.chance_one_in(4) {
                 ("/api/v1/query", format!("time={start}"))
             } else {
-                let step = [15, 30, 61][random.next_random_below(3)];
+                let step = [15, 30, 61][random.below(3)];
                 (
                     "/api/v1/query_range",
                     format!(

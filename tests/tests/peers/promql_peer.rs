@@ -11,31 +11,12 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, bail};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::Random;
 use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
 use tests::oracle::{SeriesToSend, encode_remote_write_v1_request};
 use tests::peer::start_prometheus;
-
-/// A seeded xorshift random number generator.
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    fn random_below(&mut self, n: usize) -> usize {
-        (self.next() % n as u64) as usize
-    }
-
-    fn choose_random_option<'a>(&mut self, options: &[&'a str]) -> &'a str {
-        options[self.random_below(options.len())]
-    }
-}
 
 /// The value at which counters start and restart. It is far from zero, because the extrapolation of
 /// `rate` to zero has changed since 2.42.
@@ -43,7 +24,7 @@ const COUNTER_START: f64 = 1e6;
 
 /// Generates counters with resets, gauges and classic histograms, with gaps and stale markers. All
 /// values are integers or quarters, so that sums are exact in any order.
-fn generate_random_test_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Vec<SeriesToSend> {
+fn generate_random_test_series(rng: &mut Random, first_ms: i64, steps: usize) -> Vec<SeriesToSend> {
     let mut all_series = Vec::new();
     for name in ["a_total", "b_total", "g", "h_bucket"] {
         for instance in 0..4 {
@@ -55,14 +36,14 @@ fn generate_random_test_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Ve
                 };
                 let mut columns: Vec<Vec<(i64, f64)>> = vec![Vec::new(); les.len()];
                 let mut totals = vec![COUNTER_START; les.len()];
-                let offset = rng.random_below(900) as i64 + 37;
+                let offset = rng.below(900) as i64 + 37;
 
                 for step in 0..steps {
                     let timestamp = first_ms + step as i64 * 15_000 + offset;
-                    let event = rng.random_below(60);
+                    let event = rng.below(60);
                     let mut increment = 0.0;
                     for (index, column) in columns.iter_mut().enumerate() {
-                        increment += rng.random_below(8) as f64;
+                        increment += rng.below(8) as f64;
                         totals[index] = if event == 0 {
                             COUNTER_START
                         } else {
@@ -72,7 +53,7 @@ fn generate_random_test_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Ve
                             (1..=4, _) => {}
                             (5, _) => column.push((timestamp, model::stale_nan())),
                             (_, "g") => {
-                                column.push((timestamp, rng.random_below(400) as f64 / 4.0 - 50.0))
+                                column.push((timestamp, rng.below(400) as f64 / 4.0 - 50.0))
                             }
                             _ => column.push((timestamp, totals[index])),
                         }
@@ -97,12 +78,12 @@ fn generate_random_test_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Ve
 }
 
 /// Returns a random instant vector expression, nested at most `depth` operators deep.
-fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
-    if depth == 0 || rng.random_below(6) == 0 {
-        return match rng.random_below(3) {
+fn random_vector_expr(rng: &mut Random, depth: usize) -> String {
+    if depth == 0 || rng.below(6) == 0 {
+        return match rng.below(3) {
             0 => random_selector(rng),
             1 => {
-                let function = rng.choose_random_option(&[
+                let function = rng.pick(&[
                     "rate",
                     "increase",
                     "irate",
@@ -126,49 +107,48 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
             }
             _ => format!(
                 "quantile_over_time({}, {})",
-                rng.choose_random_option(&["0", "0.3", "0.9", "1"]),
+                rng.pick(&["0", "0.3", "0.9", "1"]),
                 random_range_selector(rng, false)
             ),
         };
     }
 
     let inner = random_vector_expr(rng, depth - 1);
-    match rng.random_below(10) {
+    match rng.below(10) {
         0..=2 => {
-            let grouping = rng.choose_random_option(&[
+            let grouping = rng.pick(&[
                 "",
                 " by (job)",
                 " by (instance, job)",
                 " without (job)",
                 " by (nothing)",
             ]);
-            match rng.random_below(6) {
+            match rng.below(6) {
                 // Which of several equal values `topk` selects is unspecified, but their sum is
                 // deterministic.
-                0 => format!("sum(topk{grouping}({}, {inner}))", rng.random_below(4)),
+                0 => format!("sum(topk{grouping}({}, {inner}))", rng.below(4)),
                 // Give `quantile`, `stddev` and `stdvar` only finite inputs: their handling of
                 // infinities and NaN has changed since Prometheus 2.42.
                 1 => format!(
                     "quantile{grouping}({}, {})",
-                    rng.choose_random_option(&["0.5", "0.9", "0"]),
+                    rng.pick(&["0.5", "0.9", "0"]),
                     random_selector(rng)
                 ),
                 2 => {
                     format!(
                         "{}{grouping}({})",
-                        rng.choose_random_option(&["stddev", "stdvar"]),
+                        rng.pick(&["stddev", "stdvar"]),
                         random_selector(rng)
                     )
                 }
                 _ => {
-                    let aggregation =
-                        rng.choose_random_option(&["sum", "count", "min", "max", "avg", "group"]);
+                    let aggregation = rng.pick(&["sum", "count", "min", "max", "avg", "group"]);
                     format!("{aggregation}{grouping}({inner})")
                 }
             }
         }
         3 | 4 => {
-            let function = rng.choose_random_option(&[
+            let function = rng.pick(&[
                 "abs",
                 "ceil",
                 "floor",
@@ -199,9 +179,9 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
                 _ => format!("{function}({inner})"),
             }
         }
-        5 => format!("clamp({inner}, -3, {})", rng.random_below(30)),
+        5 => format!("clamp({inner}, -3, {})", rng.below(30)),
         6 => {
-            let operator = rng.choose_random_option(&[
+            let operator = rng.pick(&[
                 "+", "-", "*", "/", "%", "^", ">", "<", "==", "!=", ">= bool", "<= bool",
             ]);
             // Avoid a modulo of a standard deviation or variance: it would amplify the rounding
@@ -211,8 +191,8 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
             } else {
                 operator
             };
-            let number = rng.choose_random_option(&["2", "0.5", "-1", "0", "NaN"]);
-            if rng.random_below(2) == 0 {
+            let number = rng.pick(&["2", "0.5", "-1", "0", "NaN"]);
+            if rng.below(2) == 0 {
                 format!("({inner}) {operator} {number}")
             } else {
                 format!("{number} {operator} ({inner})")
@@ -223,11 +203,11 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
             // Generate no comparisons between vectors without `bool`, because their results differ
             // from Prometheus 2.42: the pairs of series that such a comparison drops now count as
             // matches in vector matching.
-            let operator = rng.choose_random_option(&[
+            let operator = rng.pick(&[
                 "+", "-", "*", "/", "> bool", "== bool", "and", "or", "unless",
             ]);
             let is_set_operator = matches!(operator, "and" | "or" | "unless");
-            let matching = match rng.random_below(4) {
+            let matching = match rng.below(4) {
                 0 => " on (instance, job)",
                 1 => " ignoring (le)",
                 2 if !is_set_operator => " on (job) group_left",
@@ -242,8 +222,8 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
                 // fall on its own steps.
                 return inner;
             }
-            let window = rng.choose_random_option(&["5m:1m", "10m:2m", "4m:1m"]);
-            let function = rng.choose_random_option(&[
+            let window = rng.pick(&["5m:1m", "10m:2m", "4m:1m"]);
+            let function = rng.pick(&[
                 "max_over_time",
                 "avg_over_time",
                 "count_over_time",
@@ -255,42 +235,42 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
     }
 }
 
-fn random_selector(rng: &mut Rng) -> String {
-    let name = rng.choose_random_option(&["a_total", "b_total", "g", "h_bucket"]);
-    let matchers = rng.choose_random_option(&[
+fn random_selector(rng: &mut Random) -> String {
+    let name = rng.pick(&["a_total", "b_total", "g", "h_bucket"]);
+    let matchers = rng.pick(&[
         "",
         r#"{job="x"}"#,
         r#"{instance=~"i[12]"}"#,
         r#"{job!="x"}"#,
         r#"{instance!~"i0|i1"}"#,
     ]);
-    let modifier = rng.choose_random_option(&["", "", "", " offset 2m", " offset -1m"]);
+    let modifier = rng.pick(&["", "", "", " offset 2m", " offset -1m"]);
     format!("{name}{matchers}{modifier}")
 }
 
-fn random_range_selector(rng: &mut Rng, needs_counter: bool) -> String {
-    let name = rng.choose_random_option(if needs_counter {
+fn random_range_selector(rng: &mut Random, needs_counter: bool) -> String {
+    let name = rng.pick(if needs_counter {
         &["a_total", "b_total", "h_bucket"]
     } else {
         &["a_total", "g", "h_bucket"]
     });
-    let matchers = rng.choose_random_option(&["", r#"{job="y"}"#, r#"{instance=~"i[03]"}"#]);
-    let modifier = rng.choose_random_option(&["", "", " offset 3m"]);
+    let matchers = rng.pick(&["", r#"{job="y"}"#, r#"{instance=~"i[03]"}"#]);
+    let modifier = rng.pick(&["", "", " offset 3m"]);
     format!(
         "{name}{matchers}[{}]{modifier}",
-        rng.choose_random_option(&["1m", "2m", "5m", "10m"])
+        rng.pick(&["1m", "2m", "5m", "10m"])
     )
 }
 
-fn random_query(rng: &mut Rng) -> String {
-    if rng.random_below(8) == 0 {
-        let q = rng.choose_random_option(&["0.5", "0.99", "0", "1.5"]);
+fn random_query(rng: &mut Random) -> String {
+    if rng.below(8) == 0 {
+        let q = rng.pick(&["0.5", "0.99", "0", "1.5"]);
         return format!(
             "histogram_quantile({q}, sum by (job, le) (rate(h_bucket[{}])))",
-            rng.choose_random_option(&["2m", "5m"])
+            rng.pick(&["2m", "5m"])
         );
     }
-    let depth = 1 + rng.random_below(3);
+    let depth = 1 + rng.below(3);
     random_vector_expr(rng, depth)
 }
 
@@ -396,7 +376,7 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let node = Node::start(&dir.path().join("data"), &[])?;
     let queries = env_var_as_number_or_default("ISOBAR_DIFF_QUERIES", 400);
     let seed = env_var_as_number_or_default("ISOBAR_DIFF_SEED", 42);
-    let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut rng = Random::xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
 
     // Generate an hour of data that starts on a full minute and ends a few minutes ago.
     let first_ms = (SystemClock::new().now_ms() - 4_000_000) / 60_000 * 60_000;
@@ -423,9 +403,9 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let mut different = Vec::new();
     for _ in 0..queries {
         let text = random_query(&mut rng);
-        let step = [60, 120][rng.random_below(2)];
+        let step = [60, 120][rng.below(2)];
         // Avoid full minutes, so that no subquery step falls on a range boundary.
-        let start = first_ms / 1000 + 60 * (2 + rng.random_below(10) as i64) + 17;
+        let start = first_ms / 1000 + 60 * (2 + rng.below(10) as i64) + 17;
         let path = format!(
             "/api/v1/query_range?query={}&start={start}&end={}&step={step}",
             percent_encode(&text),

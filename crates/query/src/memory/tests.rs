@@ -2,6 +2,7 @@
 
 use model::Code;
 use model::seam::MemoryAccount as _;
+use testkit::Random;
 
 use super::account::GRANT_BYTES;
 use super::ledger::{SLOW_RESPONSE, memory_capacity_for_large_queries};
@@ -181,22 +182,16 @@ struct SimulatedQuery {
 #[tokio::test(start_paused = true)]
 async fn random_queries_finish_within_budget_and_rules_are_never_preempted() {
     for seed in 1..=50u64 {
-        let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let mut random = move |limit: u64| {
-            state = state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1);
-            (state >> 33) % limit
-        };
+        let mut random = Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
 
         let memory = new_test_memory_budget();
         let mut queries: Vec<SimulatedQuery> = (0..24)
             .map(|index| {
                 // Rule queries are sized so that all of them fit into the memory budget together.
                 let is_rule = index % 8 == 7;
-                let tenant = TenantId::new(&random(3).to_string()).unwrap();
+                let tenant = TenantId::new(&random.below_u64(3).to_string()).unwrap();
                 let size = GRANT_BYTES
-                    + random(if is_rule {
+                    + random.below_u64(if is_rule {
                         20 * MIB
                     } else {
                         memory_capacity_for_large_queries(80 * MIB) - GRANT_BYTES
@@ -215,7 +210,7 @@ async fn random_queries_finish_within_budget_and_rules_are_never_preempted() {
             if queries.is_empty() {
                 break;
             }
-            let index = random(queries.len() as u64) as usize;
+            let index = random.below_u64(queries.len() as u64) as usize;
             let query = &mut queries[index];
             if query.is_waiting {
                 tokio::time::advance(Duration::from_millis(1)).await;
@@ -223,7 +218,7 @@ async fn random_queries_finish_within_budget_and_rules_are_never_preempted() {
                 continue;
             }
 
-            query.used = query.size.min(query.used + random(4 * MIB));
+            query.used = query.size.min(query.used + random.below_u64(4 * MIB));
             if query.account.grow_memory_usage_to(query.used).is_ok() && query.used == query.size {
                 queries.swap_remove(index);
             }

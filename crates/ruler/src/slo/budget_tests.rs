@@ -15,6 +15,7 @@ use model::{Failure, Histogram, Labels, Matcher, StepGrid, TenantId, TimeRange, 
 use parking_lot::Mutex;
 use promql::ParseOptions;
 use serde_json::{Value as Json, json};
+use testkit::Random;
 
 use super::recompute::{Change, Store, Update};
 use super::rules::{ABSENT, ERRORS, EVENTS, REVISION, SELECTOR_SERIES};
@@ -379,18 +380,6 @@ impl Store for MemoryStore {
     }
 }
 
-struct Random(u64);
-
-impl Random {
-    fn random_below(&mut self, bound: i64) -> i64 {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as i64 % bound
-    }
-}
-
 /// The number of minutes with traffic in [`write_simulated_request_counters`]. The service is idle
 /// afterwards, so that every event is fully counted.
 const BUSY_MINUTES: i64 = 200;
@@ -409,7 +398,7 @@ fn write_simulated_request_counters(
         let series = ["200", "500"]
             .map(|code| parse_labels(&format!("requests{{code='{code}', instance='{instance}'}}")));
         let mut counters = [100.0; 2];
-        let mut time = START + random.random_below(SCRAPE_INTERVAL);
+        let mut time = START + random.in_range(0..SCRAPE_INTERVAL);
         while time < START + ALL_MINUTES * MINUTE {
             for (labels, count) in series.iter().zip(counters) {
                 let histogram = Histogram {
@@ -427,12 +416,12 @@ fn write_simulated_request_counters(
             }
 
             let busy_scrapes_left = (START + BUSY_MINUTES * MINUTE - time) / SCRAPE_INTERVAL;
-            let scrapes = if busy_scrapes_left > 2 && random.random_below(40) == 0 {
-                2 + random.random_below((2 * max_gap).min(busy_scrapes_left) - 2)
+            let scrapes = if busy_scrapes_left > 2 && random.in_range(0..40) == 0 {
+                2 + random.in_range(0..(2 * max_gap).min(busy_scrapes_left) - 2)
             } else {
                 1
             };
-            if scrapes > 1 && random.random_below(2) == 0 {
+            if scrapes > 1 && random.in_range(0..2) == 0 {
                 series.iter().for_each(|labels| {
                     store.insert_sample(
                         labels,
@@ -444,7 +433,7 @@ fn write_simulated_request_counters(
 
             // A counter reset is detectable only if the counters restart at a lower value.
             let restarts = counters.iter().all(|count| *count > 20.0)
-                && random.random_below(if scrapes > 1 { 3 } else { 60 }) == 0;
+                && random.in_range(0..if scrapes > 1 { 3 } else { 60 }) == 0;
             let is_idle = busy_scrapes_left <= 0 || time / (20 * MINUTE) % 3 == 0;
             for code in 0..2 {
                 let max_increase = if restarts {
@@ -455,7 +444,7 @@ fn write_simulated_request_counters(
                 let added = if is_idle {
                     0.0
                 } else {
-                    random.random_below(max_increase) as f64
+                    random.in_range(0..max_increase) as f64
                 };
                 counters[code] = added + if restarts { 0.0 } else { counters[code] };
                 totals[code] += added;
@@ -469,7 +458,7 @@ fn write_simulated_request_counters(
 /// Returns the error and total queries of the same indicator, in a randomly chosen idiom that is
 /// common among Sloth users.
 fn random_sli_error_and_total_queries(random: &mut Random, is_native: bool) -> (String, String) {
-    let errors = [FAILED, ALL_MINUS_GOOD][random.random_below(2) as usize];
+    let errors = [FAILED, ALL_MINUS_GOOD][random.in_range(0..2) as usize];
     let error_guards = [
         "Q",
         "Q or vector(0)",
@@ -493,11 +482,11 @@ fn random_sli_error_and_total_queries(random: &mut Random, is_native: bool) -> (
         } else {
             query.into()
         };
-        guards[random.random_below(guards.len() as i64) as usize].replace('Q', &query)
+        guards[random.in_range(0..guards.len() as i64) as usize].replace('Q', &query)
     };
     let errors = guard(&error_guards, errors);
     let total = guard(&total_guards, TOTAL);
-    if random.random_below(3) == 0 {
+    if random.in_range(0..3) == 0 {
         (
             errors.replace("rate(", "increase("),
             total.replace("rate(", "increase("),
@@ -511,7 +500,7 @@ fn random_sli_error_and_total_queries(random: &mut Random, is_native: bool) -> (
 fn slo_rules_count_every_event_despite_gaps_counter_resets_and_query_fallbacks() {
     for seed in 0..8 {
         let store = MemoryStore::default();
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let is_native = seed % 4 == 3;
         let true_ratio = write_simulated_request_counters(&store, &mut random, 55, is_native);
         let (errors, total) = random_sli_error_and_total_queries(&mut random, is_native);
@@ -541,7 +530,7 @@ fn error_budget_gives_the_newest_events_their_full_weight() {
     );
     for (errors, total) in [(FAILED, TOTAL), (ALL_MINUS_GOOD, TOTAL), samples] {
         let store = MemoryStore::default();
-        let mut random = Random(1);
+        let mut random = Random::new(1);
         let group = build_event_based_slo_rule_group(errors, total);
         let mut states = Vec::new();
         let mut sums = [0.0; 2];
@@ -553,7 +542,7 @@ fn error_budget_gives_the_newest_events_their_full_weight() {
             let failed = if scrape == 0 {
                 0.0
             } else {
-                random.random_below(100) as f64 / 100.0
+                random.in_range(0..100) as f64 / 100.0
             };
             sums = [sums[0] + 1.0 - failed, sums[1] + failed];
             for (series, value) in [
@@ -590,14 +579,14 @@ fn error_budget_gives_the_newest_events_their_full_weight() {
 fn slo_backfill_counts_every_event_regardless_of_previously_recorded_counts() {
     for seed in 100..116 {
         let store = MemoryStore::default();
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let is_native = seed % 5 == 0;
         let true_ratio = write_simulated_request_counters(&store, &mut random, 150, is_native);
         let (errors, total) = random_sli_error_and_total_queries(&mut random, is_native);
         let group = build_event_based_slo_rule_group(&errors, &total);
         let end = START + ALL_MINUTES * MINUTE;
 
-        let outage = 10 + random.random_below(60);
+        let outage = 10 + random.in_range(0..60);
         let evaluated = (0..100).filter(|minute| !(outage..outage + 25).contains(minute));
         match seed % 4 {
             0 => {}

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use model::TenantId;
 use serde_json::json;
+use testkit::Random;
 use testkit::bucket::MockBucket;
 use testkit::http::percent_encode;
 use topology::{ShardMap, placement_key};
@@ -20,7 +21,6 @@ use crate::production::config::Config;
 use crate::production::size_limit::list_files;
 use crate::production::wait::{now_ms, retry_until_ok};
 use crate::production::{Plan, SHARDS, ZONES};
-use crate::random_query::Random;
 use crate::remote_write::Series;
 use crate::tls::User;
 
@@ -129,7 +129,7 @@ impl History {
         let series_per_shard = if plan.duration.is_zero() { 6 } else { 24 };
         Self {
             bucket,
-            random: Random::new(plan.seed),
+            random: Random::xorshift_star(plan.seed),
             series_per_shard,
             days: past_days(start_day).collect(),
         }
@@ -150,7 +150,7 @@ impl History {
             for step in 0..SAMPLES_PER_DAY {
                 // Random sample values do not compress, and integers below 2^40 sum exactly as
                 // floats.
-                let value = self.random.next_random_below(1 << 40) as f64;
+                let value = self.random.below(1 << 40) as f64;
                 series = series.with_float(start_ms + step * DAY_MS / SAMPLES_PER_DAY, value);
             }
             day.sums.insert(

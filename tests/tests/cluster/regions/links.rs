@@ -5,10 +5,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
+use testkit::Random;
 use testkit::http::percent_encode;
 use testkit::node::Node;
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
-use tests::random_query::{QueryGenerator, Random, random_series};
+use tests::random_query::{QueryGenerator, random_series};
 use tests::remote_write::{encode_remote_write_v1, memory_source_to_remote_write_series};
 
 use super::{
@@ -45,7 +46,7 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
     for (index, (name, _)) in REGIONS.into_iter().enumerate() {
         let node = start(name)?;
         let mut region_series = memory_source_to_remote_write_series(&random_series(
-            &mut Random::new(index as u64 + 1),
+            &mut Random::xorshift_star(index as u64 + 1),
         ))?;
         region_series.retain(|series| series.histograms.is_empty());
         send_remote_write_to_node(

@@ -1,6 +1,8 @@
 //! Seeded generators of templates over the test data. In the lists below, `¦` separates
 //! alternatives.
 
+use testkit::Random;
+
 const STRINGS: &str = r#".Name¦$.Name¦$.Bad¦$.Labels.a¦$.Labels.none¦""¦"a b"¦"ß\t\u2028é"¦`x\y`¦"javascript:x"¦"http://h/a b?c=%2f&d#e"¦"a.png 2x, b:c"¦"1px"¦"\\3c a--b"¦"title"¦"onx"¦"\x00`${}=""#;
 const NUMBERS: &str = "$.N¦$.F¦0¦1¦2¦-7¦255¦0x1F¦0b11¦017¦1_000¦'a'¦'\\n'¦'世'¦1.0¦-0.0¦2.5¦.125¦1e-7¦1e21¦99999.5¦0x1p-3¦1+2i¦$.For¦$.At.Unix¦$.At.Month";
 const OTHERS: &str = r#"true¦false¦$.Any.none¦$.Any¦$.Any.k¦$.Labels¦$.Plain¦$.Items¦$.Items.Last¦(index $.Items 0)¦(index $.Name 0)¦(list 1 nil "a")¦(safe "<b title='>'>a&amp;</b><script>x</script>\"")¦(safeUrl "tel:a b,c?d")¦$.At.MarshalText"#;
@@ -21,30 +23,22 @@ const CONTEXTS: &str = r#"a < b @ <= <5¦<b>@</b>¦<title>a<b @</title>¦<textar
 </script>¦<script type="application/ld+json">{"a": @, "b": "@"}</script>¦<script type="text/template"><b>@</b></script>¦<script type=module>@</script>"#;
 const MARKUP: &str = "<¦>¦</¦<a¦<b ¦</a>¦<a-b:c¦ href¦ title¦ style¦ onload¦ srcset¦ type¦ content¦=¦=\"¦='¦\"¦'¦`¦\">¦ ¦\n¦<script>¦<script¦</script>¦</SCRIPT ¦<style>¦</style>¦<title>¦</title>¦<meta¦<!--¦-->¦/¦//¦/*¦*/¦\\¦${¦{ ¦}¦[¦]¦url(¦url=¦)¦?¦#¦#!¦;¦x¦1.¦++¦-¦return¦&quot;¦&#39;¦&#x3f¦é";
 
-pub(super) struct Generator(u64);
+pub(super) struct Generator(Random);
 
 impl Generator {
     pub(super) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    fn random_below(&mut self, end: usize) -> usize {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % end
+        Self(Random::new(seed))
     }
 
     fn pick_alternative(&mut self, alternatives: &str) -> String {
         let choices: Vec<&str> = alternatives.split('¦').collect();
-        choices[self.random_below(choices.len())].to_owned()
+        choices[self.0.below(choices.len())].to_owned()
     }
 
     /// Calls the generator `part` a random number of times, from 1 to `max`, and concatenates the
     /// results.
     fn concat_random_snippets(&mut self, max: usize, part: impl Fn(&mut Self) -> String) -> String {
-        (0..=self.random_below(max)).map(|_| part(self)).collect()
+        (0..=self.0.below(max)).map(|_| part(self)).collect()
     }
 
     /// Replaces each `@` in `pattern` with text from the generator `part`.
@@ -56,12 +50,12 @@ impl Generator {
     }
 
     fn random_template_operand(&mut self) -> String {
-        let list = [STRINGS, NUMBERS, OTHERS][self.random_below(3)];
+        let list = [STRINGS, NUMBERS, OTHERS][self.0.below(3)];
         self.pick_alternative(list)
     }
 
     fn random_template_pipeline(&mut self, depth: usize) -> String {
-        let argument = |this: &mut Self| match this.random_below(5) {
+        let argument = |this: &mut Self| match this.0.below(5) {
             0 if depth > 0 => format!("({})", this.random_template_pipeline(depth - 1)),
             _ => this.random_template_operand(),
         };
@@ -75,7 +69,7 @@ impl Generator {
     /// Generates random nested template blocks (`if`, `with`, `range`, `block`) around text from
     /// the generator `leaf`.
     fn random_control_structure(&mut self, depth: usize, leaf: fn(&mut Self) -> String) -> String {
-        if depth == 0 || self.random_below(2) == 0 {
+        if depth == 0 || self.0.below(2) == 0 {
             return leaf(self);
         }
 
@@ -87,14 +81,14 @@ impl Generator {
              {{block \"T\" $}}@{{end}}¦{{block \"T\" $}}@{{end}}@{{template \"T\" $}}¦ \n{{- 1 -}} @",
         );
         let pattern = pattern.replace('C', &self.pick_alternative("0¦1¦$.Name¦$.Any.none"));
-        let pattern = pattern.replace('T', &format!("t{}", self.random_below(1 << 30)));
+        let pattern = pattern.replace('T', &format!("t{}", self.0.below(1 << 30)));
         self.fill_placeholders(&pattern, |this| {
             this.random_control_structure(depth - 1, leaf)
         })
     }
 
     pub(super) fn random_text_template(&mut self) -> String {
-        self.random_control_structure(2, |this| match this.random_below(8) {
+        self.random_control_structure(2, |this| match this.0.below(8) {
             0 => format!(
                 "{{{{range {}}}}}{{{{.}}}}{{{{end}}}}",
                 this.pick_alternative(OTHERS)
@@ -108,9 +102,9 @@ impl Generator {
         let mut text = self.random_control_structure(1, |this| {
             this.pick_alternative("{{.Name}}¦{{$x := 1.5}}{{$x}}¦{{print 'a' `b` (len \"c\")}}¦x")
         });
-        for _ in 0..=self.random_below(2) {
-            let start = self.random_below(text.len() + 1);
-            let end = (start + self.random_below(2)).min(text.len());
+        for _ in 0..=self.0.below(2) {
+            let start = self.0.below(text.len() + 1);
+            let end = (start + self.0.below(2)).min(text.len());
             text.replace_range(start..end, &self.pick_alternative(SYNTAX));
         }
         text
@@ -144,12 +138,12 @@ impl Generator {
             return format!("(tz {:?} $.At)", self.pick_alternative(ZONES));
         }
         let receiver = self.random_time_expression(depth - 1);
-        match self.random_below(4) {
+        match self.0.below(4) {
             0 => format!(
                 "({receiver}.AddDate {} {} {})",
-                self.random_below(9),
-                self.random_below(40) as i64 - 20,
-                self.random_below(200)
+                self.0.below(9),
+                self.0.below(40) as i64 - 20,
+                self.0.below(200)
             ),
             1 => format!(
                 "({receiver}.In {}.Location)",
@@ -164,12 +158,12 @@ impl Generator {
     }
 
     pub(super) fn random_time_action(&mut self) -> String {
-        let depth = self.random_below(3);
+        let depth = self.0.below(3);
         let time = self.random_time_expression(depth);
         let layout = self.concat_random_snippets(6, |this| {
             this.pick_alternative(LAYOUTS) + &this.pick_alternative(" ¦ ¦-¦:¦/")
         });
-        match self.random_below(4) {
+        match self.0.below(4) {
             0 => format!("{{{{{time}.Format {layout:?}}}}}"),
             1 => format!("{{{{toDate {layout:?} ({time}.Format {layout:?})}}}}"),
             2 => format!(
@@ -212,10 +206,10 @@ impl Generator {
             ("<a ", ">"),
             ("<a onload=\"", "\">"),
         ];
-        let (start, end) = wrappers[self.random_below(wrappers.len())];
+        let (start, end) = wrappers[self.0.below(wrappers.len())];
         let leaf = |this: &mut Self| {
             this.concat_random_snippets(6, |this| {
-                if this.random_below(4) == 0 {
+                if this.0.below(4) == 0 {
                     this.random_html_action()
                 } else {
                     this.pick_alternative(MARKUP)

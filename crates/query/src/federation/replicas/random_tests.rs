@@ -4,24 +4,13 @@
 use formats::import::find_counter_resets;
 use model::Labels;
 use model::seam::SeriesData;
+use testkit::Random;
 
 use super::merge_replica_samples;
 
 const SEEDS: u64 = 15_000;
 const INTERVAL: i64 = 15_000;
 const MAX_SKEW: i64 = 25_000;
-
-struct Random(u64);
-
-impl Random {
-    fn next_random_below(&mut self, limit: i64) -> i64 {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as i64 % limit
-    }
-}
 
 /// A target whose counter is the time since its last start, in ms.
 struct Target {
@@ -32,12 +21,12 @@ struct Target {
 
 impl Target {
     fn with_random_restarts(random: &mut Random) -> Self {
-        let duration = INTERVAL * [8, 20, 80, 200][random.next_random_below(4) as usize];
+        let duration = INTERVAL * [8, 20, 80, 200][random.in_range(0..4) as usize];
         let mut starts = vec![-1_000_000_000];
-        let mut start = random.next_random_below(duration);
-        for _ in 0..random.next_random_below(4) {
+        let mut start = random.in_range(0..duration);
+        for _ in 0..random.in_range(0..4) {
             starts.push(start);
-            start += 10 * INTERVAL + random.next_random_below(duration / 2);
+            start += 10 * INTERVAL + random.in_range(0..duration / 2);
         }
         Self { starts, duration }
     }
@@ -48,14 +37,14 @@ impl Target {
 
     /// Generates the true times of a replica's scrapes, with random gaps.
     fn scrape_times(&self, random: &mut Random) -> Vec<i64> {
-        let mut times: Vec<i64> = (random.next_random_below(INTERVAL)..self.duration)
+        let mut times: Vec<i64> = (random.in_range(0..INTERVAL)..self.duration)
             .step_by(INTERVAL as usize)
             .collect();
-        for _ in 0..random.next_random_below(4) {
-            let longest = [2 * INTERVAL, self.duration / 4, self.duration]
-                [random.next_random_below(3) as usize];
-            let length = random.next_random_below(longest);
-            let from = random.next_random_below(self.duration + length) - length;
+        for _ in 0..random.in_range(0..4) {
+            let longest =
+                [2 * INTERVAL, self.duration / 4, self.duration][random.in_range(0..3) as usize];
+            let length = random.in_range(0..longest);
+            let from = random.in_range(0..self.duration + length) - length;
             times.retain(|time| !(from..from + length).contains(time));
         }
         times
@@ -91,14 +80,14 @@ fn counter_increase_without_extrapolation(data: &SeriesData) -> f64 {
 #[test]
 fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
     for seed in 0..SEEDS {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let target = Target::with_random_restarts(&mut random);
         let first = target.scrape_times(&mut random);
         let second = target.scrape_times(&mut random);
         let skew = if seed % 2 == 0 {
             0
         } else {
-            random.next_random_below(2 * MAX_SKEW) - MAX_SKEW
+            random.in_range(0..2 * MAX_SKEW) - MAX_SKEW
         };
 
         let mut merged = target.scraped_series(&first, 0);

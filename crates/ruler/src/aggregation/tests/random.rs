@@ -3,23 +3,12 @@
 
 use super::*;
 use AggregationOutput as Output;
+use testkit::Random;
 
 const GROUPS: [&str; 3] = ["a", "b", "c"];
 /// The time range of the generated input samples, in minutes from the first evaluation of the
 /// stream aggregation. Negative minutes are backfilled.
 const MINUTES: std::ops::Range<i64> = -300..120;
-
-struct Random(u64);
-
-impl Random {
-    fn random_below(&mut self, bound: i64) -> i64 {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as i64 % bound
-    }
-}
 
 struct Input {
     labels: Labels,
@@ -29,38 +18,37 @@ struct Input {
 
 fn random_aggregation_input_series(random: &mut Random, number: usize) -> Input {
     let labels = test_series_labels_with_pod(&number.to_string())
-        .with_label("job", GROUPS[random.random_below(3) as usize]);
-    let mut time = START
-        + MINUTES.start * MINUTE
-        + random.random_below((MINUTES.end - MINUTES.start) * MINUTE);
-    let step = [15_000, 40_000, 130_000][random.random_below(3) as usize];
-    let lag = random.random_below(4);
+        .with_label("job", GROUPS[random.in_range(0..3) as usize]);
+    let mut time =
+        START + MINUTES.start * MINUTE + random.in_range(0..(MINUTES.end - MINUTES.start) * MINUTE);
+    let step = [15_000, 40_000, 130_000][random.in_range(0..3) as usize];
+    let lag = random.in_range(0..4);
     let mut value = 0;
     let mut samples = Vec::new();
 
-    for _ in 0..=random.random_below(100) {
-        value = if random.random_below(15) == 0 {
-            random.random_below(5)
+    for _ in 0..=random.in_range(0..100) {
+        value = if random.in_range(0..15) == 0 {
+            random.in_range(0..5)
         } else {
-            value + random.random_below(10)
+            value + random.in_range(0..10)
         };
         let arrival = match lag {
             0 => time,
-            1 => time + random.random_below(2 * HOUR),
+            1 => time + random.in_range(0..2 * HOUR),
             2 => time + number as i64 * 4 * MINUTE,
             // Simulates a sender that delivers its buffered samples every two hours.
             _ => time + 2 * HOUR - time % (2 * HOUR),
         };
         samples.push((
             time,
-            if random.random_below(25) == 0 {
+            if random.in_range(0..25) == 0 {
                 f64::NAN
             } else {
                 value as f64
             },
             arrival,
         ));
-        time += if random.random_below(30) == 0 {
+        time += if random.in_range(0..30) == 0 {
             35 * MINUTE
         } else {
             step
@@ -205,7 +193,7 @@ async fn aggregated_series_equal_a_naive_computation() {
     let mut crashes = 0;
     let mut rejections = 0;
     for seed in 1..=6_u64 {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let inputs: Vec<Input> = (0..30)
             .map(|number| random_aggregation_input_series(&mut random, number))
             .collect();
@@ -226,8 +214,8 @@ async fn aggregated_series_equal_a_naive_computation() {
             .collect();
         let mut world = Harness::default();
         let mut version = 0;
-        let outage_start = random.random_below(100);
-        let limit_start = random.random_below(150);
+        let outage_start = random.in_range(0..100);
+        let limit_start = random.in_range(0..150);
         let last_minute = MINUTES.end + 140;
         for minute in 0..=last_minute {
             if seed % 2 == 0 && (outage_start..outage_start + 110).contains(&minute) {
@@ -247,12 +235,12 @@ async fn aggregated_series_equal_a_naive_computation() {
             }
 
             let has_faults = minute < last_minute - 30;
-            if has_faults && random.random_below(60) == 0 {
+            if has_faults && random.in_range(0..60) == 0 {
                 (version, world.cache) = (1 - version, AggregationCache::default());
             }
             let contents = world.store.0.get_mut();
             contents.steps_before_crash =
-                (has_faults && random.random_below(6) == 0).then(|| random.random_below(30) as u64);
+                (has_faults && random.in_range(0..6) == 0).then(|| random.in_range(0..30) as u64);
             contents.rejects_writes =
                 seed % 3 == 0 && (limit_start..limit_start + 40).contains(&minute);
 

@@ -12,6 +12,7 @@ use model::seam::fake::MemorySource;
 use model::seam::{Clock, SeriesData};
 use model::{Labels, METRIC_NAME, stale_nan};
 use parking_lot::Mutex;
+use testkit::Random;
 use tokio::time::Instant;
 
 use super::region::Disk;
@@ -31,21 +32,9 @@ const LOOKBACK: i64 = 5 * MINUTE;
 pub(super) const REGIONS: [&str; 3] = ["eu", "us", "za"];
 pub(super) const EVALUATORS: [usize; 2] = [0, 1];
 
-struct Random(u64);
-
-impl Random {
-    fn next_in_range(&mut self, range: Range<i64>) -> i64 {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        range.start + (self.0 >> 33) as i64 % (range.end - range.start)
-    }
-
-    fn random_time_range(&mut self, minutes: Range<i64>) -> Range<i64> {
-        let start = self.next_in_range(60..LAST_FAULT / SECOND) * SECOND;
-        start..start + self.next_in_range(minutes.start * 60 + 10..minutes.end * 60) * SECOND
-    }
+fn random_time_range(random: &mut Random, minutes: Range<i64>) -> Range<i64> {
+    let start = random.in_range(60..LAST_FAULT / SECOND) * SECOND;
+    start..start + random.in_range(minutes.start * 60 + 10..minutes.end * 60) * SECOND
 }
 
 /// A period in which a service has errors in one region. The incident's index is the name of the
@@ -109,23 +98,23 @@ impl Clock for World {
 
 impl World {
     pub(super) fn new(seed: u64) -> Self {
-        let mut random = Random((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = Random::new((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let incident = |service| {
-            let time = random.random_time_range(1..10);
+            let time = random_time_range(&mut random, 1..10);
             let end = if service == 0 { END } else { time.end };
             Incident {
-                region: random.next_in_range(0..3) as usize,
+                region: random.in_range(0..3) as usize,
                 time: time.start..end,
             }
         };
         let incidents = (0..6).map(incident).collect();
 
         let mut faults = Vec::new();
-        for _ in 0..random.next_in_range(2..7) {
-            let time = random.random_time_range(0..8);
-            let from = random.next_in_range(0..2) as usize;
-            let to = (from + random.next_in_range(1..3) as usize) % 3;
-            match random.next_in_range(0..5) {
+        for _ in 0..random.in_range(2..7) {
+            let time = random_time_range(&mut random, 0..8);
+            let from = random.in_range(0..2) as usize;
+            let to = (from + random.in_range(1..3) as usize) % 3;
+            match random.in_range(0..5) {
                 0 => faults.push((
                     time,
                     Fault::Link {
@@ -139,7 +128,7 @@ impl World {
                     Fault::Link {
                         from,
                         to,
-                        timeout: random.next_in_range(5..45) * SECOND,
+                        timeout: random.in_range(5..45) * SECOND,
                     },
                 )),
                 2 => faults.extend(EVALUATORS.map(|from| {
@@ -156,7 +145,7 @@ impl World {
                     time,
                     Fault::Down {
                         region: to,
-                        backlog: random.next_in_range(0..90) * SECOND,
+                        backlog: random.in_range(0..90) * SECOND,
                     },
                 )),
             }
@@ -165,8 +154,8 @@ impl World {
         Self {
             started: Instant::now(),
             is_partial: seed % 4 != 3,
-            shares_groups: random.next_in_range(0..2) == 0,
-            is_sparse: random.next_in_range(0..2) == 0,
+            shares_groups: random.in_range(0..2) == 0,
+            is_sparse: random.in_range(0..2) == 0,
             incidents,
             faults,
             disks: Default::default(),

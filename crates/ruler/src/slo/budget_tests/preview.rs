@@ -83,13 +83,13 @@ fn preview_of_slo(errors: &str, total: &str) -> Result<Preview, String> {
 async fn preview_of_random_rules_equals_their_evaluation() {
     let mut period_count = 0;
     for seed in 1..=12 {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let store = MemoryStore::default();
         for series in ["depth{queue='a'}", "depth{queue='b'}"] {
             let mut value = 0.0;
             for scrape in 0..240 {
-                if random.random_below(8) == 0 {
-                    value = [stale_nan(), 0.0, 3.0, 5.0][random.random_below(4) as usize];
+                if random.in_range(0..8) == 0 {
+                    value = [stale_nan(), 0.0, 3.0, 5.0][random.in_range(0..4) as usize];
                 }
                 let time = START + scrape * SCRAPE_INTERVAL;
                 store.insert_sample(&parse_labels(series), time, SampleValue::Float(value));
@@ -105,8 +105,8 @@ async fn preview_of_random_rules_equals_their_evaluation() {
         .map(|(index, expr)| {
             json!({
                 "alert": format!("A{index}"), "expr": expr,
-                "for": format!("{}s", 50 * random.random_below(4)),
-                "keep_firing_for": format!("{}s", 70 * random.random_below(3)),
+                "for": format!("{}s", 50 * random.in_range(0..4)),
+                "keep_firing_for": format!("{}s", 70 * random.in_range(0..3)),
                 "labels": {"level": "{{ if gt $value 4.0 }}high{{ end }}"},
             })
         })

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use model::{Code, LogIndex, ReplicaId, ShardId, TimeRange};
 use prometheus_client::registry::Registry;
+use testkit::Random;
 
 use super::*;
 use crate::{StorageError, Store, StoreConfig};
@@ -174,13 +175,8 @@ fn largest_table_file(dir: &std::path::Path) -> std::path::PathBuf {
 fn create_rocksdb_with_equal_sized_blocks(dir: &std::path::Path) -> (crate::kv::RocksKv, usize) {
     use crate::kv::{Batch, RocksConfig, RocksKv};
     let kv = RocksKv::open(dir, &RocksConfig::default()).unwrap();
-    let mut state = 1u64;
-    let mut noise = || {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (state >> 40) as u8
-    };
+    let mut random = Random::new(1);
+    let mut noise = || (random.next_u64() >> 40) as u8;
     let values: Vec<Vec<u8>> = (0..20)
         .map(|_| (0..40_000).map(|_| noise()).collect())
         .collect();

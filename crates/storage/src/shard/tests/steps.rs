@@ -7,6 +7,7 @@ use std::sync::Arc;
 use model::seam::{RejectReason, ScrapeMark, ShardBatch};
 use model::{Labels, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use proptest::prelude::*;
+use testkit::Random;
 
 use super::*;
 use crate::CleanupStats;
@@ -522,21 +523,20 @@ fn pipelined_and_never_proposed_log_entries_keep_the_shard_consistent() {
         Option<(ScrapeMark, BTreeSet<usize>)>,
     );
     let mut pending: Vec<PendingEntry> = Vec::new();
-    let mut state = 7u64;
-    let mut random = |n: u64| {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) % n
-    };
+    let mut random = Random::new(7);
 
     for k in 0..600i64 {
         let timestamp = START + k * 1000;
-        let series: BTreeMap<usize, u64> = (0..random(SERIES as u64))
-            .map(|_| (random(SERIES as u64) as usize, random(40)))
+        let series: BTreeMap<usize, u64> = (0..random.below_u64(SERIES as u64))
+            .map(|_| {
+                (
+                    random.below_u64(SERIES as u64) as usize,
+                    random.below_u64(40),
+                )
+            })
             .collect();
-        let mark = (random(3) > 0).then(|| ScrapeMark {
-            target: random(2),
+        let mark = (random.below_u64(3) > 0).then(|| ScrapeMark {
+            target: random.below_u64(2),
             timestamp,
         });
         let code = |v: u64| {
@@ -559,7 +559,7 @@ fn pipelined_and_never_proposed_log_entries_keep_the_shard_consistent() {
             &[Arc::new(build_shard_write_batch(&request, mark))],
             timestamp,
         );
-        let is_lost = random(20) == 0;
+        let is_lost = random.below_u64(20) == 0;
         if !plan.entry.is_empty() && !is_lost {
             pending.push((
                 plan.entry,
@@ -568,7 +568,7 @@ fn pipelined_and_never_proposed_log_entries_keep_the_shard_consistent() {
             ));
         }
 
-        while pending.len() > random(4) as usize {
+        while pending.len() > random.below_u64(4) as usize {
             let (entry, samples, mark) = pending.remove(0);
             node.append_and_apply_log_entry(entry);
             for (i, t, v) in samples {
@@ -578,7 +578,7 @@ fn pipelined_and_never_proposed_log_entries_keep_the_shard_consistent() {
                 expected.mark_unscraped_series_stale(mark, &seen);
             }
         }
-        if random(40) == 0 {
+        if random.below_u64(40) == 0 {
             node.shard.flush().unwrap();
         }
     }
