@@ -20,7 +20,7 @@ use crate::proxy::{LinkEnd, Proxy};
 use crate::tls::Security;
 
 /// The longest wait for a cluster to reach an expected state.
-pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(120);
+pub const CLUSTER_TIMEOUT: Duration = testkit::HANG_TIMEOUT;
 /// The default number of shards of a test cluster.
 pub const SHARDS: u32 = 3;
 /// The timeout of a cluster status request.
@@ -535,7 +535,7 @@ impl Cluster {
                 .get(index)
                 .unwrap_or(&node.address)
                 .clone();
-            node.poll_until_some(CLUSTER_TIMEOUT, "the node is ready", |_| {
+            node.eventually("the node is ready", |_| {
                 let (code, _) =
                     Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[])?;
                 Ok((code == 200).then_some(()))
@@ -665,8 +665,9 @@ impl Cluster {
     }
 
     /// Waits until every running node reports all nodes and replicas as healthy, and returns the
-    /// time that took. Fails after `timeout`.
-    pub fn wait_until_healthy(&mut self, timeout: Duration) -> Result<Duration> {
+    /// time that took. Fails after `limit` in a timed test, and otherwise only on a hang.
+    pub fn wait_until_healthy(&mut self, limit: Duration) -> Result<Duration> {
+        let timeout = self.timeout_for_latency_limit(limit);
         let clock = SystemClock::new();
         let count = self.len();
         for index in self.running_node_indexes() {
@@ -675,7 +676,7 @@ impl Cluster {
             else {
                 continue;
             };
-            node.poll_until_some(remaining, "the cluster is healthy", |_| {
+            node.eventually_within(remaining, "the cluster is healthy", |_| {
                 let mut client = Client::new(&address).with_read_timeout(STATUS_TIMEOUT);
                 let response: Value =
                     serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;

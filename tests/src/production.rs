@@ -29,6 +29,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use testkit::Random;
 use testkit::bucket::MockBucket;
+use testkit::eventually;
 
 use crate::cluster::{Cluster, Options};
 use crate::tls::Security;
@@ -37,7 +38,7 @@ pub use actions::{ACTIONS, Action};
 use client::Api;
 use config::Config;
 use size_limit::SizeLimit;
-use wait::{POLL_INTERVAL, now_ms, retry_until_ok};
+use wait::{POLL_INTERVAL, now_ms};
 use workloads::Workload;
 
 const NODES: usize = 6;
@@ -198,7 +199,7 @@ impl Production {
         placement::rebalance_cluster_and_wait(&self.random_node_api())?;
         self.ensure_past_days_in_day_files()?;
         if self.has_cold_storage {
-            retry_until_ok("the old days are cold", || {
+            eventually("the old days are cold", || {
                 workloads::history::check_old_days_are_cold(&self.cluster, self.start_day)
             })?;
         }
@@ -224,7 +225,7 @@ impl Production {
         self.print_progress("restarting the nodes to seal the history of new replicas");
         (actions::ROLLING_RESTART.run)(self)?;
         placement::rebalance_cluster_and_wait(&self.random_node_api())?;
-        retry_until_ok("the history is sealed", || {
+        eventually("the history is sealed", || {
             workloads::history::check_days_are_sealed(&self.cluster, self.start_day)
         })
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 use testkit::node::Node;
 
-use crate::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
+use crate::cluster::{self, poll_healthy};
 
 /// Starts node `name` of a three-node cluster, with its data under `dir` and the additional
 /// `flags`. `join` is the peer address of a running node. Returns the node, which is not ready yet,
@@ -49,6 +49,6 @@ pub fn start_cluster(dir: &Path, flags: &[&str]) -> Result<(Vec<Node>, String)> 
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
     Ok((nodes, address))
 }

@@ -12,6 +12,7 @@ use model::{NodeId, ShardId};
 use openraft::async_runtime::WatchReceiver as _;
 use prometheus_client::registry::Registry;
 use tempfile::TempDir;
+use testkit::eventually_async;
 use tokio::net::TcpListener;
 
 use crate::config::PeerSecret;
@@ -90,21 +91,9 @@ impl Site {
     }
 }
 
-/// Polls until `condition` is true. Panics after [`TIMEOUT`].
-pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !condition().await {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "not within {TIMEOUT:?}: {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 async fn wait_until_ready(nodes: &[&Arc<Replication>]) {
     for node in nodes {
-        wait_until("a node is ready", async || node.is_caught_up()).await;
+        eventually_async("a node is ready", async || node.is_caught_up()).await;
     }
 }
 
@@ -183,7 +172,7 @@ async fn write_test_batch_with_retry(node: &Replication, shard: ShardId, series:
 /// Reads all samples of a shard through `node`, retrying while there is no leader.
 async fn read_shard_samples_with_retry(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
     use model::seam::{ReadLevel, ShardReader as _};
-    wait_until("a read succeeds", async || {
+    eventually_async("a read succeeds", async || {
         node.snapshot(shard, ReadLevel::Linearizable).await.is_ok()
     })
     .await;
@@ -193,7 +182,7 @@ async fn read_shard_samples_with_retry(node: &Replication, shard: ShardId) -> Ve
 /// Waits until, for every shard, all replicas have the same applied index and state hash (invariant
 /// I7).
 async fn wait_for_equal_replica_state_hashes(nodes: &[&Arc<Replication>]) {
-    wait_until("all replicas are equal", async || {
+    eventually_async("all replicas are equal", async || {
         let mut node_hashes: BTreeSet<Vec<(ShardId, u64, u64)>> = BTreeSet::new();
         for node in nodes {
             node_hashes.insert(node.state_hashes());
@@ -306,7 +295,7 @@ fn reads_of_many_shards_share_their_confirmation_unless_peers_are_of_the_previou
                 metrics.map(|metrics| metrics.read_probes.get()).sum()
             };
             // An election or a slow response adds probes, so the read is repeated.
-            wait_until(
+            eventually_async(
                 "a read of all shards takes the expected probes",
                 async || {
                     let before = probes();
@@ -372,7 +361,7 @@ fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
             let status = nodes[0].cluster_status().await;
             status.shards.iter().find(|s| s.shard == shard)?.leader
         };
-        wait_until("the shard has a leader", async || {
+        eventually_async("the shard has a leader", async || {
             find_leader(&nodes).await.is_some()
         })
         .await;
@@ -396,7 +385,7 @@ fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
             expected_samples(3, 20)
         );
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
-        wait_until("the new address is known", async || {
+        eventually_async("the new address is known", async || {
             let status = nodes[(leader_index + 1) % 3].cluster_status().await;
             status.members.iter().all(|m| m.is_reachable)
                 && status.shards.iter().all(|s| s.missing == 0)
@@ -437,7 +426,7 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
                 .collect()
         };
 
-        wait_until("all groups hibernate", async || all_hibernate(&nodes).await).await;
+        eventually_async("all groups hibernate", async || all_hibernate(&nodes).await).await;
         let terms_before = terms(&nodes[1]);
 
         // A read contacts the shard's leader. It may wake the group, but must return the correct
@@ -450,7 +439,7 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
         }
         for step in 1..4 {
             write_test_batch_with_retry(&nodes[step as usize % 3], shard, 3, step).await;
-            wait_until("all groups hibernate again", async || {
+            eventually_async("all groups hibernate again", async || {
                 all_hibernate(&nodes).await
             })
             .await;
@@ -490,7 +479,7 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
             sites[dead_index].restart_on_new_port(&join, 3).await,
         );
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-        wait_until("all groups hibernate with all members", async || {
+        eventually_async("all groups hibernate with all members", async || {
             all_hibernate(&nodes).await
         })
         .await;
@@ -503,7 +492,7 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
             sites[dead_index].restart_on_new_port(&join, 3).await,
         );
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-        wait_until("all groups hibernate once more", async || {
+        eventually_async("all groups hibernate once more", async || {
             all_hibernate(&nodes).await
         })
         .await;
@@ -532,7 +521,7 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
         // Purge the flushed entries although the third node lacks them, as when the WAL is too
         // large. This is retried because a follower applies entries some time after their commit,
         // and only applied entries can be flushed and purged.
-        wait_until("the log is purged", async || {
+        eventually_async("the log is purged", async || {
             for node in &nodes {
                 node.flush_all_shards().await.unwrap();
                 force_purge_logs(node).await;
@@ -553,7 +542,7 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
         // A node that is a few entries behind counts as ready, so the snapshot may arrive just
         // afterwards.
         let installed = || nodes[2].parts.context.metrics.installed_snapshots.get();
-        wait_until("the node installs a snapshot", async || installed() > 0).await;
+        eventually_async("the node installs a snapshot", async || installed() > 0).await;
         write_test_batch_with_retry(&nodes[2], shard, 50, 60).await;
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
         assert_eq!(
@@ -679,11 +668,11 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
                 is_detected
             };
 
-            wait_until("the replica is quarantined", async || {
+            eventually_async("the replica is quarantined", async || {
                 read_and_check_detection().await
             })
             .await;
-            wait_until("the replica serves reads again", async || {
+            eventually_async("the replica serves reads again", async || {
                 read_and_check_detection().await;
                 nodes[victim_index].parts.local.quarantine.len() == 0
                     && nodes[victim_index].is_caught_up()
@@ -765,7 +754,7 @@ fn one_node_grows_to_three_with_its_history() {
         assert_eq!(invalid_change.unwrap_err().code, model::Code::Invalid);
 
         let mut step = 40;
-        wait_until("all shards have three replicas", async || {
+        eventually_async("all shards have three replicas", async || {
             for shard in &shards {
                 write_test_batch_with_retry(&nodes[step as usize % 3], *shard, 20, step).await;
             }
@@ -818,14 +807,14 @@ fn removed_node_and_node_of_another_cluster_are_rejected() {
         wait_until_ready(&[&node_a, &node_b]).await;
 
         node_a.remove_node("b".to_owned()).await.unwrap();
-        wait_until("the node learns that it was removed", async || {
+        eventually_async("the node learns that it was removed", async || {
             !node_b.startup_progress().failed.is_empty()
         })
         .await;
         node_b.shutdown().await.unwrap();
         drop(node_b);
         let node_b = site.restart_on_new_port(&join, 1).await;
-        wait_until("the node is rejected", async || {
+        eventually_async("the node is rejected", async || {
             !node_b.startup_progress().failed.is_empty()
         })
         .await;
@@ -840,7 +829,7 @@ fn removed_node_and_node_of_another_cluster_are_rejected() {
             ..site.node_config(&join, 1)
         };
         let foreign = site.start_node(listener, config).await;
-        wait_until("the node reports which member rejects it", async || {
+        eventually_async("the node reports which member rejects it", async || {
             let reason = foreign.startup_progress().waiting_reason;
             reason.contains(&first.address)
                 && reason.contains("to cluster \"us\"")
@@ -1003,7 +992,7 @@ fn retention_changes_once_a_quorum_requests_it_and_drift_is_reported() {
         };
 
         request_retention(&nodes[0]);
-        wait_until("drift is shown", async || {
+        eventually_async("drift is shown", async || {
             let status = nodes[1].cluster_status().await;
             let drifting = status
                 .members
@@ -1017,7 +1006,7 @@ fn retention_changes_once_a_quorum_requests_it_and_drift_is_reported() {
         // An unreachable node does not prevent the other two from changing the retention.
         nodes.pop().unwrap().shutdown().await.unwrap();
         request_retention(&nodes[1]);
-        wait_until("the retention has changed", async || {
+        eventually_async("the retention has changed", async || {
             nodes
                 .iter()
                 .all(|node| node.format_effective_retention() == "30d")
@@ -1041,7 +1030,7 @@ fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
                 .map(|m| m.led_shards)
                 .collect::<Vec<_>>()
         };
-        wait_until("leaders are spread", async || {
+        eventually_async("leaders are spread", async || {
             let counts = leader_counts(&nodes[0].cluster_status().await);
             counts.iter().sum::<usize>() == 2 && counts.iter().max() == Some(&1)
         })
@@ -1064,7 +1053,7 @@ fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
             .transfer_leader(shard, sites[target].name.clone())
             .await
             .unwrap();
-        wait_until("the target is the leader", async || {
+        eventually_async("the target is the leader", async || {
             let status = nodes[0].cluster_status().await;
             status
                 .shards
@@ -1141,7 +1130,7 @@ fn node_with_a_full_disk_does_not_lead_while_others_have_space() {
         // leadership as soon as it can.
         for stopped in [1, 2] {
             nodes.remove(stopped).shutdown().await.unwrap();
-            wait_until("the node with space leads all shards", async || {
+            eventually_async("the node with space leads all shards", async || {
                 let status = nodes[0].cluster_status().await;
                 status
                     .shards
@@ -1193,7 +1182,7 @@ fn stateless_nodes_join_and_leave() {
         let second = site.start_node(listener, config(&site)).await;
         wait_until_ready(&[&second]).await;
         assert_ne!(second.node_id(), old_id);
-        wait_until("the new node has replaced the old one", async || {
+        eventually_async("the new node has replaced the old one", async || {
             stateless_members().await == [second.node_id()]
         })
         .await;
@@ -1203,7 +1192,7 @@ fn stateless_nodes_join_and_leave() {
         for (taken_name, expected_reason) in [("s", "still responds"), ("a", "a node named")] {
             let (other, listener) = Site::new(taken_name).await;
             let other = other.start_node(listener, config(&other)).await;
-            wait_until("the join is rejected", async || {
+            eventually_async("the join is rejected", async || {
                 other
                     .cluster_status()
                     .await
@@ -1216,7 +1205,7 @@ fn stateless_nodes_join_and_leave() {
 
         // A stateless node leaves the cluster when it shuts down.
         second.shutdown().await.unwrap();
-        wait_until("the node has left", async || {
+        eventually_async("the node has left", async || {
             stateless_members().await.is_empty()
         })
         .await;
@@ -1251,7 +1240,7 @@ fn timed_unreachable_stateless_node_is_removed() {
         assert_eq!(members().await, 4);
 
         node.close_peer_port();
-        wait_until("the node is removed", async || members().await == 3).await;
+        eventually_async("the node is removed", async || members().await == 3).await;
         let reason = tokio::time::timeout(TIMEOUT, node.wait_until_removed())
             .await
             .unwrap();

@@ -14,6 +14,7 @@ use prometheus_client::registry::Registry;
 use storage::log::LogConfig;
 use tempfile::TempDir;
 use testkit::Random;
+use testkit::eventually_async;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -25,21 +26,7 @@ use crate::node_test::{
 use crate::raft::group::Group;
 use crate::{Peering, Replication, ReplicationConfig};
 
-/// The timeout of every wait in these tests. It is generous because they share the machine with
-/// other tests.
-const TIMEOUT: Duration = Duration::from_secs(90);
 const SHARD: ShardId = ShardId(1);
-
-async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !condition().await {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "not within {TIMEOUT:?}: {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 /// Starts a TCP proxy for `to` and returns its address. Each connection sends at most `rate` bytes
 /// per second towards `to`; 0 means no limit.
@@ -147,7 +134,7 @@ impl ThreeNodeCluster {
         }
 
         for node in &nodes {
-            wait_until("a node is ready", async || node.is_caught_up()).await;
+            eventually_async("a node is ready", async || node.is_caught_up()).await;
         }
         Self {
             nodes,
@@ -160,7 +147,7 @@ impl ThreeNodeCluster {
     /// transfers the leadership away from it first.
     async fn wait_for_unthrottled_leader(&self) -> usize {
         let mut found = None;
-        wait_until("one of the first two nodes leads", async || {
+        eventually_async("one of the first two nodes leads", async || {
             let last = self.nodes[2].parts.context.local_raft_group_of_shard(SHARD);
             if let Some(group) = last.filter(|group| group.leader_term().is_some())
                 && let Some(to) = group.choose_successor(|_| true)
@@ -191,7 +178,7 @@ impl ThreeNodeCluster {
 
 /// Retries a write until it is acknowledged, as `ingest` does.
 async fn write_until_acknowledged(node: &Replication, batch: Arc<ShardBatch>) {
-    wait_until("a write is acknowledged", async || {
+    eventually_async("a write is acknowledged", async || {
         node.write(SHARD, Arc::clone(&batch)).await.is_ok()
     })
     .await;
@@ -204,7 +191,7 @@ async fn panic_raft_core(group: &Group) {
         .with_raft_state(|_| -> u64 { panic!("a test of panics") })
         .await;
     assert!(result.is_err());
-    wait_until("the Raft core has stopped", async || group.has_stopped()).await;
+    eventually_async("the Raft core has stopped", async || group.has_stopped()).await;
 }
 
 #[test]
@@ -222,7 +209,7 @@ fn another_replica_leads_while_a_crashed_raft_core_restarts() {
             (None, None),
             "a stopped replica no longer leads"
         );
-        wait_until("the failure is reported", async || {
+        eventually_async("the failure is reported", async || {
             node.unready_reason()
                 .is_some_and(|reason| reason.contains("has stopped"))
         })
@@ -242,7 +229,7 @@ fn another_replica_leads_while_a_crashed_raft_core_restarts() {
         };
         assert!(other_nodes.clone().any(leads), "another node leads");
 
-        wait_until("the replica has restarted", async || {
+        eventually_async("the replica has restarted", async || {
             node.unready_reason().is_none() && node.is_caught_up()
         })
         .await;
@@ -265,12 +252,12 @@ fn meta_group_restarts_after_a_core_crash_and_applies_new_changes() {
         let old = node.parts.context.meta_group().unwrap();
 
         panic_raft_core(&old).await;
-        wait_until("the failure is reported", async || {
+        eventually_async("the failure is reported", async || {
             node.unready_reason()
                 .is_some_and(|reason| reason.contains("meta group"))
         })
         .await;
-        wait_until("the meta group has restarted", async || {
+        eventually_async("the meta group has restarted", async || {
             node.unready_reason().is_none() && node.is_caught_up()
         })
         .await;
@@ -280,14 +267,14 @@ fn meta_group_restarts_after_a_core_crash_and_applies_new_changes() {
         ));
 
         let change = vec![("retention".to_owned(), "75d".to_owned())];
-        wait_until("a setting is changed", async || {
+        eventually_async("a setting is changed", async || {
             cluster.nodes[1]
                 .change_cluster_settings(change.clone())
                 .await
                 .is_ok()
         })
         .await;
-        wait_until("the node follows the cluster's state", async || {
+        eventually_async("the node follows the cluster's state", async || {
             let state = node.parts.context.cluster.load_full();
             state.is_some_and(|state| {
                 state.settings.values.get("retention") == Some(&"75d".to_owned())
@@ -355,7 +342,7 @@ fn slow_follower_does_not_prevent_raft_log_purging() {
             slowest + 20 < last,
             "the slow member is behind: {positions:?} of {last}"
         );
-        wait_until("the log has been purged", async || {
+        eventually_async("the log has been purged", async || {
             leader.parts.context.log.disk_bytes() <= MAX_LOG_BYTES * 2
         })
         .await;
@@ -363,7 +350,7 @@ fn slow_follower_does_not_prevent_raft_log_purging() {
         // The slow follower needs a snapshot only if the Raft log was purged before it caught up,
         // so waiting for a snapshot verifies that.
         cluster.rate.store(0, Ordering::Relaxed);
-        wait_until("the slow member has installed a snapshot", async || {
+        eventually_async("the slow member has installed a snapshot", async || {
             cluster.nodes[2]
                 .parts
                 .context
@@ -373,7 +360,7 @@ fn slow_follower_does_not_prevent_raft_log_purging() {
                 > 0
         })
         .await;
-        wait_until("all replicas are equal", async || {
+        eventually_async("all replicas are equal", async || {
             let states: Vec<_> = cluster
                 .nodes
                 .iter()
@@ -406,7 +393,7 @@ fn follower_catches_up_under_load_even_if_the_raft_log_is_purged_during_its_snap
         for step in 0..60 {
             write_until_acknowledged(leader, build_large_write_batch(step)).await;
         }
-        wait_until("the member fetches a snapshot", async || {
+        eventually_async("the member fetches a snapshot", async || {
             !member.snapshot_transfers.progress_by_shard().is_empty()
         })
         .await;
@@ -419,7 +406,7 @@ fn follower_catches_up_under_load_even_if_the_raft_log_is_purged_during_its_snap
                 .map_or(0, |state| state.1)
         };
         let mut writes = 0;
-        wait_until("the member has caught up", async || {
+        eventually_async("the member has caught up", async || {
             // Write metadata, which fills the Raft log without growing the shard's state.
             writes += 1;
             let help = format!("{writes:08}").repeat(2000);
@@ -468,7 +455,7 @@ fn proposal_to_a_hibernating_shard_contacts_a_quorum_first() {
                 .map_or(Duration::MAX, |at| at.elapsed())
         };
         let stale_after = leader.parts.context.raft.timeouts.election.1 * 2;
-        wait_until("the group hibernates", async || {
+        eventually_async("the group hibernates", async || {
             handle.group.is_hibernating() && quorum_ack_age() > stale_after
         })
         .await;

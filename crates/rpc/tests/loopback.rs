@@ -19,6 +19,7 @@ use model::seam::{
 };
 use model::{Code, Failure, LogIndex, Matcher, NodeId, SeriesRef, ShardId, TenantId, TimeRange};
 use rpc::{Lane, PeerError, ReadRejection, ReadRequirement, RemoteReplica};
+use testkit::eventually_async;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
@@ -343,21 +344,15 @@ async fn dropping_a_fragment_call_cancels_it_on_the_server() {
             .evaluate_query_fragment_on_node(to, Bytes::from_static(b"sleep"), TIMEOUT)
             .await
     });
-    wait_until(|| b.service.started_fragments.load(Ordering::SeqCst) == 1).await;
+    eventually_async("the fragment starts", async || {
+        b.service.started_fragments.load(Ordering::SeqCst) == 1
+    })
+    .await;
     call.abort();
-    wait_until(|| b.service.cancelled_fragments.load(Ordering::SeqCst) == 1).await;
-}
-
-/// Polls until `condition` holds. Panics after [`TIMEOUT`].
-async fn wait_until(condition: impl Fn() -> bool) {
-    let wait = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, wait)
-        .await
-        .expect("the condition came true in time");
+    eventually_async("the fragment is cancelled", async || {
+        b.service.cancelled_fragments.load(Ordering::SeqCst) == 1
+    })
+    .await;
 }
 
 async fn wait_until_reachable(caller: &Node, target: NodeId) {

@@ -14,3 +14,4 @@ mod wait;
 pub use disk_usage::disk_usage_bytes;
 pub use prerequisites::has_test_prerequisites;
 pub use random::Random;
+pub use wait::{HANG_TIMEOUT, Outcome, Wait, eventually, eventually_async};

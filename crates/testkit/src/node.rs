@@ -16,10 +16,10 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use serde_json::Value;
 
 use crate::http::{Client, percent_encode};
-use crate::wait::start_countdown;
+use crate::wait::{HANG_TIMEOUT, Wait, start_countdown};
 
-/// The longest wait for a log line of a starting or exiting process.
-const LOG_TIMEOUT: Duration = Duration::from_secs(120);
+/// Short, because tests also wait for states that pass.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the path of the binary under test: `ISOBAR_BIN`, or the one that cargo built next to
 /// this test.
@@ -206,7 +206,7 @@ impl Node {
     /// Waits for a log line that contains `text`, and returns it. Fails with the log if the process
     /// exits first.
     pub fn wait_for_log(&mut self, text: &str) -> Result<String> {
-        let time_left = start_countdown(LOG_TIMEOUT);
+        let time_left = start_countdown(HANG_TIMEOUT);
         loop {
             match self.lines.recv_timeout(time_left()) {
                 Ok(line) => {
@@ -308,43 +308,40 @@ impl Node {
             .transpose()
     }
 
-    /// Retries `attempt` until it returns `Some`, and reads the log between attempts. After
-    /// `timeout`, fails with the error of the last attempt, or with "not yet".
-    pub fn poll_until_some<T>(
+    /// Repeats `attempt` until it returns `Some`, like [`crate::eventually`]. Fails at once if the
+    /// process ends, and adds the log to the error.
+    #[track_caller]
+    pub fn eventually<T>(
+        &mut self,
+        description: &str,
+        attempt: impl FnMut(&Self) -> Result<Option<T>>,
+    ) -> Result<T> {
+        self.eventually_within(HANG_TIMEOUT, description, attempt)
+    }
+
+    /// Like [`Node::eventually`], with the timeout of [`Wait::within`].
+    #[track_caller]
+    pub fn eventually_within<T>(
         &mut self,
         timeout: Duration,
         description: &str,
         mut attempt: impl FnMut(&Self) -> Result<Option<T>>,
     ) -> Result<T> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(50);
-        let mut last_error = None;
-        for _ in 0..=timeout.as_millis() / POLL_INTERVAL.as_millis() {
-            match attempt(self) {
-                Ok(Some(found)) => return Ok(found),
-                Ok(None) => last_error = None,
-                Err(error) => last_error = Some(error),
-            }
-
-            match self.lines.recv_timeout(POLL_INTERVAL) {
-                Ok(line) => self.log.push(line),
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => {
-                    bail!(
-                        "{description}: the process ended; the log:\n{}",
-                        self.log.join("\n")
-                    )
+        let wait = Wait::within(timeout).every(POLL_INTERVAL);
+        let mut is_retry = false;
+        let outcome = wait.until_ok(description, || {
+            // A wait that succeeds at once leaves the lines for `wait_for_log`.
+            if std::mem::replace(&mut is_retry, true) {
+                self.read_log();
+                if let Some(status) = self.child.try_wait()? {
+                    return Ok(Err(anyhow!("{description}: the process ended ({status})")));
                 }
             }
-            while let Ok(line) = self.lines.try_recv() {
-                self.log.push(line);
-            }
-        }
-
-        let last_error = last_error.map_or("not yet".to_owned(), |e| format!("{e:#}"));
-        bail!(
-            "{description}: {last_error} after {timeout:?}; the log:\n{}",
-            self.log.join("\n")
-        )
+            attempt(self)?.context("not yet").map(Ok)
+        });
+        outcome
+            .flatten()
+            .map_err(|error| anyhow!("{error:#}; the log:\n{}", self.read_log().join("\n")))
     }
 
     /// Sends a signal to the node's process, by its name (`TERM`, `STOP`, `CONT`, `HUP`).
@@ -369,7 +366,7 @@ impl Node {
         self.child.kill()?;
         self.child.wait()?;
         // The pipe closed when the process exited, so this loop ends.
-        while let Ok(line) = self.lines.recv_timeout(LOG_TIMEOUT) {
+        while let Ok(line) = self.lines.recv_timeout(HANG_TIMEOUT) {
             self.log.push(line);
         }
         Ok(std::mem::take(&mut self.log))
@@ -392,7 +389,7 @@ impl Node {
     /// Waits for the process to exit, and returns its exit status and complete log. Fails on
     /// timeout.
     pub fn wait_for_exit(&mut self) -> Result<(ExitStatus, Vec<String>)> {
-        let time_left = start_countdown(LOG_TIMEOUT);
+        let time_left = start_countdown(HANG_TIMEOUT);
         loop {
             match self.lines.recv_timeout(time_left()) {
                 Ok(line) => self.log.push(line),

@@ -3,6 +3,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use testkit::eventually;
 
 use super::client::Api;
 use super::config::merge_json;
@@ -10,7 +11,7 @@ use super::placement::{
     assert_all_replicas_are_leaders_or_followers, check_replica_in_each_zone, find_member,
 };
 use super::size_limit::RETENTION_INTERVAL_MS;
-use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
+use super::wait::{now_ms, sleep_until_ms};
 use super::workloads::history;
 use super::{
     NODES, Production, ZONES, backups, cold_storage, expiry, recovery, second_region, split,
@@ -118,7 +119,7 @@ fn kill_zone(production: &mut Production) -> Result<()> {
 
     production.cluster.kill_nodes_simultaneously(&nodes)?;
     production.await_progress_and_verify_workloads()?;
-    retry_until_ok("the zone is considered lost", || {
+    eventually("the zone is considered lost", || {
         ensure!(count_lost(&mut production.cluster) >= expected);
         Ok(())
     })
@@ -131,7 +132,7 @@ fn kill_zone_without_space_to_rebuild_replicas(production: &mut Production) -> R
     kill_zone(production)?;
 
     let api = production.random_node_api();
-    let is_rebuilt = retry_until_ok("the repair waits for space or is complete", || {
+    let is_rebuilt = eventually("the repair waits for space or is complete", || {
         let status = api.cluster_status()?;
         if status["notes"].to_string().contains("waiting for space") {
             return Ok(false);
@@ -156,7 +157,7 @@ fn kill_zone_with_space_to_rebuild_replicas(production: &mut Production) -> Resu
     kill_zone(production)?;
 
     let api = production.random_node_api();
-    retry_until_ok("the replicas are rebuilt in the other zones", || {
+    eventually("the replicas are rebuilt in the other zones", || {
         assert_all_replicas_are_leaders_or_followers(&api.cluster_status()?)
     })?;
     production.await_progress_and_verify_workloads()?;
@@ -179,7 +180,7 @@ fn drain_node(production: &mut Production) -> Result<()> {
     api.post_without_body(&format!("/api/v1/cluster/drain?node={name}"))?;
 
     // Rebalancing corrects a wrong placement later, so every intermediate state is checked.
-    let status = retry_until_ok("the node is drained", || {
+    let status = eventually("the node is drained", || {
         let status = api.cluster_status()?;
         if check_replica_in_each_zone(&status).is_ok() {
             ensure!(find_member(&status, name)?["replicas"] == 0, "{status}");
@@ -236,7 +237,7 @@ fn roll_out_config(production: &mut Production, config: &str, deletes_history: b
     }
 
     let api = production.random_node_api();
-    retry_until_ok("the status shows whether a deletion is pending", || {
+    eventually("the status shows whether a deletion is pending", || {
         let notes = api.cluster_status()?["notes"].to_string();
         ensure!(
             notes.contains("isobar.retention deletes") == deletes_history,
@@ -260,7 +261,7 @@ fn fill_disk(production: &mut Production) -> Result<()> {
         .context("the node has no disk of its own")?;
 
     disk.fill_disk_leaving_free_bytes(REMAINING_BYTES)?;
-    retry_until_ok("the full node leads no shard", || {
+    eventually("the full node leads no shard", || {
         let status = api.cluster_status()?;
         let member = find_member(&status, name)?;
         ensure!(
@@ -272,7 +273,7 @@ fn fill_disk(production: &mut Production) -> Result<()> {
     production.await_progress_and_verify_workloads()?;
 
     production.cluster.disks[node].remove_filler_file()?;
-    retry_until_ok("the node has space again", || {
+    eventually("the node has space again", || {
         ensure!(api.scrape_node_metric_value("isobar_replication_disk_full")? == 0.0);
         Ok(())
     })
@@ -298,7 +299,7 @@ fn flip_bit_in_day_file(production: &mut Production) -> Result<()> {
     // Queries detect the corruption. They may fail until it is repaired, but a wrong result fails
     // the test at once.
     let api = Api::for_node(&production.cluster, node);
-    retry_until_ok("the corrupt file is replaced", || {
+    eventually("the corrupt file is replaced", || {
         let checked = production.verify_workload_data(&api, now_ms());
         let is_corrupt = path.try_exists()? && std::fs::read(path)? == corrupt;
         ensure!(

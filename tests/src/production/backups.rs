@@ -10,12 +10,13 @@ use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::eventually;
 use testkit::node::{Node, binary_path};
 
 use super::client::Api;
 use super::config::{Config, merge_json};
 use super::size_limit::{RETENTION_INTERVAL_MS, list_files};
-use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
+use super::wait::{now_ms, sleep_until_ms};
 use super::{FEATURES_FLAG, Production};
 
 const REPOSITORY: &str = "backup";
@@ -41,7 +42,7 @@ fn extract_date_time_digits(text: &str) -> String {
 }
 
 fn wait_for_backup_newer_than(config: &Config, time_ms: i64) -> Result<()> {
-    retry_until_ok("a new scheduled backup is complete", || {
+    eventually("a new scheduled backup is complete", || {
         let (newest, _) = list_files(&config.file_path(REPOSITORY).join("backups"), "json")?
             .pop()
             .context("no backup")?;

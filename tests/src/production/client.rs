@@ -4,9 +4,9 @@
 use anyhow::{Context as _, Result, ensure};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::Value;
+use testkit::eventually;
 use testkit::http::{Client, percent_encode};
 
-use super::wait::retry_until_ok;
 use crate::cluster::Cluster;
 use crate::remote_write::{Series, encode_remote_write_v1};
 use crate::tls::User;
@@ -127,7 +127,7 @@ impl Api {
     /// Sends a request, retrying on connection errors and 5xx statuses. Returns the first other
     /// response, which may be a 4xx rejection.
     pub(super) fn send_with_retries(&self, request: &Request) -> Result<(u16, String)> {
-        retry_until_ok(&format!("{} gets a final response", request.path), || {
+        eventually(&format!("{} gets a final response", request.path), || {
             self.try_send(request)
         })
     }

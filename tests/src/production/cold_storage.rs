@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use testkit::bucket::MockBucket;
+use testkit::eventually;
 
 use super::client::Api;
 use super::config::Config;
-use super::wait::retry_until_ok;
 use super::workloads::history;
 use super::{NODES, Production};
 
@@ -47,7 +47,7 @@ pub(super) fn interrupt_bucket(production: &mut Production) -> Result<()> {
     let api = production.random_node_api();
     history::check_cold_days_are_unavailable(&api, production.start_day)?;
     production.await_progress_and_verify_workloads()?;
-    retry_until_ok("a node reports the outage", || {
+    eventually("a node reports the outage", || {
         let reports = |node| {
             Api::for_node(&production.cluster, node)
                 .scrape_node_metric_value("isobar_cold_storage_problem{activity=\"bucket\"}")
@@ -59,7 +59,7 @@ pub(super) fn interrupt_bucket(production: &mut Production) -> Result<()> {
 
     bucket.set_unreachable(false);
     let date = format!("/{}_", history::date_of_oldest_day(production.start_day));
-    retry_until_ok("the rewritten day's object is replaced", || {
+    eventually("the rewritten day's object is replaced", || {
         let current: BTreeSet<String> = bucket.object_sizes().into_keys().collect();
         let mut uploaded = current.difference(&objects);
         ensure!(

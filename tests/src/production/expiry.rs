@@ -2,10 +2,11 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use testkit::eventually;
 
 use super::client::Api;
 use super::config::merge_json;
-use super::wait::{now_ms, retry_until_ok};
+use super::wait::now_ms;
 use super::{NODES, Production};
 use crate::cluster::CLUSTER_TIMEOUT;
 use crate::remote_write::Series;
@@ -31,12 +32,12 @@ pub(super) fn shorten_and_revert_retention_rule(production: &mut Production) -> 
     );
     api.post_without_body("/api/v1/cluster/settings?retention-delay=0s")?;
     reload_config_on_running_nodes(production, &shorter.to_string())?;
-    retry_until_ok("the samples expire", || {
+    eventually("the samples expire", || {
         assert_unexpired_sample_count(&api, None)
     })?;
 
     reload_config_on_running_nodes(production, &production.config.document.to_string())?;
-    retry_until_ok("old samples are accepted again", || {
+    eventually("old samples are accepted again", || {
         write_samples_for_retention_test(&api, time_ms + 1)
     })?;
     api.post_without_body("/api/v1/cluster/settings?retention-delay=1d")?;

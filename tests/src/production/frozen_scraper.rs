@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
+use testkit::eventually;
 use testkit::node::Node;
 
 use super::Production;
 use super::client::Api;
 use super::config::merge_json;
-use super::wait::{now_ms, retry_until_ok};
+use super::wait::now_ms;
 use super::workloads::scrapes::scrape_job_for_stub_targets;
 use crate::scrape_targets::Stubs;
 
@@ -51,7 +52,7 @@ impl FrozenScraper {
         let config = production.config.write_file("scrapers.yml", &config)?;
         let successor = production.cluster.start_scrape_node("successor", &config)?;
         let frozen = production.cluster.start_scrape_node("frozen", &config)?;
-        retry_until_ok("the second scrape node has targets", || {
+        eventually("the second scrape node has targets", || {
             ensure!(count_scraped_targets(&stubs, &frozen, 0) >= TARGETS / 4);
             Ok(())
         })?;
@@ -59,7 +60,7 @@ impl FrozenScraper {
         frozen.send_signal("STOP")?;
         // A scrape that was due before the handover may still arrive.
         let since_ms = now_ms() + 2 * HANDOVER_DELAY_MS;
-        retry_until_ok("the frozen node's targets are taken over", || {
+        eventually("the frozen node's targets are taken over", || {
             ensure!(count_scraped_targets(&stubs, &successor, since_ms) == TARGETS);
             Ok(())
         })?;
@@ -78,7 +79,7 @@ impl FrozenScraper {
             self.taken_over_ms..now_ms() + HANDOVER_DELAY_MS,
         );
         self.frozen.send_signal("CONT")?;
-        retry_until_ok("an overdue scrape is rejected", || {
+        eventually("an overdue scrape is rejected", || {
             let metrics = Api::new(&self.frozen.address);
             ensure!(metrics.scrape_node_metric_value("isobar_scrape_fenced_total")? > 0.0);
             Ok(())

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use testkit::eventually;
 
 use super::client::{Api, json_array_items};
-use super::wait::retry_until_ok;
 use super::{NODES, ZONES};
 use crate::cluster::is_healthy_status;
 
@@ -56,7 +56,7 @@ pub(super) fn assert_all_replicas_are_leaders_or_followers(status: &Value) -> Re
 /// Triggers rebalancing and waits until the cluster is healthy and balanced. Automatic rebalancing
 /// would start only after a minute.
 pub(super) fn rebalance_cluster_and_wait(api: &Api) -> Result<()> {
-    retry_until_ok("the cluster is healthy and balanced", || {
+    eventually("the cluster is healthy and balanced", || {
         let status = api.cluster_status()?;
         ensure!(is_healthy_status(&status, NODES), "{status}");
         assert_all_replicas_are_leaders_or_followers(&status)?;

@@ -7,13 +7,14 @@ mod incidents;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::eventually;
 use testkit::node::Node;
 
 use self::incidents::{ALERT, Incidents};
 use super::client::{Api, Request, json_array_items};
 use super::config::merge_json;
 use super::region_link::{LinkState, RegionLink};
-use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
+use super::wait::{now_ms, sleep_until_ms};
 use super::{NODES, Production};
 use crate::receivers::Receivers;
 
@@ -162,7 +163,7 @@ impl TwoRegions {
         production.print_progress("us returns");
         self.set_link_states(LinkState::Healthy)?;
         self.wait_until_regions_agree()?;
-        retry_until_ok("us has the silence that it missed", || {
+        eventually("us has the silence that it missed", || {
             self.apis[US].send_expecting_success(&Request::get(&silence))
         })?;
 
@@ -181,7 +182,7 @@ impl TwoRegions {
         if state == LinkState::Healthy {
             return Ok(());
         }
-        retry_until_ok("the fault takes effect", || {
+        eventually("the fault takes effect", || {
             self.links
                 .iter()
                 .try_for_each(RegionLink::ensure_link_fault_affected_traffic)

@@ -8,9 +8,10 @@ use std::sync::{Arc, Weak};
 
 use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
+use testkit::eventually;
 
 use super::client::{Api, Request};
-use super::wait::{POLL_INTERVAL, now_ms, retry_until_ok};
+use super::wait::{POLL_INTERVAL, now_ms};
 use crate::cluster::Cluster;
 use crate::tls::User;
 
@@ -98,7 +99,7 @@ impl Sender {
     }
 
     fn wait_for_acknowledged_batches(&self, count: usize) -> Result<usize> {
-        retry_until_ok("writes are acknowledged", || {
+        eventually("writes are acknowledged", || {
             let progress = self.progress.lock();
             ensure!(progress.failure.is_some() || progress.acknowledged_ms.len() >= count);
             Ok(())

@@ -6,9 +6,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use testkit::eventually;
 
 use super::client::Api;
-use super::wait::{now_ms, retry_until_ok};
+use super::wait::now_ms;
 use crate::cluster::Cluster;
 
 /// Slightly more than the interval at which nodes apply the retention settings.
@@ -30,7 +31,7 @@ impl SizeLimit {
         let mut fullest = self.fullest;
         for node in 0..cluster.len() {
             // A compaction can delete a file between the listing and the reading of its size.
-            fullest = fullest.max(retry_until_ok("the data is measured", || {
+            fullest = fullest.max(eventually("the data is measured", || {
                 bytes_counted_against_retention_size(cluster, node, self.fullest == 0)
             })?);
         }

@@ -1,10 +1,11 @@
 //! Two shard splits: one while a scrape node is frozen, and one that a crash interrupts.
 
 use anyhow::{Result, ensure};
+use testkit::eventually;
 
 use super::client::{Api, json_array_items};
 use super::frozen_scraper::FrozenScraper;
-use super::wait::{now_ms, retry_until_ok};
+use super::wait::now_ms;
 use super::{NODES, Production, SHARDS};
 
 /// Splits two shards. The size limit stays in force, because a split must delete nothing.
@@ -22,7 +23,7 @@ pub(super) fn split_shards(production: &mut Production) -> Result<()> {
     let request =
         |count| api.post_without_body(&format!("/api/v1/cluster/settings?shards={count}"));
     let wait_until_complete = |wanted| {
-        retry_until_ok("the split is complete", || {
+        eventually("the split is complete", || {
             let status = api.cluster_status()?;
             let shards = json_array_items(&status["shards"]).len();
             ensure!(shards == wanted && status["splits"] == "", "{status}");
@@ -36,7 +37,7 @@ pub(super) fn split_shards(production: &mut Production) -> Result<()> {
     scraper.resume_and_verify(&api)?;
 
     request(before + 2)?;
-    retry_until_ok("the split is committed", || {
+    eventually("the split is committed", || {
         ensure!(count()? == before + 2);
         Ok(())
     })?;

@@ -12,7 +12,6 @@ use testkit::node::Node;
 use tests::receivers::{ReceiverBehavior, Receivers};
 use tests::three_nodes;
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of rule groups, each with one alert. It is large enough that every node evaluates
 /// some.
 const GROUPS: usize = 9;
@@ -114,21 +113,20 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     // As in Prometheus, a new rule group lists its alerts in the API two evaluations before it
     // writes their `ALERTS_FOR_STATE` series. Wait for those, because only stored alert state
     // survives a node failure.
-    nodes[0].poll_until_some(TIMEOUT, "all alerts are stored", |node| {
+    nodes[0].eventually("all alerts are stored", |node| {
         let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 1", None)?;
         Ok(stored
             .as_array()
             .filter(|all| all.len() == GROUPS)
             .map(drop))
     })?;
-    let active_at =
-        nodes[0].poll_until_some(TIMEOUT, "all alerts are pending", alert_active_times)?;
+    let active_at = nodes[0].eventually("all alerts are pending", alert_active_times)?;
 
     // While the alerts are pending, kill the node that holds the alerting lease, which also
     // evaluates some of the rules.
     let mut names = vec!["a", "b", "c"];
     let (first, others) = nodes.split_first_mut().context("a node")?;
-    let holder = first.poll_until_some(TIMEOUT, "a node holds the alerting lease", |first| {
+    let holder = first.eventually("a node holds the alerting lease", |first| {
         let holds_lease = [first]
             .into_iter()
             .chain(&*others)
@@ -139,7 +137,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     let killed = names.remove(holder);
     nodes.remove(holder).kill()?;
 
-    nodes[0].poll_until_some(TIMEOUT, "all firing notifications arrive", |_| {
+    nodes[0].eventually("all firing notifications arrive", |_| {
         Ok((notification_idempotency_keys(&receivers, "firing").len() == GROUPS).then_some(()))
     })?;
     for request in receivers.notifications_at("/team") {
@@ -177,7 +175,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
         node.wait_until_ready()?;
     }
 
-    nodes[0].poll_until_some(TIMEOUT, "all alerts keep firing", |node| {
+    nodes[0].eventually("all alerts keep firing", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
         Ok(
@@ -190,7 +188,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     for node in &nodes {
         node.send_signal("HUP")?;
     }
-    nodes[0].poll_until_some(TIMEOUT, "all resolved notifications arrive", |node| {
+    nodes[0].eventually("all resolved notifications arrive", |node| {
         let resolved = notification_idempotency_keys(&receivers, "resolved");
         ensure!(
             resolved.len() == GROUPS,
@@ -275,11 +273,11 @@ receivers:
         Ok(())
     };
 
-    node.poll_until_some(TIMEOUT, "the node holds the alerting lease", |node| {
+    node.eventually("the node holds the alerting lease", |node| {
         Ok(holds_alerting_lease(node)?.then_some(()))
     })?;
     post_alert(&node, "First", "1")?;
-    node.poll_until_some(TIMEOUT, "the fallback receiver is notified", |_| {
+    node.eventually("the fallback receiver is notified", |_| {
         Ok(receivers.notifications_at("/mail").pop())
     })?;
     ensure!(
@@ -293,14 +291,14 @@ receivers:
     // pager) gets the first alert only when its alert group changes.
     let before = receivers.notifications_at("/pager").len();
     post_alert(&node, "Second", "1")?;
-    node.poll_until_some(TIMEOUT, "the pager", |_| {
+    node.eventually("the pager", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
             body["groupLabels"]["alertname"] == "Second"
         }))
     })?;
 
     post_alert(&node, "First", "2")?;
-    node.poll_until_some(TIMEOUT, "an update of the first group", |_| {
+    node.eventually("an update of the first group", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
             body["alerts"]
                 .as_array()
@@ -416,7 +414,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
 
     nodes[0]
         .1
-        .poll_until_some(TIMEOUT, "all alerts fire and are stored", |node| {
+        .eventually("all alerts fire and are stored", |node| {
             let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 2", None)?;
             Ok((stored.as_array().map(Vec::len) == Some(GROUPS)
                 && notification_idempotency_keys(&receivers, "firing").len() == GROUPS)
@@ -431,7 +429,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     nodes.into_iter().try_for_each(|(_, node, _)| node.kill())?;
     let before = receivers.notifications_at(EXTERNAL_ALERTS_PATH).len();
 
-    let notification = survivor.poll_until_some(TIMEOUT, "the built-in alert", |_| {
+    let notification = survivor.eventually("the built-in alert", |_| {
         Ok(receivers.find_notification_body("/team", |body| {
             body["groupLabels"]["alertname"] == QUORUM_LOST
         }))
@@ -454,8 +452,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
         "{:?}",
         fetch_alert_names(&survivor)?
     );
-    survivor.poll_until_some(
-        TIMEOUT,
+    survivor.eventually(
         "all alerts are renewed in the external Alertmanager",
         |_| Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(())),
     )?;
@@ -471,10 +468,10 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
             .0)
         };
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
-    survivor.poll_until_some(TIMEOUT, "the built-in alert is resolved", |_| {
+    survivor.eventually("the built-in alert is resolved", |_| {
         Ok(notification_idempotency_keys(&receivers, "resolved").remove(QUORUM_LOST))
     })?;
-    survivor.poll_until_some(TIMEOUT, "the rules' alerts are listed", |node| {
+    survivor.eventually("the rules' alerts are listed", |node| {
         Ok((fetch_alert_names(node)?.len() == GROUPS).then_some(()))
     })?;
 
@@ -526,7 +523,7 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     ];
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
 
-    nodes[0].poll_until_some(TIMEOUT, "all other alerts arrive", |_| {
+    nodes[0].eventually("all other alerts arrive", |_| {
         let accepted_externally = externally_accepted_alerts(&receivers, 0)
             .iter()
             .filter(|name| name.starts_with("Good"))
@@ -575,9 +572,10 @@ fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
     // The timeout is doubled, because a restarted node waits a minute for the other nodes before it
     // reports the lost quorum.
-    let notification = node.poll_until_some(2 * TIMEOUT, "the built-in alert", |_| {
-        Ok(receivers.find_notification_body("/team", |_| true))
-    })?;
+    let notification =
+        node.eventually_within(2 * testkit::HANG_TIMEOUT, "the built-in alert", |_| {
+            Ok(receivers.find_notification_body("/team", |_| true))
+        })?;
     let summary = notification["commonAnnotations"]["summary"].to_string();
     ensure!(
         summary.contains("has lost its quorum: node a cannot reach"),

@@ -145,20 +145,12 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     let (mut restarted, _) =
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&peer), FLAGS)?;
     restarted.wait_until_ready()?;
-    nodes[0].poll_until_some(
-        CLUSTER_TIMEOUT,
-        "the cluster is healthy again",
-        poll_healthy,
-    )?;
-    restarted.poll_until_some(
-        CLUSTER_TIMEOUT,
-        "the restarted node sees a healthy cluster",
-        |node| {
-            Ok(run_cluster_command(node, &["status"])?
-                .contains("(healthy): 3 nodes")
-                .then_some(()))
-        },
-    )?;
+    nodes[0].eventually("the cluster is healthy again", poll_healthy)?;
+    restarted.eventually("the restarted node sees a healthy cluster", |node| {
+        Ok(run_cluster_command(node, &["status"])?
+            .contains("(healthy): 3 nodes")
+            .then_some(()))
+    })?;
 
     // Manually transfer the leadership of a shard to the restarted node. Then check that changing
     // to fewer shards is rejected.
@@ -185,17 +177,13 @@ fn first_node_reports_that_bootstrap_waits_for_the_other_two() -> Result<()> {
     let (mut node, _) =
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, FLAGS)?;
     node.wait_for_http()?;
-    node.poll_until_some(
-        CLUSTER_TIMEOUT,
-        "the status reports the missing nodes",
-        |node| {
-            let status = fetch_status(node)?;
-            Ok(status["waitsFor"]
-                .as_str()
-                .is_some_and(|text| text.contains("1 of 3 nodes"))
-                .then_some(()))
-        },
-    )?;
+    node.eventually("the status reports the missing nodes", |node| {
+        let status = fetch_status(node)?;
+        Ok(status["waitsFor"]
+            .as_str()
+            .is_some_and(|text| text.contains("1 of 3 nodes"))
+            .then_some(()))
+    })?;
     let (ready, _) = node.http_get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
     let (exit_status, log) = node.stop()?;

@@ -15,8 +15,6 @@ use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_re
 use tests::three_nodes;
 use tests::wire::encode_read_request;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-
 fn start_cluster(dir: &Path) -> Result<Vec<Node>> {
     let config = dir.join("prometheus.yml");
     std::fs::write(&config, "otlp: {promote_resource_attributes: [zone]}\n")?;
@@ -422,7 +420,7 @@ fn every_sample_type_reads_back_identically_from_every_node() -> Result<()> {
 
     let mut nodes = nodes;
     for node in &mut nodes {
-        node.poll_until_some(TIMEOUT, "no shard without leader", |n| {
+        node.eventually("no shard without leader", |n| {
             Ok(
                 (n.get_api_data("/api/v1/cluster/status")?["shardsWithoutLeader"] == 0)
                     .then_some(()),

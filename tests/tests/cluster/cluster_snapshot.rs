@@ -13,7 +13,7 @@ use testkit::has_test_prerequisites;
 use testkit::http::percent_encode;
 use testkit::node::Node;
 use testkit::power::{Disk, missing_loop_mount_prerequisite};
-use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy};
+use tests::cluster::{fetch_status, poll_healthy};
 use tests::oracle::Writer;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
@@ -281,7 +281,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
 
     // Write incompressible values, so that the snapshot has enough data to fetch from other nodes.
     let mut random = Random::new(7);
@@ -322,7 +322,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     });
     let is_fetching =
         |name: &str| std::fs::read_dir(data.join("snapshots").join(name).join("incoming")).is_ok();
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "a snapshot is in progress", |_| {
+    nodes[0].eventually("a snapshot is in progress", |_| {
         Ok(snapshot_names(&data)
             .iter()
             .any(|name| name.ends_with(".part") && is_fetching(name))
@@ -366,7 +366,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
         snapshot_names(&data)
     );
     let count_query = percent_encode("count(count_over_time(later[1h]))");
-    restarted.poll_until_some(CLUSTER_TIMEOUT, "all series are readable", |node| {
+    restarted.eventually("all series are readable", |node| {
         let (code, text) = node.http_get(&format!(
             "/api/v1/query?query={count_query}&time={}",
             now / 1000

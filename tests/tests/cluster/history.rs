@@ -13,7 +13,7 @@ use anyhow::{Result, ensure};
 use support::*;
 use testkit::node::Node;
 use testkit::power::{self, Disk};
-use tests::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
+use tests::cluster::{self, poll_healthy};
 use tests::three_nodes;
 
 #[test]
@@ -90,7 +90,7 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
             &[TWO_SHARDS],
         )?;
         node.wait_until_ready()?;
-        node.poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+        node.eventually("the cluster is healthy", poll_healthy)?;
         nodes.insert(0, node);
         address = peer_address;
     }
@@ -122,10 +122,10 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
     )?
     .0;
     node.wait_until_ready()?;
-    node.poll_until_some(CLUSTER_TIMEOUT, "the file is back", |_| {
+    node.eventually("the file is back", |_| {
         Ok((day_file_names(&data[2]) == files).then_some(()))
     })?;
-    node.poll_until_some(CLUSTER_TIMEOUT, "the results are the same", |node| {
+    node.eventually("the results are the same", |node| {
         history
             .verify_query_results_unchanged(node, &before)
             .map(Some)
@@ -182,7 +182,7 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
     ensure!(old_series(&node)? == Some(12.0));
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
-    node.poll_until_some(CLUSTER_TIMEOUT, "the gauges have expired", |node| {
+    node.eventually("the gauges have expired", |node| {
         Ok(old_series(node)?.filter(|count| *count == 6.0))
     })?;
     let removed = |node: &Node| {
@@ -192,9 +192,5 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
                 .then_some(()),
         )
     };
-    node.poll_until_some(
-        CLUSTER_TIMEOUT,
-        "the expired samples are removed from disk",
-        removed,
-    )
+    node.eventually("the expired samples are removed from disk", removed)
 }

@@ -141,7 +141,7 @@ fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
     run_cluster_command(&nodes[0], &["remove", "b"])?;
     let mut remaining = nodes;
     remaining.remove(1).kill()?;
-    remaining[0].poll_until_some(CLUSTER_TIMEOUT, "three healthy nodes remain", |node| {
+    remaining[0].eventually("three healthy nodes remain", |node| {
         Ok(is_healthy_status(&fetch_status(node)?, 3).then_some(()))
     })?;
 
@@ -166,16 +166,12 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
     let (repair_time, pause) = run_during_continuous_writes(&mut writer, &address, || {
         dead.kill()?;
         let clock = SystemClock::new();
-        nodes[1].poll_until_some(
-            CLUSTER_TIMEOUT,
-            "all shards have three replicas again",
-            |node| {
-                let status = fetch_status(node)?;
-                let is_repaired = status["underReplicatedShards"] == 0
-                    && count_replicas_on_node(&status, "b") == Some(0);
-                Ok(is_repaired.then_some(()))
-            },
-        )?;
+        nodes[1].eventually("all shards have three replicas again", |node| {
+            let status = fetch_status(node)?;
+            let is_repaired = status["underReplicatedShards"] == 0
+                && count_replicas_on_node(&status, "b") == Some(0);
+            Ok(is_repaired.then_some(()))
+        })?;
         Ok(clock.monotonic_time())
     })?;
     println!("replicas were rebuilt after {repair_time:?}; longest pause of writes: {pause:?}");
@@ -200,7 +196,7 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
     rejoined.wait_until_ready()?;
 
     run_cluster_command(&nodes[0], &["rebalance"])?;
-    rejoined.poll_until_some(CLUSTER_TIMEOUT, "the rejoined node has replicas", |node| {
+    rejoined.eventually("the rejoined node has replicas", |node| {
         Ok(count_replicas_on_node(&fetch_status(node)?, "b")
             .filter(|count| *count > 0)
             .map(drop))

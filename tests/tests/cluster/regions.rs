@@ -27,8 +27,6 @@ use tests::peer::{
 use tests::three_nodes;
 use tests::wire::WriteRequest;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The name of each region, and the offset of its instance numbers.
 const REGIONS: [(&str, u64); 3] = [("ap", 0), ("eu", 100), ("us", 200)];
 
@@ -450,7 +448,7 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
         .zip(REGIONS)
     {
         let body = build_remote_write_body_for_region(region, false, now, 1.0);
-        reference.poll_until_some(TIMEOUT, "the store accepts samples", |_| {
+        reference.eventually("the store accepts samples", |_| {
             send_remote_write_to_address(store, &body).map(Some)
         })?;
         send_remote_write_to_node(
@@ -471,16 +469,9 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
     )?;
     let mut frontend = Node::start(&dir.path().join("frontend"), &[&config])?;
     let count_path = format!("/api/v1/query?query=count(mem)&time={}", now / 1_000);
-    frontend.poll_until_some(
-        TIMEOUT,
-        "the samples are visible in VictoriaMetrics",
-        |frontend| {
-            Ok(
-                (frontend.get_api_data(&count_path)?["result"][0]["value"][1] == "60")
-                    .then_some(()),
-            )
-        },
-    )?;
+    frontend.eventually("the samples are visible in VictoriaMetrics", |frontend| {
+        Ok((frontend.get_api_data(&count_path)?["result"][0]["value"][1] == "60").then_some(()))
+    })?;
     ensure_frontend_results_match_reference(&reference, &frontend, now)?;
 
     let params = format!(

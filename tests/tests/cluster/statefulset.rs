@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use testkit::node::{Node, binary_path};
-use tests::cluster::{self, CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
+use tests::cluster::{self, fetch_status, is_healthy_status};
 use tests::mock_kubernetes::MockKubernetes;
 use tests::oracle::Writer;
 
@@ -115,10 +115,9 @@ impl StatefulSet {
         description: &str,
         predicate: impl Fn(&Value) -> bool,
     ) -> Result<()> {
-        self.pod_node(ordinal)
-            .poll_until_some(CLUSTER_TIMEOUT, description, |node| {
-                Ok(predicate(&fetch_status(node)?).then_some(()))
-            })
+        self.pod_node(ordinal).eventually(description, |node| {
+            Ok(predicate(&fetch_status(node)?).then_some(()))
+        })
     }
 
     fn wait_for_note_in_cluster_status(&mut self, ordinal: usize, note: &str) -> Result<()> {
@@ -139,10 +138,9 @@ impl StatefulSet {
     }
 
     fn write_sample_round(&mut self, writer: &mut Writer) -> Result<()> {
-        self.pod_node(0)
-            .poll_until_some(CLUSTER_TIMEOUT, "a write succeeds", |node| {
-                Ok((writer.retry_or_send_next_write(&node.address)?.status < 300).then_some(()))
-            })
+        self.pod_node(0).eventually("a write succeeds", |node| {
+            Ok((writer.retry_or_send_next_write(&node.address)?.status < 300).then_some(()))
+        })
     }
 }
 
@@ -182,11 +180,10 @@ fn deleted_pods_keep_the_quorum_and_a_lost_volume_is_replaced() -> Result<()> {
     set.pod_node(1).wait_until_ready()?;
     set.wait_for_exit(2)?;
     set.write_sample_round(&mut writer)?;
-    set.pod_node(1).poll_until_some(
-        CLUSTER_TIMEOUT,
-        "the new volume has every sample",
-        |node| writer.check_stored_samples(node).map(Some),
-    )?;
+    set.pod_node(1)
+        .eventually("the new volume has every sample", |node| {
+            writer.check_stored_samples(node).map(Some)
+        })?;
 
     // A pod does not wait for the quorum before exiting if its grace period is short or the
     // StatefulSet is deleted.

@@ -7,10 +7,6 @@ use testkit::has_test_prerequisites;
 use testkit::node::Node;
 use tests::limits::{Cgroup, missing_cgroup_prerequisite};
 
-/// How long to wait for queries to be throttled. It excludes the time of the queries themselves,
-/// which take up to a second each under the CPU limit.
-const TIMEOUT: Duration = Duration::from_secs(10);
-
 fn query_throttled_seconds(node: &Node) -> Result<f64> {
     let (_, metrics) = node.http_get("/metrics")?;
     let value = metrics
@@ -43,7 +39,7 @@ fn cpu_limit_throttles_long_queries_without_changing_their_results() -> Result<(
 
     ensure!(run_long_query(&node)? == 0.0);
     group.set_cpu_limit(10)?;
-    node.poll_until_some(TIMEOUT, "queries are throttled", |node| {
+    node.eventually("queries are throttled", |node| {
         Ok((run_long_query(node)? > 0.0).then_some(()))
     })?;
 

@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::ShardId;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
+use testkit::eventually;
 use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
 use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
@@ -51,27 +52,18 @@ enum LeaderFault {
 /// Returns the leader of each shard and the node that leads the most shards. Retries while
 /// leaderships are being transferred.
 fn wait_for_stable_leaders(cluster: &Cluster) -> Result<(Vec<usize>, usize)> {
-    let clock = SystemClock::new();
-    loop {
-        match cluster
-            .shard_leaders(0)
-            .and_then(|leaders| Ok((leaders, cluster.nodes_leading_most_and_fewest_shards()?.0)))
-        {
-            Ok((leaders, victim)) if leaders.contains(&victim) => return Ok((leaders, victim)),
-            outcome => ensure!(
-                clock.monotonic_time() < CLUSTER_TIMEOUT,
-                "no leaders: {outcome:?}"
-            ),
-        }
-        std::thread::yield_now();
-    }
+    eventually("the leaders are stable", || {
+        let leaders = cluster.shard_leaders(0)?;
+        let (victim, _) = cluster.nodes_leading_most_and_fewest_shards()?;
+        ensure!(leaders.contains(&victim), "{victim} is not in {leaders:?}");
+        Ok((leaders, victim))
+    })
 }
 
 /// Waits until at least `count` Raft groups of node `index` hibernate.
 fn wait_for_hibernation(cluster: &Cluster, index: usize, count: usize) -> Result<()> {
-    let clock = SystemClock::new();
     let node = cluster.running_node(index)?;
-    loop {
+    eventually("the groups hibernate", || {
         let (_, text) = node.http_get("/metrics")?;
         let hibernating = text
             .lines()
@@ -80,15 +72,12 @@ fn wait_for_hibernation(cluster: &Cluster, index: usize, count: usize) -> Result
             .context("the gauge of hibernating groups")?
             .trim()
             .parse()?;
-        if hibernating >= count as f64 {
-            return Ok(());
-        }
         ensure!(
-            clock.monotonic_time() < CLUSTER_TIMEOUT,
+            hibernating >= count as f64,
             "{hibernating} groups of node {index} hibernate, not {count}"
         );
-        std::thread::yield_now();
-    }
+        Ok(())
+    })
 }
 
 /// Fails the node that leads the most shards. For each of those shards, returns the time from the
@@ -366,18 +355,11 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
 
     let sent_metric = "prometheus_remote_storage_samples_total";
     let wait_for_sent_samples = |min_samples: f64| -> Result<f64> {
-        let clock = SystemClock::new();
-        loop {
-            // Retry errors too, because Prometheus does not respond immediately after its start.
-            match fetch_instant_query_value(&prometheus_address, sent_metric) {
-                Ok(sent) if sent >= min_samples => return Ok(sent),
-                other => ensure!(
-                    clock.monotonic_time() < CLUSTER_TIMEOUT,
-                    "{sent_metric} should reach {min_samples}: {other:?}"
-                ),
-            }
-            std::thread::yield_now();
-        }
+        eventually("Prometheus sends samples", || {
+            let sent = fetch_instant_query_value(&prometheus_address, sent_metric)?;
+            ensure!(sent >= min_samples, "{sent} of {min_samples}");
+            Ok(sent)
+        })
     };
 
     let mut samples_sent = wait_for_sent_samples(500.0)?;
@@ -458,18 +440,11 @@ fn wait_for_balanced_leaders(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
         cluster.len() == all_test_cluster_shard_ids().len(),
         "one shard for each node"
     );
-    let clock = SystemClock::new();
-    loop {
+    eventually("leaderships are spread", || {
         let terms = raft_terms_of_led_shards_per_node(cluster)?;
-        if terms.iter().all(|led| led.len() == 1) {
-            return Ok(terms);
-        }
-        ensure!(
-            clock.monotonic_time() < CLUSTER_TIMEOUT,
-            "leaderships are not spread: {terms:?}"
-        );
-        std::thread::yield_now();
-    }
+        ensure!(terms.iter().all(|led| led.len() == 1), "{terms:?}");
+        Ok(terms)
+    })
 }
 
 /// The network round trip exceeds the default heartbeat timeout. With `--cluster.round-trip`, idle

@@ -157,8 +157,7 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
             victim.wait_for_log("moved to `damaged/`")?;
         }
         victim.wait_until_ready()?;
-        victim.poll_until_some(
-            CLUSTER_TIMEOUT,
+        victim.eventually(
             "the node's replicas are rebuilt and the cluster is healthy",
             |node| {
                 Ok((repaired_corruption_count(node)? > 0

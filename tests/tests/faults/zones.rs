@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tempfile::TempDir;
 use testkit::node::{LaunchOptions, Node, free_loopback_address};
-use tests::cluster::{self, CLUSTER_TIMEOUT, fetch_status, is_healthy_status, run_cluster_command};
+use tests::cluster::{self, fetch_status, is_healthy_status, run_cluster_command};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const DAY_MS: i64 = 86_400_000;
@@ -107,27 +107,25 @@ impl ZonedCluster {
         });
         let body = encode_remote_write_v2(&series.collect::<Vec<_>>());
 
-        self.any_node()
-            .poll_until_some(CLUSTER_TIMEOUT, "the write succeeds", |node| {
-                Ok(
-                    (send_write_request(&mut node.client(), Version::V2, None, &body)?.status
-                        == 204)
-                        .then_some(()),
-                )
-            })
+        self.any_node().eventually("the write succeeds", |node| {
+            Ok(
+                (send_write_request(&mut node.client(), Version::V2, None, &body)?.status == 204)
+                    .then_some(()),
+            )
+        })
     }
 
     fn wait_until_healthy(&mut self) -> Result<()> {
         let count = self.nodes.len();
         self.any_node()
-            .poll_until_some(CLUSTER_TIMEOUT, "all shards have all replicas", |node| {
+            .eventually("all shards have all replicas", |node| {
                 Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()))
             })
     }
 
     fn wait_for_samples(&mut self) -> Result<()> {
         for node in self.nodes.values_mut() {
-            let count = node.poll_until_some(CLUSTER_TIMEOUT, "the query succeeds", |node| {
+            let count = node.eventually("the query succeeds", |node| {
                 node.query_value(
                     "sum(count_over_time(m[10d]) + 0 * sum_over_time(m[10d]))",
                     None,
@@ -161,14 +159,12 @@ impl ZonedCluster {
     /// Waits until the `isobar cluster` command with `args` fails with an error that contains
     /// `text`.
     fn expect_cluster_command_rejection(&mut self, args: &[&str], text: &str) -> Result<()> {
-        let accepted = self
-            .any_node()
-            .poll_until_some(CLUSTER_TIMEOUT, text, |node| {
-                match run_cluster_command(node, args) {
+        let accepted =
+            self.any_node()
+                .eventually(text, |node| match run_cluster_command(node, args) {
                     Err(error) if !error.to_string().contains(text) => Err(error),
                     result => Ok(Some(result.ok())),
-                }
-            })?;
+                })?;
         ensure!(accepted.is_none(), "{args:?} was accepted: {accepted:?}");
         Ok(())
     }
@@ -247,11 +243,11 @@ fn a_shard_without_surviving_replicas_is_recovered_empty_only_on_request() -> Re
     )?;
     ensure!(report.contains("shard 1 has lost all its data"), "{report}");
     zones.wait_until_healthy()?;
-    let remaining_series = zones.any_node().poll_until_some(
-        CLUSTER_TIMEOUT,
-        "other shards keep their series",
-        |node| node.query_value("count(last_over_time(m[1d]))", None),
-    )?;
+    let remaining_series = zones
+        .any_node()
+        .eventually("other shards keep their series", |node| {
+            node.query_value("count(last_over_time(m[1d]))", None)
+        })?;
     ensure!(remaining_series < SERIES as f64);
     zones.write_samples()
 }
@@ -274,7 +270,7 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
     zones.stop_all_nodes()?;
     zones.start_all_nodes()?;
     for (number, node) in &mut zones.nodes {
-        node.poll_until_some(CLUSTER_TIMEOUT, "the days are sealed", |_| {
+        node.eventually("the days are sealed", |_| {
             Ok(
                 (day_files(*number)?.len() == DAYS as usize * cluster::SHARDS as usize)
                     .then_some(()),
@@ -317,7 +313,7 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
         );
     }
     for node in zones.nodes.values_mut() {
-        node.poll_until_some(CLUSTER_TIMEOUT, "no corruption is reported", |node| {
+        node.eventually("no corruption is reported", |node| {
             Ok((!fetch_status(node)?["notes"].to_string().contains("corrupt")).then_some(()))
         })?;
         ensure!(

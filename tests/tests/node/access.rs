@@ -37,7 +37,7 @@ fn start_node() -> Result<(Node, TempDir)> {
     std::fs::write(&file, WEB_CONFIG)?;
     let flag = format!("--web.config.file={}", file.display());
     let mut node = Node::start(&dir.path().join("data"), &[&flag, "--tenancy.enabled"])?;
-    node.poll_until_some(Duration::from_secs(60), "the alerting lease", |node| {
+    node.eventually("the alerting lease", |node| {
         let (_, metrics) = send_as(node, "frontend", "GET /metrics", "")?;
         Ok(metrics.contains("\nisobar_alerting_here 1").then_some(()))
     })?;
@@ -168,7 +168,7 @@ fn every_successful_change_is_logged_at_any_level() -> Result<()> {
     let flags = ["--log.level=error", "--web.enable-admin-api"];
     let mut node = Node::spawn_with_options(dir.path(), &flags, &options)?;
     node.address = address;
-    node.poll_until_some(Duration::from_secs(60), "readiness", |node| {
+    node.eventually("readiness", |node| {
         Ok(matches!(node.http_get("/-/ready"), Ok((200, _))).then_some(()))
     })?;
 
@@ -202,7 +202,7 @@ fn grafana_and_terraform_find_mimirs_apis() -> Result<()> {
     // Grafana finds the state of a stored group by its namespace in `file`.
     let store = "POST /prometheus/config/v1/rules/shop%2Feu";
     expect_status(&node, "owner", store, RULE_GROUP, 202)?;
-    node.poll_until_some(Duration::from_secs(60), "the rule group", |node| {
+    node.eventually("the rule group", |node| {
         let rules = get(node, "/prometheus/api/v1/rules", 200)?;
         Ok(rules.contains(r#""file":"shop/eu""#).then_some(()))
     })?;
@@ -251,10 +251,10 @@ fn the_routing_tree_is_the_one_that_applies_to_the_tenant() -> Result<()> {
         Ok(json!([tree["receiver"], tree["isHidden"]]))
     };
 
-    node.poll_until_some(Duration::from_secs(60), "hidden routes", |node| {
+    node.eventually("hidden routes", |node| {
         Ok((tree(node, "owner")? == json!(["", true])).then_some(()))
     })?;
-    node.poll_until_some(Duration::from_secs(60), "the tenant's routes", |node| {
+    node.eventually("the tenant's routes", |node| {
         send_as(node, "owner", "POST /api/v1/alerts", ALERTMANAGER_CONFIG)?;
         let own = json!(["nobody", false]);
         Ok((tree(node, "owner")? == own && tree(node, "frontend")? == own).then_some(()))

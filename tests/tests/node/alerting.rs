@@ -8,12 +8,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
+use testkit::eventually;
 use testkit::node::Node;
 use tests::peer;
 use tests::receivers::{Receivers, rule_file_with_threshold_alert};
 use tests::three_nodes;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIG: &str = "\
 global: {evaluation_interval: 1s, external_labels: {region: eu}}
@@ -58,7 +57,7 @@ receivers:
         &alertmanager,
     )?;
 
-    let hook = node.poll_until_some(TIMEOUT, "the webhook", |_| {
+    let hook = node.eventually("the webhook", |_| {
         Ok(receivers.find_notification_body("/hook", |body| body["status"] == "firing"))
     })?;
     let alert = &hook["alerts"][0];
@@ -80,7 +79,7 @@ receivers:
         "{hook}"
     );
 
-    let slack = node.poll_until_some(TIMEOUT, "slack", |_| {
+    let slack = node.eventually("slack", |_| {
         Ok(receivers.find_notification_body("/slack/canary", |_| true))
     })?;
     // Text from an alert is escaped, so it cannot mention a Slack channel.
@@ -90,7 +89,7 @@ receivers:
         "{slack}"
     );
 
-    node.poll_until_some(TIMEOUT, "ALERTS", |node| {
+    node.eventually("ALERTS", |node| {
         Ok(node
             .query_value(
                 "ALERTS{alertname=\"High\", alertstate=\"firing\", job=\"deep\"}",
@@ -104,10 +103,10 @@ receivers:
         rule_file_with_threshold_alert(50),
     )?;
     node.send_signal("HUP")?;
-    node.poll_until_some(TIMEOUT, "the resolved notification", |_| {
+    node.eventually("the resolved notification", |_| {
         Ok(receivers.find_notification_body("/hook", |body| body["status"] == "resolved"))
     })?;
-    node.poll_until_some(TIMEOUT, "no ALERTS", |node| {
+    node.eventually("no ALERTS", |node| {
         Ok(node.query_value("ALERTS", None)?.is_none().then_some(()))
     })?;
 
@@ -150,13 +149,13 @@ receivers:
         &rule_file_with_threshold_alert(41),
         &alertmanager,
     )?;
-    node.poll_until_some(TIMEOUT, "the webhook", |_| {
+    node.eventually("the webhook", |_| {
         Ok(receivers.find_notification_body("/hook", |_| true))
     })?;
 
     // The webhook that never responds and the one whose response never ends are both retried.
     let attempts = |path: &str| receivers.notifications_at(path).len();
-    node.poll_until_some(TIMEOUT, "retries", |_| {
+    node.eventually("retries", |_| {
         Ok((attempts("/hang/canary") > 1 && attempts("/endless/canary") > 1).then_some(()))
     })?;
     ensure!(
@@ -229,7 +228,7 @@ fn a_malformed_alert_does_not_block_valid_ones() -> Result<()> {
         NO_RULES,
         "route: {receiver: a}\nreceivers: [{name: a}]",
     )?;
-    node.poll_until_some(TIMEOUT, "the node accepts alerts", |node| {
+    node.eventually("the node accepts alerts", |node| {
         post_json(node, "/api/v2/alerts", &json!([])).map(Some)
     })?;
 
@@ -267,7 +266,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     };
 
     post_json(&node, "/api/v2/alerts", &build_alert("Known", json!({}))?)?;
-    node.poll_until_some(TIMEOUT, "the first alert", |_| {
+    node.eventually("the first alert", |_| {
         Ok(receivers.notifications_at("/pager").pop())
     })?;
 
@@ -281,7 +280,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         .to_owned();
 
     // The notification log entry is written only after the delivery has finished.
-    node.poll_until_some(TIMEOUT, "the notification log entry", |node| {
+    node.eventually("the notification log entry", |node| {
         Ok(node
             .get_api_data("/api/v1/notification_log")?
             .as_array()
@@ -291,7 +290,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     node.kill()?;
 
     let mut restarted = start_node_with_alerting_config(dir.path(), NO_RULES, &alertmanager)?;
-    let restored_alert = restarted.poll_until_some(TIMEOUT, "the alert", |node| {
+    let restored_alert = restarted.eventually("the alert", |node| {
         let (status, body) = node.http_get("/api/v2/alerts")?;
         ensure!(status == 200, "{body}");
         Ok(serde_json::from_str::<Value>(&body)?
@@ -314,7 +313,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         "/api/v2/alerts",
         &build_alert("New", json!({}))?,
     )?;
-    restarted.poll_until_some(TIMEOUT, "the new alert", |_| {
+    restarted.eventually("the new alert", |_| {
         Ok(receivers
             .find_notification_body("/pager", |body| body["groupLabels"]["alertname"] == "New"))
     })?;
@@ -334,7 +333,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
             json!({"endsAt": "2020-01-01T00:00:00Z", "startsAt": "2020-01-01T00:00:00Z"}),
         )?,
     )?;
-    restarted.poll_until_some(TIMEOUT, "the first alert is resolved", |_| {
+    restarted.eventually("the first alert is resolved", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
             body["status"] == "resolved" && body["groupLabels"]["alertname"] == "Known"
         }))
@@ -444,7 +443,7 @@ fn amtool_works_unchanged() -> Result<()> {
         run_alert_cli(Command::new(&amtool), &address, &["cluster", "show"])?;
     }
 
-    node.poll_until_some(TIMEOUT, "the alert", |_| {
+    node.eventually("the alert", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
             body["commonAnnotations"]["summary"] == "it is full"
         }))
@@ -471,7 +470,7 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     };
 
     run_and_verify_amtool_commands(isobar)?;
-    node.poll_until_some(TIMEOUT, "the notification log entry", |_| {
+    node.eventually("the notification log entry", |_| {
         Ok(isobar(&["log", "pager"])?.contains("Full").then_some(()))
     })?;
     ensure!(!isobar(&["log", "--failed"])?.contains("Full"));
@@ -617,8 +616,8 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
         directory.path().join("prometheus.yml").display()
     );
     let (nodes, _) = three_nodes::start_cluster(directory.path(), &[&config])?;
-    let node = &nodes[(poll_until_some_or_timeout("a node holds the lease", || {
-        find_lease_holder(&nodes)
+    let node = &nodes[(eventually("a node holds the lease", || {
+        find_lease_holder(&nodes)?.context("no holder")
     })? + 1)
         % nodes.len()];
 
@@ -666,8 +665,8 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
         "matchers": [{"name": "alertname", "value": "(A|B)", "isRegex": true, "isEqual": true}],
         "startsAt": "2020-01-01T00:00:00.000Z", "endsAt": "2100-01-01T00:00:00.000Z", "createdBy": "me", "comment": "ACK!",
     });
-    let id = poll_until_some_or_timeout("a silence is created", || {
-        send_as_karma("POST", "/api/v2/silences", &silence).map(Some)
+    let id = eventually("a silence is created", || {
+        send_as_karma("POST", "/api/v2/silences", &silence)
     })?["silenceID"]
         .clone();
 
@@ -703,11 +702,13 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
         &format!("/api/v2/silence/{}", id.as_str().context("an ID")?),
         &Value::Null,
     )?;
-    poll_until_some_or_timeout("the alert is active", || {
-        Ok(
-            (get("/api/v2/alerts/groups")?[0]["alerts"][0]["status"]["state"] == "active")
-                .then_some(()),
-        )
+    eventually("the alert is active", || {
+        let groups = get("/api/v2/alerts/groups")?;
+        ensure!(
+            groups[0]["alerts"][0]["status"]["state"] == "active",
+            "{groups}"
+        );
+        Ok(())
     })
 }
 
@@ -732,22 +733,6 @@ fn find_lease_holder(nodes: &[Node]) -> Result<Option<usize>> {
     Ok(None)
 }
 
-/// Polls `poll` until it returns a value. Errors are retried until the timeout.
-fn poll_until_some_or_timeout<T>(
-    description: &str,
-    mut poll: impl FnMut() -> Result<Option<T>>,
-) -> Result<T> {
-    let clock = SystemClock::new();
-    let deadline = clock.monotonic_time() + TIMEOUT;
-    loop {
-        match poll() {
-            Ok(Some(value)) => return Ok(value),
-            other if clock.monotonic_time() > deadline => bail!("{description}: {:?}", other.err()),
-            _ => std::thread::park_timeout(Duration::from_millis(100)),
-        }
-    }
-}
-
 #[test]
 fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Result<()> {
     let receivers = Receivers::start()?;
@@ -765,18 +750,20 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
 
     let mut names = vec!["a", "b", "c"];
     for round in 0..3 {
-        let holder = poll_until_some_or_timeout("a node holds the alerting lease", || {
-            find_lease_holder(&nodes)
+        let holder = eventually("a node holds the alerting lease", || {
+            find_lease_holder(&nodes)?.context("no holder")
         })?;
         // Every node accepts alerts, whether or not it holds the alerting lease.
         let other = (holder + 1) % 3;
         post_json(&nodes[other], "/api/v2/alerts", &build_alert_burst(round))?;
         // Wait only for the first notification, so that the others are still queued or in flight
         // when the node is killed.
-        poll_until_some_or_timeout("the first notification of the round", || {
-            Ok(receivers.find_notification_body("/pager", |body| {
-                alertname_of_notification(body).starts_with(&format!("Burst{round}x"))
-            }))
+        eventually("the first notification of the round", || {
+            receivers
+                .find_notification_body("/pager", |body| {
+                    alertname_of_notification(body).starts_with(&format!("Burst{round}x"))
+                })
+                .context("no notification")
         })?;
 
         let name = names.remove(holder);
@@ -813,8 +800,10 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
     for name in
         (0..3).flat_map(|round| (0..GROUPS).map(move |group| format!("Burst{round}x{group}")))
     {
-        let mut keys = poll_until_some_or_timeout(&name, || {
-            Ok(Some(idempotency_keys(&name)).filter(|keys| !keys.is_empty()))
+        let mut keys = eventually(&name, || {
+            let keys = idempotency_keys(&name);
+            ensure!(!keys.is_empty(), "no notification");
+            Ok(keys)
         })?;
         repeats += keys.len() - 1;
         keys.dedup();
@@ -977,10 +966,8 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
         Ok(())
     };
 
-    poll_until_some_or_timeout("Debian's Alertmanager is ready", || {
-        let ready =
-            testkit::http::Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[]);
-        Ok(ready.ok().filter(|(status, _)| *status == 200))
+    eventually("Debian's Alertmanager is ready", || {
+        testkit::http::Client::new(&address).get("/-/ready")
     })?;
     let silence = json!({
         "matchers": [{"name": "instance", "value": "quiet.*", "isRegex": true}],
@@ -1024,10 +1011,10 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
             .map(|labels| alert(labels, "2026-01-02T03:04:05.678Z", far_future))
             .collect(),
     )?;
-    poll_until_some_or_timeout("the outage notification arrives", || {
-        Ok((!normalized_notifications(&isobar_received).is_empty()
-            && !normalized_notifications(&alertmanager_received).is_empty())
-        .then_some(()))
+    eventually("the outage notification arrives", || {
+        ensure!(!normalized_notifications(&isobar_received).is_empty());
+        ensure!(!normalized_notifications(&alertmanager_received).is_empty());
+        Ok(())
     })?;
 
     // The alerts must start now: older alerts skip `group_wait`, and Alertmanager may then notify
@@ -1042,10 +1029,11 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
     )?;
 
     let check_same_notifications = |description: &str, count: usize| -> Result<()> {
-        poll_until_some_or_timeout(description, || {
-            Ok((normalized_notifications(&isobar_received).len() >= count
-                && normalized_notifications(&alertmanager_received).len() >= count)
-                .then_some(()))
+        eventually(description, || {
+            let counts = [&isobar_received, &alertmanager_received]
+                .map(|received| normalized_notifications(received).len());
+            ensure!(counts.iter().all(|found| *found >= count), "{counts:?}");
+            Ok(())
         })?;
         let isobar_received = normalized_notifications(&isobar_received);
         let alertmanager_received = normalized_notifications(&alertmanager_received);

@@ -17,8 +17,6 @@ use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use testkit::node::Node;
 use tests::receivers::rule_file_with_threshold_alert;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Writes PEM files to `dir`: the CA certificate (`ca`), and certificates with keys for `localhost`
 /// (`server`) and a client (`client`).
 fn write_certificates(dir: &Path) -> Result<()> {
@@ -168,7 +166,7 @@ receivers:
         file("client-key.pem")
     ))?;
     node.send_signal("HUP")?;
-    let mail = node.poll_until_some(TIMEOUT, "a mail", |_| Ok(mails.lock().first().cloned()))?;
+    let mail = node.eventually("a mail", |_| Ok(mails.lock().first().cloned()))?;
     ensure!(
         mail.contains("To: ops@example.org") && mail.contains("answer of deep is 42"),
         "{mail}"

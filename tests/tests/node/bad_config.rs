@@ -348,12 +348,9 @@ fn auto_reload_loads_a_changed_file() -> Result<()> {
             .is_some_and(|yaml| yaml.contains(text))
             .then_some(()))
     };
-    let timeout = std::time::Duration::from_secs(30);
 
     std::fs::write(&file, "scrape_configs: [{job_name: better}]\n")?;
-    node.poll_until_some(timeout, "the new file", |n| {
-        config_contains(n, "job_name: better")
-    })?;
+    node.eventually("the new file", |n| config_contains(n, "job_name: better"))?;
 
     std::fs::write(&file, "scrape_configs: [{job_nam: worse}]\n")?;
     node.wait_for_log("did you mean job_name")?;

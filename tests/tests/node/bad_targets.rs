@@ -211,13 +211,12 @@ fn hostile_targets_fail_only_their_own_scrapes() -> Result<()> {
     let mut node = Node::start(&dir.path().join("data"), &[&flag])?;
 
     let before = node.memory_kb("VmRSS")?;
-    let timeout = Duration::from_secs(60);
     // After five scrapes of each target, any memory growth would be visible.
     let all_scraped_query = format!(
         "count(count_over_time(up[1m]) >= 5) == {}",
         hostile.len() + 1
     );
-    node.poll_until_some(timeout, "five scrapes of each", |n| {
+    node.eventually("five scrapes of each", |n| {
         n.query_value(&all_scraped_query, None)
     })?;
     let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(before);
@@ -318,9 +317,8 @@ fn common_quirks_of_targets_do_not_fail_scrapes() -> Result<()> {
     let flags = [&flag, "--enable-feature=type-and-unit-labels"];
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
 
-    let timeout = Duration::from_secs(60);
     let scraped = "count_over_time(up{job=\"good\"}[1m]) >= 5";
-    node.poll_until_some(timeout, "five scrapes", |n| n.query_value(scraped, None))?;
+    node.eventually("five scrapes", |n| n.query_value(scraped, None))?;
     ensure!(
         node.query_value("min_over_time(up{job=\"good\"}[1m])", None)? == Some(1.0),
         "each scrape succeeds"

@@ -166,16 +166,12 @@ fn a_node_logs_its_settings_and_takes_flags_from_the_configuration_file() -> Res
     std::fs::write(&file, "isobar: {cluster: {shards: 4}}")?;
     node.send_signal("HUP")?;
     node.wait_for_log("take effect only after a restart")?;
-    node.poll_until_some(
-        tests::cluster::CLUSTER_TIMEOUT,
-        "the change is listed as not active",
-        |node| {
-            Ok(node
-                .http_get("/api/v1/status/not_active")?
-                .1
-                .contains("--cluster.shards")
-                .then_some(()))
-        },
-    )?;
+    node.eventually("the change is listed as not active", |node| {
+        Ok(node
+            .http_get("/api/v1/status/not_active")?
+            .1
+            .contains("--cluster.shards")
+            .then_some(()))
+    })?;
     Ok(())
 }

@@ -353,25 +353,23 @@ fn a_database_that_detects_corruption_rejects_writes_and_reports_it() -> Result<
     // Keep writing new SST files until a compaction includes the corrupt file.
     let mut node = Node::start(&data, &[NO_CONFIG, &["--web.enable-admin-api"]].concat())?;
     let mut rounds = 0;
-    let reason =
-        node.poll_until_some(Duration::from_secs(60), "the node is not ready", |node| {
-            rounds += 1;
-            let body = incompressible_write_request(&format!("m{rounds}"), now);
-            let write_status =
-                send_write_request(&mut node.client(), Version::V2, None, &body)?.status;
-            node.client().fetch_status_and_body(
-                "POST",
-                "/api/v1/admin/tsdb/clean_tombstones",
-                &[],
-                &[],
-            )?;
-            let (status, reason) = node.http_get("/-/ready")?;
-            ensure!(
-                write_status == 204 || status == 503,
-                "{write_status} from a node that is ready"
-            );
-            Ok((status == 503).then_some(reason))
-        })?;
+    let reason = node.eventually("the node is not ready", |node| {
+        rounds += 1;
+        let body = incompressible_write_request(&format!("m{rounds}"), now);
+        let write_status = send_write_request(&mut node.client(), Version::V2, None, &body)?.status;
+        node.client().fetch_status_and_body(
+            "POST",
+            "/api/v1/admin/tsdb/clean_tombstones",
+            &[],
+            &[],
+        )?;
+        let (status, reason) = node.http_get("/-/ready")?;
+        ensure!(
+            write_status == 204 || status == 503,
+            "{write_status} from a node that is ready"
+        );
+        Ok((status == 503).then_some(reason))
+    })?;
     ensure!(
         reason.contains("database") && reason.contains("LOG"),
         "{reason}"

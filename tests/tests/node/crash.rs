@@ -188,9 +188,8 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
         disk.fill_disk_completely()? > 1 << 20,
         "the disk was not full before"
     );
-    let timeout = Duration::from_secs(10);
     let address = node.address.clone();
-    let rejection = node.poll_until_some(timeout, "a write is rejected", |_| {
+    let rejection = node.eventually("a write is rejected", |_| {
         let reply = writer.send_next_write(&address)?;
         Ok((reply.status == 503).then_some(reply))
     })?;
@@ -206,7 +205,7 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
     assert_eq!(writer.send_next_write(&address)?.status, 503);
 
     disk.remove_filler_file()?;
-    node.poll_until_some(timeout, "writes work again", |_| {
+    node.eventually("writes work again", |_| {
         Ok((writer.send_next_write(&address)?.status < 300).then_some(()))
     })?;
     writer.retry_unacknowledged_writes(&address)?;
@@ -232,9 +231,8 @@ fn a_failed_fsync_stops_acknowledgements_until_a_restart() -> Result<()> {
     }
 
     let injector = SyscallInjector::attach_strace_to_process(node.pid(), "fdatasync:error=EIO")?;
-    let timeout = Duration::from_secs(30);
     let address = node.address.clone();
-    let rejection = node.poll_until_some(timeout, "a write is rejected", |_| {
+    let rejection = node.eventually("a write is rejected", |_| {
         let reply = writer.send_next_write(&address)?;
         Ok((reply.status >= 500).then_some(reply))
     })?;

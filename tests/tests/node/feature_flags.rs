@@ -11,7 +11,6 @@ use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
-use tests::cluster::CLUSTER_TIMEOUT;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
@@ -94,7 +93,7 @@ fn check_scrapes_with_features(features: &str, queries: &[&str]) -> Result<()> {
     }
 
     for (name, address, _) in &servers {
-        node.poll_until_some(CLUSTER_TIMEOUT, name, |_| {
+        node.eventually(name, |_| {
             Ok(has_result(address, "sum_over_time(up[5m]) >= 3")?.then_some(()))
         })?;
         for query in queries {
@@ -169,7 +168,7 @@ fn a_counter_is_not_stale_while_its_start_timestamp_is_synthesized_again() -> Re
     write_scrape_config(dir.path())?;
     let mut node = Node::start(&dir.path().join("data"), &["--enable-feature=st-synthesis"])?;
     let wait_for_result = |node: &mut Node, query: &str| {
-        node.poll_until_some(CLUSTER_TIMEOUT, query, |node| {
+        node.eventually(query, |node| {
             Ok(has_result(&node.address, query)?.then_some(()))
         })
     };

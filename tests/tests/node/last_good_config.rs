@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use testkit::node::Node;
-use tests::cluster::{CLUSTER_TIMEOUT, run_cluster_command};
+use tests::cluster::run_cluster_command;
 
 const FILES: [(&str, &str); 5] = [
     (
@@ -67,7 +67,7 @@ fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
             "{name}"
         );
         for path in ["/api/v1/scrape_pools", "/api/v1/rules", "/api/v2/receivers"] {
-            node.poll_until_some(CLUSTER_TIMEOUT, path, |node| {
+            node.eventually(path, |node| {
                 Ok(node.http_get(path)?.1.contains("kept").then_some(()))
             })?;
         }
@@ -75,7 +75,7 @@ fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
         // Replace the file atomically, or the empty file could become the last good configuration.
         write_file(("next", good.1))?;
         std::fs::rename(dir.path().join("next"), dir.path().join(name))?;
-        node.poll_until_some(CLUSTER_TIMEOUT, "the fixed file is loaded", |node| {
+        node.eventually("the fixed file is loaded", |node| {
             Ok(is_config_loaded(node)?.then_some(()))
         })?;
         node.kill()?;

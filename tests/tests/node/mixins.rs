@@ -6,7 +6,6 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use regex::Regex;
 use testkit::node::Node;
-use tests::cluster::CLUSTER_TIMEOUT;
 use tests::sink::start_mock_server;
 
 /// The selectors of the mixins that a node must have series for, one per line.
@@ -66,7 +65,7 @@ fn reload(node: &Node, dir: &Path, sections: &str, jobs: &str) -> Result<()> {
 }
 
 fn wait_for_series(node: &mut Node, query: &str) -> Result<()> {
-    node.poll_until_some(CLUSTER_TIMEOUT, query, |node| {
+    node.eventually(query, |node| {
         node.query_value(&format!("count({query})"), None)
     })?;
     Ok(())

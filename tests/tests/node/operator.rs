@@ -9,7 +9,6 @@ use testkit::node::Node;
 use tests::mock_kubernetes::MockKubernetes;
 use tests::scrape_targets::Stubs;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const GROUP: &str = "monitoring.coreos.com";
 
 fn prometheus_operator_object(name: &str, spec: &Value) -> Value {
@@ -95,34 +94,26 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
         &[&format!("--config.file={}", file.display())],
     )?;
 
-    node.poll_until_some(
-        TIMEOUT,
-        "the pod is scraped with the secret's password",
-        |node| {
-            let targets = node.get_api_data("/api/v1/targets?state=active")?;
-            let target = &targets["activeTargets"][0];
-            Ok((target["health"] == "up" && target["labels"]["job"] == "shop/cart").then_some(()))
-        },
-    )?;
+    node.eventually("the pod is scraped with the secret's password", |node| {
+        let targets = node.get_api_data("/api/v1/targets?state=active")?;
+        let target = &targets["activeTargets"][0];
+        Ok((target["health"] == "up" && target["labels"]["job"] == "shop/cart").then_some(()))
+    })?;
     ensure!(
         scrape_pool_names(&node)? == ["fixed", "podMonitor/shop/cart/0"],
         "{:?}",
         scrape_pool_names(&node)?
     );
 
-    node.poll_until_some(
-        TIMEOUT,
-        "the alert reaches the receiver of its namespace",
-        |node| {
-            let alerts: Value = serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?;
-            let receivers = alerts[0]["receivers"].as_array().context("an alert")?;
-            // The rule sets no `namespace` label; the alert inherits it from the target.
-            Ok(receivers
-                .iter()
-                .any(|receiver| receiver["name"] == "shop/cart/hook")
-                .then_some(()))
-        },
-    )?;
+    node.eventually("the alert reaches the receiver of its namespace", |node| {
+        let alerts: Value = serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?;
+        let receivers = alerts[0]["receivers"].as_array().context("an alert")?;
+        // The rule sets no `namespace` label; the alert inherits it from the target.
+        Ok(receivers
+            .iter()
+            .any(|receiver| receiver["name"] == "shop/cart/hook")
+            .then_some(()))
+    })?;
 
     ensure!(
         has_one_rejected_object(&node)?,
@@ -133,7 +124,7 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
         log.contains("Probe shop/broken") && log.contains("neither staticConfig nor ingress"),
         "{log}"
     );
-    let event = node.poll_until_some(TIMEOUT, "the probe has an event", |_| {
+    let event = node.eventually("the probe has an event", |_| {
         Ok(api.objects_of_kind("v1/events").pop())
     })?;
     ensure!(
@@ -160,34 +151,27 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
     std::fs::write(&file, "typo: 1")?;
     // The node applies updates and deletions of Prometheus Operator objects.
     api.put_object(&monitors, monitor("2s"));
-    node.poll_until_some(TIMEOUT, "the new interval is in effect", |node| {
+    node.eventually("the new interval is in effect", |node| {
         let targets = node.get_api_data("/api/v1/targets?state=active")?;
         Ok((targets["activeTargets"][0]["scrapeInterval"] == "2s").then_some(()))
     })?;
 
     api.delete_object(&monitors, "shop", "cart");
     api.delete_object(&rules, "shop", "cart");
-    node.poll_until_some(
-        TIMEOUT,
-        "jobs and rules are removed with their objects",
-        |node| {
-            let groups = node.get_api_data("/api/v1/rules")?;
-            Ok(
-                (scrape_pool_names(node)? == ["fixed"] && groups["groups"] == json!([]))
-                    .then_some(()),
-            )
-        },
-    )?;
+    node.eventually("jobs and rules are removed with their objects", |node| {
+        let groups = node.get_api_data("/api/v1/rules")?;
+        Ok((scrape_pool_names(node)? == ["fixed"] && groups["groups"] == json!([])).then_some(()))
+    })?;
 
     // Removing the `prometheus_operator` section from the configuration removes everything derived
     // from Prometheus Operator objects.
     api.put_object(&monitors, monitor("1s"));
-    node.poll_until_some(TIMEOUT, "the job is back", |node| {
+    node.eventually("the job is back", |node| {
         Ok((scrape_pool_names(node)?.len() == 2).then_some(()))
     })?;
     std::fs::write(&file, "scrape_configs:\n- job_name: fixed\n")?;
     node.send_signal("HUP")?;
-    node.poll_until_some(TIMEOUT, "only the job of the file remains", |node| {
+    node.eventually("only the job of the file remains", |node| {
         Ok((scrape_pool_names(node)? == ["fixed"]).then_some(()))
     })
 }
@@ -240,24 +224,20 @@ fn kubelet_targets_come_from_kubernetes_nodes_instead_of_stale_service_endpoints
     let kubelet = json!({
         "endpoint": "https-metrics", "instance": "127.0.0.3:9", "job": "kubelet", "namespace": "kube-system", "node": "n1", "service": "kubelet",
     });
-    node.poll_until_some(
-        TIMEOUT,
-        "the node is a target with the operator's labels",
-        |node| {
-            let targets = node.get_api_data("/api/v1/targets?state=active")?;
-            let labels: Vec<_> = targets["activeTargets"]
-                .as_array()
-                .context("targets")?
-                .iter()
-                .map(|target| &target["labels"])
-                .collect();
-            ensure!(
-                labels.len() == 2
-                    && labels.contains(&&kubelet)
-                    && labels.iter().any(|labels| labels["service"] == "other"),
-                "{labels:?}"
-            );
-            Ok(Some(()))
-        },
-    )
+    node.eventually("the node is a target with the operator's labels", |node| {
+        let targets = node.get_api_data("/api/v1/targets?state=active")?;
+        let labels: Vec<_> = targets["activeTargets"]
+            .as_array()
+            .context("targets")?
+            .iter()
+            .map(|target| &target["labels"])
+            .collect();
+        ensure!(
+            labels.len() == 2
+                && labels.contains(&&kubelet)
+                && labels.iter().any(|labels| labels["service"] == "other"),
+            "{labels:?}"
+        );
+        Ok(Some(()))
+    })
 }

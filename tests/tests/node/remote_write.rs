@@ -875,8 +875,7 @@ fn native_histograms_sent_by_prometheus_are_stored() -> Result<()> {
         .spawn()?;
     let _peer = ChildGuard(peer);
 
-    let timeout = Duration::from_secs(60);
-    node.poll_until_some(timeout, "histograms arrive and grow", |n| {
+    node.eventually("histograms arrive and grow", |n| {
         n.query_value("histogram_count(native_seconds) > 15", None)
     })?;
     let ratio = "histogram_sum(native_seconds) / histogram_count(native_seconds)";
@@ -929,7 +928,7 @@ fn remote_write_rejects_unsupported_content_types_and_encodings() -> Result<()> 
         );
     }
 
-    node.poll_until_some(Duration::from_secs(10), "the valid sample is stored", |n| {
+    node.eventually("the valid sample is stored", |n| {
         Ok(n.query_value("x", Some(now as f64 / 1e3))?
             .filter(|v| *v == 1.0))
     })?;

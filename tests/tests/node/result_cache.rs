@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use testkit::Random;
 use testkit::http::percent_encode;
 use testkit::node::Node;
-use tests::cluster::{self, CLUSTER_TIMEOUT};
+use tests::cluster::{self};
 use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series,
@@ -242,7 +242,7 @@ fn expire_first_day(node: &mut Node, midnight_ms: i64) -> Result<()> {
         "query?query={query}&time={}&nocache=1",
         midnight_ms / 1000 - 1
     );
-    node.poll_until_some(CLUSTER_TIMEOUT, "the first day expires", |node| {
+    node.eventually("the first day expires", |node| {
         Ok((send_query(node, "a", &path)?.0["data"]["result"] == json!([])).then_some(()))
     })
 }

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use testkit::node::{Node, binary_path};
-use tests::cluster::{CLUSTER_TIMEOUT, poll_healthy, spawn_cluster_node};
+use tests::cluster::{poll_healthy, spawn_cluster_node};
 
 const FLAGS: &[&str] = &[
     "--config.file=/dev/null",
@@ -170,7 +170,7 @@ fn past_days_are_converted_to_day_files_in_the_background() -> Result<()> {
     ensure!(!nodes.is_empty(), "no version needs a conversion");
 
     for (node, results, _) in &mut nodes {
-        node.poll_until_some(CLUSTER_TIMEOUT, "all samples are in day files", |node| {
+        node.eventually("all samples are in day files", |node| {
             let (_, metrics) = node.http_get("/metrics")?;
             Ok((metrics.contains("isobar_storage_days_in_pages 0")
                 && !metrics.contains("isobar_storage_day_file_bytes 0"))
@@ -282,7 +282,7 @@ fn cluster_data_directories_of_earlier_versions_open_without_loss() -> Result<()
         for node in &mut nodes {
             node.wait_until_ready()?;
         }
-        nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+        nodes[0].eventually("the cluster is healthy", poll_healthy)?;
         for (index, node) in nodes.iter().enumerate() {
             check_queries_match_recorded_results(node, &results)
                 .with_context(|| format!("node n{index}"))?;

@@ -191,15 +191,11 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
         ensure!(text.contains(value), "{tenant}: {text}");
     }
     // Scraped series belong to the default tenant, which needs no header.
-    node.poll_until_some(
-        std::time::Duration::from_secs(30),
-        "the default tenant's scrape",
-        |n| {
-            Ok(query_as_tenant(n, None, "up")?
-                .contains("house_job")
-                .then_some(()))
-        },
-    )?;
+    node.eventually("the default tenant's scrape", |n| {
+        Ok(query_as_tenant(n, None, "up")?
+            .contains("house_job")
+            .then_some(()))
+    })?;
     ensure!(query_as_tenant(&node, Some("house"), "up")?.contains("house_job"));
     ensure!(!query_as_tenant(&node, Some("red"), "up")?.contains("house_job"));
 

@@ -404,7 +404,7 @@ fn dashboards_and_slos_show_the_stored_values() -> Result<()> {
     std::fs::write(dir.path().join("slo.yml"), SLO)?;
     node.send_signal("HUP")?;
     let recorded = "slo:period_error_budget_remaining:ratio > 0.4999 < 0.5001 and on () slo:objective:ratio and on () sloth_slo_info offset 10m";
-    node.poll_until_some(Duration::from_secs(120), "the SLO is backfilled", |node| {
+    node.eventually("the SLO is backfilled", |node| {
         node.query_value(recorded, None)
     })?;
 

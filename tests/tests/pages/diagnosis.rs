@@ -200,7 +200,7 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
     )?;
 
     let wait_for_body = |node: &mut Node, path: &str, text: &str| {
-        node.poll_until_some(Duration::from_secs(60), text, |node| {
+        node.eventually(text, |node| {
             Ok(node.http_get(path)?.1.contains(text).then_some(()))
         })
     };

@@ -43,10 +43,8 @@ fn expect_tiles(browser: &mut Browser, tiles: &[(&str, &str)]) -> Result<()> {
 }
 
 fn wait_for_sample(node: &mut Node, query: &str) -> Result<()> {
-    node.poll_until_some(Duration::from_secs(120), query, |node| {
-        node.query_value(query, None)
-    })
-    .map(drop)
+    node.eventually(query, |node| node.query_value(query, None))
+        .map(drop)
 }
 
 #[test]

@@ -162,21 +162,17 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
 
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&flag])?;
     // Every node scrapes a target with a loopback address itself, as a separate target.
-    nodes[0].poll_until_some(
-        Duration::from_secs(20),
-        "each node has scraped its own target",
-        |node| {
-            let names = node.instant_query("count by (instance) (up == 0)", None)?;
-            let mut names: Vec<String> = names
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(|series| series["metric"]["instance"].as_str().map(str::to_owned))
-                .collect();
-            names.sort();
-            Ok((names == ["a:1", "b:1", "c:1"]).then_some(()))
-        },
-    )?;
+    nodes[0].eventually("each node has scraped its own target", |node| {
+        let names = node.instant_query("count by (instance) (up == 0)", None)?;
+        let mut names: Vec<String> = names
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|series| series["metric"]["instance"].as_str().map(str::to_owned))
+            .collect();
+        names.sort();
+        Ok((names == ["a:1", "b:1", "c:1"]).then_some(()))
+    })?;
 
     let markup = "<img src=x>";
     let node = &nodes[0];
@@ -275,18 +271,14 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
 
     // Kill one node, and check that the cluster page reports it as unreachable.
     nodes.pop().context("three nodes")?.kill()?;
-    nodes[0].poll_until_some(
-        Duration::from_secs(20),
-        "the third node is reported as unreachable",
-        |node| {
-            let status = node.get_api_data("/api/v1/cluster/status")?;
-            let members = status["members"].as_array().context("members")?;
-            Ok(members
-                .iter()
-                .any(|member| member["answers"] == false)
-                .then_some(()))
-        },
-    )?;
+    nodes[0].eventually("the third node is reported as unreachable", |node| {
+        let status = node.get_api_data("/api/v1/cluster/status")?;
+        let members = status["members"].as_array().context("members")?;
+        Ok(members
+            .iter()
+            .any(|member| member["answers"] == false)
+            .then_some(()))
+    })?;
     expect_shown(
         &nodes[0],
         "cluster",
@@ -771,15 +763,11 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
         .status
             == 204
     );
-    node.poll_until_some(
-        Duration::from_secs(30),
-        "both targets were scraped",
-        |node| {
-            Ok((node.query_value("count(up)", None)? == Some(2.0)
-                && node.query_value("sum(up)", None)? == Some(1.0))
-            .then_some(()))
-        },
-    )?;
+    node.eventually("both targets were scraped", |node| {
+        Ok((node.query_value("count(up)", None)? == Some(2.0)
+            && node.query_value("sum(up)", None)? == Some(1.0))
+        .then_some(()))
+    })?;
 
     let base_url = format!("http://{}", node.address);
     let mut browser = Browser::start()?;

@@ -190,7 +190,7 @@ fn timed_preview_has_the_times_at_which_the_stored_rule_fires() -> Result<()> {
     assert_eq!(status, 202);
 
     let end = start + 20_000;
-    node.poll_until_some(Duration::from_secs(60), "the samples end", |_| {
+    node.eventually("the samples end", |_| {
         Ok((SystemClock::new().now_ms() > end).then_some(()))
     })?;
     let firing = node.instant_query("ALERTS{alertstate='firing'}[1m]", None)?;

@@ -38,7 +38,7 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
         ),
     )?;
     let mut frontend = Node::start(&dir.path().join("unused"), &[&flag, "--role=query"])?;
-    frontend.poll_until_some(Duration::from_secs(60), "both alerts fire", |node| {
+    frontend.eventually("both alerts fire", |node| {
         Ok((node.http_get("/api/v2/alerts")?.1.matches("Down").count() == 2).then_some(()))
     })?;
 
@@ -123,7 +123,7 @@ fn own_restricts_queries_to_the_series_that_local_rules_read() -> Result<()> {
         format!("series?match[]={selector}"),
         "label/__name__/values?".to_owned(),
     ] {
-        eu.poll_until_some(Duration::from_secs(60), &path, |node| {
+        eu.eventually(&path, |node| {
             let all = node.http_get(&format!("/api/v1/{path}"))?.1;
             let own = node.http_get(&format!("/api/v1/{path}&own=true"))?.1;
             let is_restricted = own.contains("in_eu") && !own.contains("in_us");

@@ -122,11 +122,9 @@ fn saved_dashboards_are_replicated_private_and_limited() -> Result<()> {
 
     nodes.remove(0).kill()?;
     for node in &mut nodes {
-        node.poll_until_some(
-            Duration::from_secs(60),
-            "the dashboard is replicated",
-            |node| Ok((request(node, "a", read, "")?.1["data"]["title"] == "Second").then_some(())),
-        )?;
+        node.eventually("the dashboard is replicated", |node| {
+            Ok((request(node, "a", read, "")?.1["data"]["title"] == "Second").then_some(()))
+        })?;
         let list = request(node, "a", "GET", "")?.1;
         let saved = json!({"uid": "a/b ü", "title": "Second", "tags": null, "source": "saved"});
         assert_eq!(list["data"][0], saved);

@@ -13,9 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::node::{LaunchOptions, Node, binary_path};
-use tests::cluster::{
-    CLUSTER_TIMEOUT, fetch_status, is_healthy_status, poll_healthy, run_cluster_command,
-};
+use tests::cluster::{fetch_status, is_healthy_status, poll_healthy, run_cluster_command};
 use tests::history::WriterSpec;
 use tests::oracle::{Reader, Writer};
 use tests::packets::{self, PacketNetwork};
@@ -398,7 +396,7 @@ fn scaling_the_chart_from_three_to_five_pods_and_back_fails_no_request() -> Resu
         .ready_addresses
         .lock()
         .extend((0..3).map(|index| pods.http_address(index)));
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
 
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 30)).collect();
     let mut reader = Reader::new(0, Arc::new(SystemClock::new()));
@@ -498,11 +496,7 @@ fn terminate_pod(node: Node, service: &Service) -> Result<()> {
 fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
     let is_healthy_with =
         |count| move |node: &Node| Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()));
-    nodes[0].poll_until_some(
-        CLUSTER_TIMEOUT,
-        "all five are one cluster",
-        is_healthy_with(5),
-    )?;
+    nodes[0].eventually("all five are one cluster", is_healthy_with(5))?;
     run_cluster_command(&nodes[0], &["rebalance"])?;
     let members = fetch_status(&nodes[0])?["members"].take();
     ensure!(
@@ -524,8 +518,7 @@ fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()
         .drain(3..)
         .try_for_each(|node| terminate_pod(node, service))?;
     run_on_surplus_pods(&nodes[0], "remove")?;
-    nodes[0].poll_until_some(
-        CLUSTER_TIMEOUT,
+    nodes[0].eventually(
         "the remaining three form a healthy cluster",
         is_healthy_with(3),
     )
@@ -567,8 +560,7 @@ files:
         .position(|pod| pod["name"] == "isobar-query-0")
         .context("a frontend")?;
     let (_pods, mut nodes) = Pods::install_chart(dir.path(), pod_specs, 5)?;
-    nodes[frontend].poll_until_some(
-        CLUSTER_TIMEOUT,
+    nodes[frontend].eventually(
         "the frontend shows an alert that one pod raised on another pod's scrape",
         |node| {
             let scraper =

@@ -54,9 +54,8 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
     let data = dir.path().join("data");
     let mut node = Node::start(&data, &flags)?;
 
-    let timeout = Duration::from_secs(60);
     let up = "count(up == 1)";
-    node.poll_until_some(timeout, "three targets are up", |n| {
+    node.eventually("three targets are up", |n| {
         Ok(n.query_value(up, None)?.filter(|v| *v == 3.0))
     })?;
     for (signal, expression) in [
@@ -71,7 +70,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
         ("queue", "max(rabbitmq_queue_size)"),
         ("cache hits", "min(cache_hit_ratio{job=\"teleprompter\"})"),
     ] {
-        let value = node.poll_until_some(timeout, signal, |n| {
+        let value = node.eventually(signal, |n| {
             Ok(n.query_value(expression, None)?.filter(|v| v.is_finite()))
         })?;
         assert!((0.0..1e4).contains(&value), "{signal}: {value}");
@@ -124,7 +123,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
 
     std::fs::write(&config, build_scrape_config_yaml(&targets[..2]))?;
     node.send_signal("HUP")?;
-    node.poll_until_some(timeout, "the third target is stale", |n| {
+    node.eventually("the third target is stale", |n| {
         Ok(n.query_value("count(up)", None)?.filter(|v| *v == 2.0))
     })?;
 
@@ -184,12 +183,11 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
         .spawn()?;
     let _peer = ChildGuard(peer);
 
-    let timeout = Duration::from_secs(60);
     let sent = "count(up{via=\"prometheus\"} == 1)";
-    node.poll_until_some(timeout, "samples arrive", |n| {
+    node.eventually("samples arrive", |n| {
         Ok(n.query_value(sent, None)?.filter(|v| *v == 3.0))
     })?;
-    node.poll_until_some(timeout, "metadata arrives", |n| {
+    node.eventually("metadata arrives", |n| {
         let metadata = n.get_api_data("/api/v1/metadata?metric=http_requests_total")?;
         Ok((metadata["http_requests_total"][0]["type"] == "counter").then_some(()))
     })?;
@@ -203,7 +201,7 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     let listen = format!("--web.listen-address={node_address}");
     let mut node = Node::start(&data, &[&listen])?;
     let later = first + 15.0;
-    node.poll_until_some(timeout, "samples from after the restart", |n| {
+    node.eventually("samples from after the restart", |n| {
         Ok(
             n.query_value("min(timestamp(up{via=\"prometheus\"}))", None)?
                 .filter(|t| *t >= later),

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
+use testkit::eventually;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
 use tests::cluster::{Cluster, Options};
@@ -211,8 +212,7 @@ fn wait_for_ha_pair_status(
     description: &str,
     condition: impl Fn(Fault, &Value) -> bool,
 ) -> Result<Vec<Value>> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually(description, || {
         let node = cluster.running_node(cluster.running_node_indexes()[0])?;
         let status = |fault: Fault| {
             Ok(fetch_json_as_tenant(node, fault.tenant_name(), "/api/v1/status/ha")?["data"]["pairs"][0]
@@ -229,9 +229,8 @@ fn wait_for_ha_pair_status(
         {
             return Ok(pairs);
         }
-        ensure!(Instant::now() < deadline, "{description}: {pairs:#?}");
-        std::thread::sleep(Duration::from_millis(250));
-    }
+        anyhow::bail!("{pairs:#?}")
+    })
 }
 
 /// Waits until both replicas of every HA pair have been seen writing at least two scrape intervals

@@ -17,8 +17,6 @@ const TARGETS: usize = 20;
 const ROUNDS: i64 = 12;
 /// The first scrape round in which replica `a` of the HA pair no longer writes.
 const FAILURE_ROUND: i64 = 7;
-/// A generous timeout that is only meant to detect a hang.
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 fn start_node_with_config(directory: &Path, config: &serde_json::Value) -> Result<Node> {
     std::fs::create_dir(directory)?;
@@ -89,13 +87,13 @@ fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()>
     }
 
     let end = (begin + ROUNDS * INTERVAL_MS) as f64 / 1000.0;
-    store.poll_until_some(TIMEOUT, "the relay has delivered everything", |store| {
+    store.eventually("the relay has delivered everything", |store| {
         Ok(store
             .query_value("count_over_time(unrelated[1h])", Some(end))?
             .filter(|count| *count == ROUNDS as f64))
     })?;
     let last = (ROUNDS - 1) * INTERVAL_MS + 7000;
-    store.poll_until_some(TIMEOUT, "the standby has taken over", |store| {
+    store.eventually("the standby has taken over", |store| {
         Ok(store
             .query_value(&format!("count(ms_total == {last})"), Some(end))?
             .filter(|count| *count == TARGETS as f64))
@@ -144,7 +142,7 @@ fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
     );
 
     // The WAL watcher of Prometheus starts asynchronously and skips samples older than its start.
-    store.poll_until_some(TIMEOUT, "Prometheus forwards samples", |store| {
+    store.eventually("Prometheus forwards samples", |store| {
         let probe = Series::from_labels(&[("__name__", "probe")])
             .with_float(SystemClock::new().now_ms(), 1.0);
         send_write_request(

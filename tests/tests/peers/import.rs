@@ -22,9 +22,9 @@ use tests::remote_write::Series;
 use tests::sink::Sink;
 
 use support::{
-    HOUR, MINUTE, Prometheus, SampleBits, SamplesBySeries, count_samples,
+    HOUR, MINUTE, Prometheus, SampleBits, SamplesBySeries, WAIT, count_samples,
     create_block_with_promtool, ensure_same_samples, import_command, prometheus3_binary_or_skip,
-    read_all_samples, recent_midnight_ms, remote_write, run_import, start_node, wait_until,
+    read_all_samples, recent_midnight_ms, remote_write, run_import, start_node,
 };
 
 fn path_str(path: &Path) -> Result<&str> {
@@ -95,7 +95,7 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
                 LinkEnd::Node(leader),
                 LinkCondition::rate_limited(500_000),
             );
-            wait_until("a window is imported", || {
+            WAIT.until_true("a window is imported", || {
                 ensure!(importer.0.try_wait()?.is_none(), "{}", log()?);
                 Ok(position() > Some(after))
             })?;
@@ -131,8 +131,8 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
     );
     cluster.kill_node(leader)?;
     cluster.proxy.heal_links();
-    wait_until("the importer retries", || Ok(log()?.contains("retrying")))?;
-    wait_until("other nodes lead", || {
+    WAIT.until_true("the importer retries", || Ok(log()?.contains("retrying")))?;
+    WAIT.until_true("other nodes lead", || {
         Ok(cluster
             .shard_leaders(other)
             .is_ok_and(|all| !all.contains(&leader)))
@@ -144,7 +144,7 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
     );
 
     cluster.restart_stopped_nodes()?;
-    wait_until("the import ends", || Ok(second.0.try_wait()?.is_some()))?;
+    WAIT.until_true("the import ends", || Ok(second.0.try_wait()?.is_some()))?;
     let output = log()?;
     ensure!(
         second.0.wait()?.success() && output.contains("resuming after"),
@@ -699,7 +699,7 @@ fn import_keeps_and_reports_overlapping_live_samples_and_is_not_forwarded() -> R
     // Samples of a series are forwarded in order, so if imported samples were forwarded, they would
     // arrive before this live sample.
     write_live("ended", &[start + 500 * MINUTE])?;
-    wait_until("live samples are forwarded", || {
+    WAIT.until_true("live samples are forwarded", || {
         Ok(sink
             .accepted_samples("ended", &[])
             .iter()

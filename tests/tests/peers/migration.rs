@@ -14,13 +14,12 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
+use testkit::eventually;
 use testkit::http::{Client, percent_encode};
 use testkit::node::{Node, binary_path, free_loopback_address};
 use tests::peer::{ChildGuard, debian_package_binary, prometheus3_binary, script_path};
 use tests::sink::start_mock_server;
 
-/// A generous timeout that is only meant to detect a hang.
-const TIMEOUT: Duration = Duration::from_secs(120);
 const HISTORY_MS: i64 = 3 * 3_600_000;
 const RULES: &str = "groups: [{name: shop, interval: 1s, rules: [{alert: Lag, expr: 'max(db_lag_seconds) > 600'}]}]";
 
@@ -99,20 +98,14 @@ fn poll_until_json_response_matches(
     path: &str,
     predicate: impl Fn(&Value) -> bool,
 ) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let response = Client::new(address)
-            .get(path)
-            .and_then(|body| Ok(serde_json::from_slice::<Value>(&body)?));
-        if response
-            .as_ref()
-            .is_ok_and(|response| predicate(&response["data"]) || predicate(response))
-        {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "{address}{path}: {response:?}");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    eventually(&format!("{address}{path} matches"), || {
+        let response: Value = serde_json::from_slice(&Client::new(address).get(path)?)?;
+        ensure!(
+            predicate(&response["data"]) || predicate(&response),
+            "{response}"
+        );
+        Ok(())
+    })
 }
 
 /// Waits until the query `condition` has a result at time `ms`, or at the current time if `ms` is

@@ -16,10 +16,6 @@ use tests::oracle::{SeriesToSend, encode_remote_write_v1_request};
 use tests::peer::start_prometheus;
 use tests::receivers::Receivers;
 
-/// The timeout for the outputs to match. Prometheus sends no alerts until it has discovered its
-/// Alertmanagers, and then resends only after a minute.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
 const RULES: &str = r#"
 groups:
 - name: recorded
@@ -256,9 +252,5 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
         );
         Ok(Some(()))
     };
-    node.poll_until_some(
-        TIMEOUT,
-        "the output equals that of Prometheus",
-        compare_outputs,
-    )
+    node.eventually("the output equals that of Prometheus", compare_outputs)
 }

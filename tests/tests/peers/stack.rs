@@ -10,7 +10,6 @@ use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::http::percent_encode;
 use testkit::node::{LaunchOptions, Node, binary_path};
-use tests::cluster::CLUSTER_TIMEOUT;
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
 use tests::receivers::Receivers;
@@ -203,7 +202,7 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
     )?;
     std::fs::write(&config, configuration(&format!("'{}'", node.address)))?;
     node.send_signal("HUP")?;
-    node.poll_until_some(CLUSTER_TIMEOUT, "the node scrapes itself", |node| {
+    node.eventually("the node scrapes itself", |node| {
         node.query_value("isobar_replication_term{shard=\"1\"}", None)
     })?;
     cause_write_and_query_errors(&node)?;
@@ -241,15 +240,13 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
                     needs_cluster = true;
                     continue;
                 }
-                node.poll_until_some(
-                    CLUSTER_TIMEOUT,
-                    &format!("{context}: {metric} exists"),
-                    |node| node.query_value(&format!("count({metric})"), None),
-                )?;
+                node.eventually(&format!("{context}: {metric} exists"), |node| {
+                    node.query_value(&format!("count({metric})"), None)
+                })?;
             }
 
             if !panel.may_be_empty && !needs_cluster {
-                node.poll_until_some(CLUSTER_TIMEOUT, &context, |node| {
+                node.eventually(&context, |node| {
                     Ok(node
                         .instant_query(&query, None)?
                         .as_array()
@@ -417,10 +414,10 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     node.wait_until_ready()?;
     node.address = network.client_and_peer_addresses(0).0;
 
-    node.poll_until_some(CLUSTER_TIMEOUT, "the node scrapes itself", |node| {
+    node.eventually("the node scrapes itself", |node| {
         node.query_value("isobar_cluster_members", None)
     })?;
-    node.poll_until_some(CLUSTER_TIMEOUT, "the node's rules are evaluated", |node| {
+    node.eventually("the node's rules are evaluated", |node| {
         let recorded = node.query_value("job:up:ratio{job=\"isobar\"}", None)?;
         let watchdog = node.query_value("ALERTS{alertname=\"IsobarWatchdog\"}", None)?;
         Ok(recorded.zip(watchdog))

@@ -9,6 +9,7 @@ use benches::generate::{Generator, HistoryGenerator, SERIES_PER_TARGET, Workload
 use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
+use testkit::Wait;
 use testkit::http::{Client, percent_encode};
 
 use crate::{
@@ -20,8 +21,7 @@ const CASES: [(usize, usize); 3] = [(1, 7), (1, 400), (3, 7)];
 const WRITE_PATH: &str = "/api/v1/write";
 const DAY_S: i64 = 86_400;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Ten minutes, which only detects a hang.
-const MAX_POLLS: usize = 12_000;
+const WAIT: Wait = Wait::within(Duration::from_mins(10)).every(POLL_INTERVAL);
 const QUERY_RUNS: usize = 20;
 const QUERIES: [(&str, &str); 2] = [
     ("one metric", "sum(rate(http_requests_total[1h]))"),
@@ -30,16 +30,6 @@ const QUERIES: [(&str, &str); 2] = [
         "avg_over_time(heap_bytes{instance=\"10.0.0.1:8080\"}[1h])",
     ),
 ];
-
-fn wait_until(state: &str, mut is_reached: impl FnMut() -> Result<bool>) -> Result<()> {
-    for _ in 0..MAX_POLLS {
-        if is_reached()? {
-            return Ok(());
-        }
-        sleep(POLL_INTERVAL);
-    }
-    anyhow::bail!("timed out waiting until {state}")
-}
 
 /// Returns a cluster with one shard. With `cold`, all but its newest days go to cold storage.
 fn new_testbed(isobar: &str, cold: bool) -> Result<Testbed<'_>> {
@@ -76,7 +66,7 @@ fn start_with_history(
     // Without a restart, the nodes would wait for further out-of-order samples.
     servers.into_iter().try_for_each(Server::stop)?;
     let servers = testbed.start_cluster(nodes, nodes)?;
-    wait_until("the days are sealed", || {
+    WAIT.until_true("the days are sealed", || {
         let days = sum_metric_across_nodes(&servers, "isobar_storage_days_in_pages")?;
         Ok(days <= 2.0 * nodes as f64)
     })?;
@@ -101,7 +91,7 @@ fn split_shard(server: &Server) -> Result<()> {
     let path = "/api/v1/cluster/settings?shards=2";
     let (status, _) = client.fetch_status_and_body("POST", path, &[], &[])?;
     ensure!(status < 300, "{path} returned {status}");
-    wait_until("the split is complete", || {
+    WAIT.until_true("the split is complete", || {
         let status: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
         Ok(status["data"]["splits"] == "" && status["data"]["shards"].get(1).is_some())
     })
@@ -161,7 +151,7 @@ fn measure_query_cpu(isobar: &str, shape: &WorkloadShape) -> Result<[Vec<f64>; 2
     let testbed = new_testbed(isobar, true)?;
     let history = history_shape(shape, 50 * SERIES_PER_TARGET, 10)?;
     let servers = start_with_history(&testbed, 1, &history)?;
-    wait_until("the days are cold", || {
+    WAIT.until_true("the days are cold", || {
         Ok(sum_metric_across_nodes(&servers, "isobar_cold_storage_files")? >= 8.0)
     })?;
 

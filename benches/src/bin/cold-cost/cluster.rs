@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use benches::process::{Server, evict_from_page_cache};
 use serde_json::{Value, json};
+use testkit::Wait;
 use testkit::bucket::MockBucket;
 use testkit::http::Client;
 
 const NODES: usize = 3;
 const SHARDS: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Half an hour, which only detects a hang.
-const MAX_POLLS: usize = 7200;
+const WAIT: Wait = Wait::within(Duration::from_mins(30)).every(POLL_INTERVAL);
 /// Longer than the pauses of a node between the steps of sealing, moving and removing day files.
 const SETTLING_TIME: Duration = Duration::from_secs(6);
 
@@ -28,16 +28,6 @@ pub(crate) struct Cluster {
 #[allow(clippy::disallowed_methods, reason = "a benchmark waits for processes")]
 fn sleep(duration: Duration) {
     std::thread::sleep(duration);
-}
-
-fn wait_until(state: &str, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    for _ in 0..MAX_POLLS {
-        if check().is_ok() {
-            return Ok(());
-        }
-        sleep(POLL_INTERVAL);
-    }
-    check().with_context(|| format!("timed out waiting until {state}"))
 }
 
 impl Cluster {
@@ -95,7 +85,7 @@ impl Cluster {
     }
 
     fn wait_until_replicated(&self, replicas: usize) -> Result<()> {
-        wait_until("all replicas are up to date", || {
+        WAIT.until_ok("all replicas are up to date", || {
             for node in &self.nodes {
                 Client::new(&node.address).get("/-/ready")?;
             }
@@ -137,7 +127,7 @@ impl Cluster {
     pub(crate) fn seal_history(&mut self) -> Result<()> {
         // Without a restart, the node would wait for further out-of-order samples.
         self.restart_with_empty_caches()?;
-        wait_until("the days are sealed", || {
+        WAIT.until_ok("the days are sealed", || {
             ensure!(self.metric(0, "isobar_storage_days_in_pages")? <= 2.0 * SHARDS as f64);
             Ok(())
         })?;
@@ -169,7 +159,7 @@ impl Cluster {
     }
 
     fn wait_for_bytes_fetched_by_last_node(&self) -> Result<f64> {
-        wait_until("the new node has its replicas", || {
+        WAIT.until_ok("the new node has its replicas", || {
             ensure!(self.count_day_files(NODES - 1)? >= self.count_day_files(0)?);
             Ok(())
         })?;
@@ -188,7 +178,7 @@ impl Cluster {
         std::fs::write(self.dir.join("prometheus.yml"), config.to_string())?;
         (0..NODES).try_for_each(|node| self.post(node, "/-/reload"))?;
 
-        wait_until("the days are in the bucket", || {
+        WAIT.until_ok("the days are in the bucket", || {
             let cold = self.metric(0, "isobar_cold_storage_files")?;
             ensure!(cold > cold_before);
             for node in 0..NODES {

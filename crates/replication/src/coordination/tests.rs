@@ -1,8 +1,10 @@
 //! Tests of leases on one node and on three. `sim` tests failover under faults.
 
+use testkit::eventually_async;
+
 use super::state::{decode_live_nodes, encode_live_nodes};
 use super::*;
-use crate::cluster_test::{TIMEOUT, start_three_nodes, wait_until};
+use crate::cluster_test::{TIMEOUT, start_three_nodes};
 use crate::node_test::{bind_loopback_peer_listener, replication_config_for_tests, run_async_test};
 use crate::{Replication, ReplicationConfig};
 
@@ -105,7 +107,7 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
         assert_eq!(coordinator.get(b"a/1").unwrap(), Some(b"x".to_vec()));
 
         coordinator.withdraw_lease_offer(SENDER).await.unwrap();
-        wait_until("the lease is gone", async || {
+        eventually_async("the lease is gone", async || {
             coordinator
                 .send_request_to_lease_holder(SENDER, Vec::new())
                 .await
@@ -146,7 +148,7 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
         let holder = |offers: &[watch::Receiver<Option<Lease>>]| {
             offers.iter().position(|o| o.borrow().is_some())
         };
-        wait_until("a node holds the lease", async || holder(&offers).is_some()).await;
+        eventually_async("a node holds the lease", async || holder(&offers).is_some()).await;
         let index = holder(&offers).unwrap();
         let lease = wait_for_lease(&mut offers[index]).await;
         assert_eq!(
@@ -163,7 +165,7 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
             .await
             .unwrap();
         for node in &nodes {
-            wait_until("every node can reach the holder", async || {
+            eventually_async("every node can reach the holder", async || {
                 node.coordinator()
                     .send_request_to_lease_holder(SENDER, b"who ".to_vec())
                     .await
@@ -177,7 +179,7 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
         offers.remove(index);
         participants.remove(index);
         old_holder.simulate_kill().await;
-        wait_until("another node holds the lease", async || {
+        eventually_async("another node holds the lease", async || {
             holder(&offers).is_some()
         })
         .await;

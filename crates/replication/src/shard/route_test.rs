@@ -10,6 +10,7 @@ use model::seam::{
 };
 use model::{Code, Failure, MatchOp, Matcher, NodeId, ShardId, TenantId, TimeRange};
 use prometheus_client::registry::Registry;
+use testkit::eventually_async;
 use tokio::net::TcpListener;
 
 use crate::config::PeerSecret;
@@ -40,20 +41,6 @@ async fn start_node(config: ReplicationConfig) -> (Arc<Replication>, String) {
         .await
         .unwrap();
     (node, advertise)
-}
-
-async fn poll_until_condition_or_panic(
-    description: &str,
-    mut condition: impl AsyncFnMut() -> bool,
-) {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !condition().await {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "not within {TIMEOUT:?}: {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 /// Reads the whole shard linearizably through `node`.
@@ -93,7 +80,7 @@ async fn start_two_nodes(
         ..replication_config_for_tests(dirs[0])
     };
     let (a, address) = start_node(first).await;
-    poll_until_condition_or_panic("a is ready", async || a.is_caught_up()).await;
+    eventually_async("a is ready", async || a.is_caught_up()).await;
 
     let second = ReplicationConfig {
         node_name: "b".to_owned(),
@@ -102,7 +89,7 @@ async fn start_two_nodes(
         ..replication_config_for_tests(dirs[1])
     };
     let (b, _) = start_node(second).await;
-    poll_until_condition_or_panic("b is ready", async || b.is_caught_up()).await;
+    eventually_async("b is ready", async || b.is_caught_up()).await;
     assert!(
         b.state_hashes().is_empty(),
         "the second node has no replica"
@@ -239,7 +226,7 @@ fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one(
             ..replication_config_for_tests(dirs[0].path())
         };
         let (a, _) = start_node(restart_config).await;
-        poll_until_condition_or_panic("writes resume", async || {
+        eventually_async("writes resume", async || {
             b.write(SHARD, build_test_write_batch(0..3, 3))
                 .await
                 .is_ok()

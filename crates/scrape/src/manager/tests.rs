@@ -66,7 +66,7 @@ impl Fixture {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), search)
+        tokio::time::timeout(testkit::HANG_TIMEOUT, search)
             .await
             .expect("a matching batch arrives")
     }

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
+use testkit::eventually;
 
 use crate::production::client::Api;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::receivers::{Received, Receivers};
 use crate::remote_write::Series;
 
@@ -94,7 +95,7 @@ impl Incidents {
         state: &str,
         check_state: impl Fn() -> Result<()>,
     ) -> Result<()> {
-        retry_until_ok(state, || {
+        eventually(state, || {
             match self.ensure_no_wrong_notification_received() {
                 Ok(()) => check_state().map(Ok),
                 violation => Ok(violation),

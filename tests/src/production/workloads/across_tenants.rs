@@ -3,11 +3,12 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use testkit::eventually;
 
 use super::Workload;
 use crate::production::client::{Api, Request};
 use crate::production::config::Config;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::remote_write::Series;
 
 const SERIES: usize = 12;
@@ -63,7 +64,7 @@ impl Workload for AcrossTenants {
         let round = self.acknowledged_ms.len() + 1;
         write_round(api, round)?;
         self.acknowledged_ms.push(now_ms());
-        retry_until_ok("a rule reads the newest samples of another tenant", || {
+        eventually("a rule reads the newest samples of another tenant", || {
             let recorded =
                 platform.query_value(&format!("{RECORDED}{{__tenant_id__='lab'}}"), now_ms())?;
             ensure!(

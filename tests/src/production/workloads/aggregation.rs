@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use testkit::eventually;
 
 use super::Workload;
 use crate::cluster::Cluster;
 use crate::production::client::{Api, Request};
 use crate::production::config::Config;
 use crate::production::sender::{Round, Sender};
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::remote_write::Series;
 use crate::tls::User;
 
@@ -71,7 +72,7 @@ impl Aggregation {
     }
 
     fn wait_for_aggregated_total(&mut self, api: &Api, expected: usize) -> Result<()> {
-        retry_until_ok("the total has caught up", || {
+        eventually("the total has caught up", || {
             let total = api
                 .with_user(User::Shop)
                 .query_value(TOTAL, now_ms())?
@@ -160,7 +161,7 @@ impl Workload for Aggregation {
         self.wait_for_aggregated_total(api, jobs)?;
 
         let expected = self.sent_jobs_by_interval();
-        retry_until_ok("every interval has its true count", || {
+        eventually("every interval has its true count", || {
             let read = |name: &str| {
                 api.with_user(User::Shop)
                     .query_samples(&format!("{name}[1d]"), now_ms())

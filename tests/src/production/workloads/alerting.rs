@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use testkit::eventually;
 
 use super::Workload;
 use super::slo;
 use crate::cluster::Cluster;
 use crate::production::client::{Api, Request, json_array_items};
 use crate::production::config::Config;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::receivers::{Received, Receivers};
 use crate::remote_write::Series;
 use crate::tls::User;
@@ -115,7 +116,7 @@ impl Alerting {
     }
 
     fn wait_for_notification(&self, wanted: &str, status: &str) -> Result<()> {
-        retry_until_ok("the receiver is notified", || {
+        eventually("the receiver is notified", || {
             let received = self.received_notifications();
             let is_received = received.iter().any(|notification| {
                 notified_incident_or_alert_name(notification) == wanted
@@ -241,7 +242,7 @@ impl Workload for Alerting {
         }
         self.wait_for_notification(slo::ALERT, "firing")?;
         self.wait_for_notification(slo::ABSENT_ALERT, "firing")?;
-        retry_until_ok("the tenant's failing receiver is tried", || {
+        eventually("the tenant's failing receiver is tried", || {
             ensure!(
                 count <= FIRST_OF_SHOP || !self.receivers.notifications_at(BROKEN_PATH).is_empty()
             );

@@ -10,6 +10,7 @@ use model::TenantId;
 use serde_json::json;
 use testkit::Random;
 use testkit::bucket::MockBucket;
+use testkit::eventually;
 use testkit::http::percent_encode;
 use topology::{ShardMap, placement_key};
 
@@ -19,7 +20,7 @@ use crate::production::client::{Api, Request, json_array_items};
 use crate::production::cold_storage::AFTER_DAYS;
 use crate::production::config::Config;
 use crate::production::size_limit::list_files;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::production::{Plan, SHARDS, ZONES};
 use crate::remote_write::Series;
 use crate::tls::User;
@@ -161,7 +162,7 @@ impl History {
         }
         // Retry the write, because the samples of the oldest day are rejected until the retention
         // rules are in force.
-        retry_until_ok("the history is accepted", || api.write_series(&batch))
+        eventually("the history is accepted", || api.write_series(&batch))
     }
 }
 
@@ -203,7 +204,7 @@ impl Workload for History {
                 .is_some_and(|last| day.end_ms < last.end_ms);
             if may_be_cold
                 && self.bucket.is_unreachable()
-                && retry_until_ok("the query of a past day ends", || {
+                && eventually("the query of a past day ends", || {
                     day.query_fails_for_cold_storage(api)
                 })?
             {
@@ -343,7 +344,7 @@ pub(crate) fn check_old_days_are_cold(cluster: &Cluster, start_day: i64) -> Resu
 pub(crate) fn check_cold_days_are_unavailable(api: &Api, start_day: i64) -> Result<()> {
     for day in past_days(start_day).filter(|day| day.is_old) {
         // Another error may come first, such as one of a shard that elects its leader.
-        let is_unavailable = retry_until_ok("the query of a cold day ends", || {
+        let is_unavailable = eventually("the query of a cold day ends", || {
             day.query_fails_for_cold_storage(api)
         })?;
         ensure!(

@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use tempfile::TempDir;
+use testkit::eventually;
 
 use super::Workload;
 use super::scrapes::scrape_job_for_stub_targets;
 use crate::cluster::Cluster;
 use crate::peer::{ChildGuard, start_prometheus};
 use crate::production::client::{Api, Request};
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::scrape_targets::{METRIC, Stubs};
 use crate::tls::{PASSWORD, Security, User};
 
@@ -88,7 +89,7 @@ impl Workload for Prometheus {
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
         let query = "{job='stubs'}[1d]";
         let end_ms = now_ms();
-        let samples: usize = retry_until_ok("the cluster has all samples of Prometheus", || {
+        let samples: usize = eventually("the cluster has all samples of Prometheus", || {
             let scraped = self.api.instant_query(query, end_ms)?;
             ensure!(
                 scraped.len() >= TARGETS,

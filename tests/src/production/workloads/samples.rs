@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use model::seam::{Clock, SystemClock};
+use testkit::eventually;
 
 use super::Workload;
 use crate::cluster::{CLUSTER_TIMEOUT, Cluster};
 use crate::load::{Intensity, Load, ProgressMark};
 use crate::oracle::{Reader, Writer};
 use crate::production::client::Api;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::scenario::check_reads_against_write_histories;
 
 const INTENSITY: Intensity = Intensity {
@@ -78,7 +79,7 @@ impl Samples {
 
         let mut reader = Reader::new(INTENSITY.readers, Arc::clone(&self.clock));
         for writer in &mut done.writers {
-            retry_until_ok("all rounds are acknowledged and read", || {
+            eventually("all rounds are acknowledged and read", || {
                 writer.retry_unacknowledged_writes(&api.address)?;
                 ensure!(writer.unknown_outcome_write_count() == 0, "{writer:?}");
                 reader.read_samples(writer.sample_generation_spec(), 0, &api.address)

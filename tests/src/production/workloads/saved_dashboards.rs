@@ -3,10 +3,11 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use testkit::eventually;
 
 use super::Workload;
 use crate::production::client::{Api, Request};
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 
 const TENANT: &str = "viewers";
 const PATH: &str = "/api/v1/dashboards";
@@ -35,7 +36,7 @@ impl Workload for SavedDashboards {
         for number in 0..self.saved_at.partition_point(|time| *time < as_of_ms) {
             let request = Request::get(&format!("{PATH}?uid=saved-{number}"));
             // A node that lacks the dashboard needs a quorum to catch up.
-            retry_until_ok("I1: a saved dashboard is returned", || {
+            eventually("I1: a saved dashboard is returned", || {
                 let (status, body) = api.with_tenant(TENANT).try_send(&request)?;
                 let is_unchanged = body.contains(&dashboard(number).to_string());
                 ensure!(is_unchanged, "dashboard {number}: {status} {body}");

@@ -3,11 +3,12 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use testkit::eventually;
 
 use super::Workload;
 use crate::production::client::Api;
 use crate::production::config::Config;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::scrape_targets::{METRIC, Stubs};
 
 const TARGETS: usize = 6;
@@ -49,7 +50,7 @@ impl Workload for Scrapes {
 
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         let since_ms = self.checkpoints.last().map_or(0, |(time, _)| *time);
-        retry_until_ok("every target is scraped again", || {
+        eventually("every target is scraped again", || {
             let fresh = api.instant_query(
                 &format!("timestamp({METRIC}) * 1000 > {since_ms}"),
                 now_ms(),

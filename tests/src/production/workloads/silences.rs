@@ -3,11 +3,12 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use testkit::eventually;
 
 use super::Workload;
 use crate::cluster::Cluster;
 use crate::production::client::{Api, Request, json_array_items};
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::tls::{PROXY_USER, PROXY_USER_HEADER};
 
 /// The creator that the client claims, which must not become `createdBy`.
@@ -88,7 +89,7 @@ impl Workload for Silences {
             &format!("user={PROXY_USER} "),
             "tenant=shop ",
         ];
-        retry_until_ok("the audit log names the user and the silence", || {
+        eventually("the audit log names the user and the silence", || {
             let lines = cluster.log_lines_containing(id);
             let is_logged = lines
                 .iter()
@@ -101,7 +102,7 @@ impl Workload for Silences {
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         // A node that has just been without a quorum briefly lists the silences of its own replica,
         // which may lack the newest one. A lost silence never returns, so a retry hides no loss.
-        let silences = retry_until_ok("all silences are listed", || {
+        let silences = eventually("all silences are listed", || {
             self.fetch_silences_acknowledged_before(api, as_of_ms)
         })?;
         for silence in silences {

@@ -4,6 +4,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use testkit::eventually;
 use testkit::http::percent_encode;
 
 use super::Workload;
@@ -11,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::production::client::{Api, Request, json_array_items};
 use crate::production::config::Config;
 use crate::production::sender::Sender;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::remote_write::Series;
 use crate::tls::User;
 
@@ -134,7 +135,7 @@ impl Workload for Slo {
     }
 
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
-        retry_until_ok("the SLO has a recent error ratio", || {
+        eventually("the SLO has a recent error ratio", || {
             ensure!(
                 api.query_value(&format!("{RATIO}[1m]"), now_ms())?
                     .is_some()

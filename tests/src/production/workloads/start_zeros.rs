@@ -8,11 +8,12 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use serde_json::json;
+use testkit::eventually;
 
 use super::Workload;
 use crate::production::client::Api;
 use crate::production::config::Config;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 
 const FAMILY: &str = "first_errors";
 /// The age of a counter when it appears. Its start must precede the timestamp of the first scrape
@@ -50,7 +51,7 @@ impl StartZeros {
 
     fn wait_until_all_counters_are_stored(&mut self, api: &Api) -> Result<usize> {
         let expected = self.start_seconds.lock().len();
-        retry_until_ok("every new counter is scraped", || {
+        eventually("every new counter is scraped", || {
             let query = format!("count(last_over_time({FAMILY}_total[1d]))");
             let stored = api.query_value(&query, now_ms())?.unwrap_or_default();
             ensure!(

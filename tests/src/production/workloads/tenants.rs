@@ -4,6 +4,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
+use testkit::eventually;
 use testkit::http::Client;
 
 use super::Workload;
@@ -11,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::production::client::{Api, Request};
 use crate::production::config::Config;
 use crate::production::sender::Sender;
-use crate::production::wait::{now_ms, retry_until_ok};
+use crate::production::wait::now_ms;
 use crate::receivers::Receivers;
 use crate::remote_write::Series;
 use crate::tls::User;
@@ -64,7 +65,7 @@ impl Tenants {
             ))?;
         }
 
-        let stored_ms = retry_until_ok("the rules of a tenant at its limit are stored", || {
+        let stored_ms = eventually("the rules of a tenant at its limit are stored", || {
             let now = now_ms();
             verify_rule_output_is_stored(api, now).map(|()| now)
         })?;
@@ -187,7 +188,7 @@ impl Workload for Tenants {
             .receivers
             .as_ref()
             .context("the rules were never stored")?;
-        retry_until_ok("the receiver of a tenant at its limit is notified", || {
+        eventually("the receiver of a tenant at its limit is notified", || {
             let is_paged = receivers
                 .notifications_at(PATH)
                 .iter()

@@ -2,14 +2,13 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use testkit::eventually;
 use testkit::http::percent_encode;
 use testkit::node::Node;
 use tests::cluster::{Cluster, Options};
 use tests::remote_write::Series;
 
-use crate::cardinality::support::{
-    ApiClient, generate_series, now_ms, reload_config, retry_until_ok, start_node,
-};
+use crate::cardinality::support::{ApiClient, generate_series, now_ms, reload_config, start_node};
 
 /// Writes the same series to `a`, `b` and `hidden`: 10, 20 and 40 of them. Also writes their union
 /// to the tenant `model`, with the label that a query across `a` and `b` must add.
@@ -206,7 +205,7 @@ fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<(
 
     let platform = restricted("platform");
     platform.expect_status(202, "POST", path, &group(&["a", "b"]))?;
-    retry_until_ok(|| {
+    eventually("the rules see all tenants", || {
         ensure!(platform.query_value("sum(tenant:m:count)")? == 3.0);
         let alerts = platform.get_json("/api/v1/alerts")?["data"]["alerts"].take();
         let expected = json!({"alertname": "Many", "__tenant_id__": "b"});
@@ -224,7 +223,7 @@ fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<(
     ensure!(stored.contains(r#"source_tenants: ["a", "b"]"#), "{stored}");
 
     unrestricted("platform").expect_status(202, "POST", path, &group(&["hidden"]))?;
-    retry_until_ok(|| {
+    eventually("the rule sees the hidden tenant", || {
         ensure!(platform.query_value("tenant:m:count{__tenant_id__='hidden'}")? == 4.0);
         Ok(())
     })
@@ -250,7 +249,7 @@ fn the_rule_api_honours_or_rejects_every_key() -> Result<()> {
     )?;
     let stored = api.expect_status(200, "GET", "/config/v1/rules/n/g", "")?;
     ensure!(stored.contains("evaluation_delay: 1m"), "{stored}");
-    let evaluated_at = retry_until_ok(|| {
+    let evaluated_at = eventually("the rule is evaluated", || {
         let seconds = api.query_value("t")?;
         ensure!(seconds > 0.0);
         Ok(seconds)

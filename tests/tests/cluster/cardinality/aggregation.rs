@@ -3,11 +3,12 @@
 use anyhow::{Result, ensure};
 use model::Histogram;
 use model::histogram::Span;
+use testkit::eventually;
 use tests::remote_write::Series;
 
 use crate::cardinality::support::{
     ApiClient, TIMEOUT, find_node_with_metric, generate_series, now_ms, reload_config,
-    retry_until_ok, start_cluster, start_node,
+    start_cluster, start_node,
 };
 
 /// Returns sample number `step` of a pod whose count grows by 3 per step, as a counter, a bucket
@@ -64,7 +65,7 @@ fn aggregated_total_is_exact_despite_delays_retries_and_killed_nodes() -> Result
             }
         }
 
-        retry_until_ok(|| {
+        eventually("every output has the total", || {
             for query in [
                 &outputs[0],
                 &outputs[1],
@@ -120,7 +121,7 @@ fn aggregated_total_survives_input_deletion_and_a_restart() -> Result<()> {
             ))?,
             ""
         );
-        retry_until_ok(|| {
+        eventually("the total includes the round", || {
             let total = api.query_value("min_over_time(m:1s_by_job_total[3s])")?;
             ensure!(total == f64::from(round * 10), "{total} in round {round}");
             Ok(())
@@ -163,7 +164,7 @@ fn stream_aggregation_output_has_no_gap_while_late_samples_revise_it() -> Result
         assert!(sent < 20_000, "the outputs are not revised");
     }
 
-    retry_until_ok(|| {
+    eventually("the old samples are aggregated", || {
         ensure!(api.query_value("m:1s_by_job_total offset 5m")? == f64::from(sent));
         Ok(())
     })
@@ -208,7 +209,7 @@ isobar:
 
     let count_stored_samples =
         |name: &str| api.query_value(&format!("count_over_time({name}[10d])"));
-    retry_until_ok(|| {
+    eventually("the inputs expire", || {
         ensure!(
             count_stored_samples("m")? < 55.0,
             "the inputs have not expired"
@@ -249,7 +250,7 @@ fn aggregation_counts_only_the_increase_after_a_rejected_counter_is_admitted() -
     assert!(write("kept-out", 900.0)?.contains("max_series"));
 
     reload_config(&node, dir.path(), &config(10))?;
-    retry_until_ok(|| {
+    eventually("the write is accepted", || {
         ensure!(write("kept-out", 901.0)?.is_empty());
         Ok(())
     })?;
@@ -257,7 +258,7 @@ fn aggregation_counts_only_the_increase_after_a_rejected_counter_is_admitted() -
     let later = Series::from_labels(&[("__name__", "m"), ("job", "shop"), ("pod", "kept-out")])
         .with_float(now_ms() + 1000, 903.0);
     assert_eq!(api.write_with_retry(&[later])?, "");
-    retry_until_ok(|| {
+    eventually("the output has the total", || {
         let total = api.query_value("m:1s_by_job_total")?;
         ensure!(total == 7.0, "{total}");
         Ok(())

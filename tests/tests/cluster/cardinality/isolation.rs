@@ -3,12 +3,12 @@
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
+use testkit::eventually;
 use tests::endpoints::fetch_endpoints;
 use tests::receivers::Receivers;
 
 use crate::cardinality::support::{
-    ApiClient, find_node_with_metric, generate_series, now_ms, retry_until_ok, start_cluster,
-    start_node,
+    ApiClient, find_node_with_metric, generate_series, now_ms, start_cluster, start_node,
 };
 
 fn alerts_json(labels: &[Value]) -> String {
@@ -89,7 +89,7 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     a.expect_status(201, "POST", "/api/v1/alerts", &tenant_config)?;
     for i in 0..3 {
         let api = ApiClient::for_tenant(cluster.running_node(i)?, "a");
-        retry_until_ok(|| {
+        eventually("the receiver is listed", || {
             api.get_json("/api/v2/receivers")?
                 .get(0)
                 .map(drop)
@@ -111,12 +111,12 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     post_alert(&a, json!({"alertname": "Slow", "tenant": "b"}))?;
     post_alert(&b, json!({"alertname": "Slow"}))?;
     post_alert(&default, json!({"alertname": "Down"}))?;
-    retry_until_ok(|| {
+    eventually("the tenant is notified", || {
         receivers
             .find_notification_body("/a", |body| body.to_string().contains("from the template"))
             .context("the tenant's notification")
     })?;
-    retry_until_ok(|| {
+    eventually("the notification is logged", || {
         b.get_json("/api/v1/notification_log")?["data"]
             .get(0)
             .map(drop)
@@ -128,7 +128,7 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
             .contains("slack")
     );
 
-    let id = retry_until_ok(|| {
+    let id = eventually("the silence is stored", || {
         Ok(serde_json::from_str::<Value>(&default.expect_status(
             200,
             "POST",
@@ -175,7 +175,7 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
             .contains("1 new alerts were dropped: the tenant has reached max_alerts")
     );
     let has_second = |body: &Value| body.to_string().contains("Second");
-    retry_until_ok(|| {
+    eventually("the tenant is notified again", || {
         receivers
             .find_notification_body("/own", has_second)
             .context("a notification from the new lease holder")
@@ -188,7 +188,7 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     );
 
     a.expect_status(200, "DELETE", "/api/v1/alerts", "")?;
-    retry_until_ok(|| {
+    eventually("the operator is notified", || {
         receivers
             .find_notification_body("/operator", has_second)
             .map(drop)
@@ -224,7 +224,7 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
     let [operator, a, b] = ["", "a", "b"].map(|tenant| ApiClient::for_tenant(&node, tenant));
 
     receivers.set_status("/a", 400);
-    retry_until_ok(|| {
+    eventually("the configuration is stored", || {
         a.expect_status(
             201,
             "POST",
@@ -233,7 +233,7 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
         )
     })?;
     for name in ["Rule", "Posted"] {
-        retry_until_ok(|| {
+        eventually("the silence is stored", || {
             a.expect_status(200, "POST", "/api/v2/silences", &silence_json("", name))
         })?;
     }
@@ -249,7 +249,7 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
         api.write_with_retry(&generate_series("m", 0..1, 1, now_ms()))?;
     }
     let has_all = |body: &Value| body["alerts"].as_array().is_some_and(|all| all.len() == 3);
-    retry_until_ok(|| {
+    eventually("the operator is notified", || {
         receivers
             .find_notification_body("/operator", has_all)
             .context("three alerts, two with equal labels")
@@ -320,7 +320,7 @@ fn receivers_of_a_tenant_do_not_reach_loopback() -> Result<()> {
         &alerts_json(&[json!({"alertname": "A"})]),
     )?;
 
-    retry_until_ok(|| {
+    eventually("every failure is logged", || {
         let log = api
             .get_json("/api/v1/notification_log?search=allowed_receiver_networks")?
             .to_string();
@@ -381,10 +381,10 @@ fn stored_rules_are_limited_and_slow_ones_do_not_block_other_tenants() -> Result
             .min()
             .context("no evaluation")
     };
-    let slow_query_id = retry_until_ok(running_query_id)?;
+    let slow_query_id = eventually("the slow rule runs", running_query_id)?;
     store_group(&a, 202, "slow", "1s", 49, slow)?;
     store_group(&b, 202, "beat", "1s", 1, "1")?;
-    retry_until_ok(|| {
+    eventually("the other tenant's rule runs", || {
         (b.query_value("count_over_time(beat0[1h])")? >= 3.0)
             .then_some(())
             .context("three evaluations")
@@ -438,7 +438,7 @@ fn each_role_permits_only_the_matching_requests() -> Result<()> {
         .with_header("Accept", "application/yaml")
         .expect_status(403, "GET", "/api/v1/alerts", "")?;
     reader.expect_status(403, "POST", "/api/v2/silences", &silence_json("", "A"))?;
-    retry_until_ok(|| {
+    eventually("the silence is stored", || {
         owner.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "A"))
     })?;
 

@@ -3,11 +3,12 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Result, ensure};
+use testkit::eventually;
 use tests::remote_write::Series;
 
 use crate::cardinality::support::{
-    ApiClient, find_node_with_metric, generate_series, now_ms, reload_config, retry_until_ok,
-    start_cluster, start_node,
+    ApiClient, find_node_with_metric, generate_series, now_ms, reload_config, start_cluster,
+    start_node,
 };
 
 fn config_yaml_with_tenant_limits(text: &str) -> String {
@@ -88,7 +89,7 @@ fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() ->
         noisy.write_with_retry(&generate_series("flood", 0..1000, 50, now_ms()))?,
         ""
     );
-    retry_until_ok(|| {
+    eventually("the rule sees all series", || {
         ensure!(
             calm.query_value("beat")? == f64::from(50 + rounds),
             "the rule has not seen all series"
@@ -138,7 +139,7 @@ fn one_target_can_fill_the_series_limit_and_existing_series_keep_ingesting() -> 
         .into_iter()
         .map(|series| series.with_float(start + 3, model::stale_nan()));
     assert_eq!(api.write_with_retry(&Vec::from_iter(stale))?, "");
-    retry_until_ok(|| {
+    eventually("five more series fit", || {
         let text = api.write_with_retry(&generate_series("other", 0..20, 20, start))?;
         ensure!(text.contains("(15 series_limit), 5 were"), "{text}");
         Ok(())
@@ -227,7 +228,7 @@ fn a_node_above_its_memory_limit_accepts_only_existing_series() -> Result<()> {
     // The node measures its memory only periodically, so write new series until it starts to reject
     // them.
     let mut id = 0;
-    retry_until_ok(|| {
+    eventually("new series are rejected", || {
         id += 1;
         let text = ApiClient::for_tenant(&restarted, "").write_with_retry(&generate_series(
             "probe",

@@ -1,12 +1,11 @@
 //! Tests of the limits on queries: they take effect at a reload, cover all nodes, and spare rules.
 
 use anyhow::{Context as _, Result, ensure};
+use testkit::eventually;
 use testkit::http::percent_encode;
 use tests::cluster::{Cluster, Options};
 
-use crate::cardinality::support::{
-    ApiClient, generate_series, now_ms, reload_config, retry_until_ok, start_node,
-};
+use crate::cardinality::support::{ApiClient, generate_series, now_ms, reload_config, start_node};
 
 fn instant_path(query: &str) -> String {
     format!("/api/v1/query?query={}", percent_encode(query))
@@ -45,7 +44,9 @@ fn the_entry_from_top_queries_blocks_a_query_but_not_a_rule() -> Result<()> {
     }
     let group = "{name: g, interval: 1s, rules: [{alert: Paged, expr: vector(1)}]}";
     bank.expect_status(202, "POST", "/config/v1/rules/n", group)?;
-    retry_until_ok(|| expect_error(&bank, 200, "/api/v1/alerts", "Paged"))?;
+    eventually("the alert is listed", || {
+        expect_error(&bank, 200, "/api/v1/alerts", "Paged")
+    })?;
 
     let counter = r#"isobar_query_limit_rejections_total{tenant="bank",limit="blocked_queries"} 2"#;
     ensure!(node.http_get("/metrics")?.1.contains(counter));

@@ -2,10 +2,11 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use testkit::eventually;
 use tests::remote_write::Series;
 
 use crate::cardinality::support::{
-    ApiClient, generate_series, now_ms, reload_config, retry_until_ok, start_cluster, start_node,
+    ApiClient, generate_series, now_ms, reload_config, start_cluster, start_node,
 };
 
 #[test]
@@ -39,7 +40,7 @@ fn relabelling_applies_per_tenant_to_storage_and_to_remote_write() -> Result<()>
 
     assert_eq!(b.query_value("count(m{job='shop'})")?, 10.0);
     for api in [a, ApiClient::for_tenant(&receiver, "")] {
-        retry_until_ok(|| {
+        eventually("the relabelled samples are stored", || {
             let samples = api.query_value("sum(count_over_time(m{job=''}[1h]))")?;
             ensure!(samples == 15.0, "{samples}");
             Ok(())
@@ -81,7 +82,7 @@ fn relabelling_keeps_forwarded_ha_replicas_apart() -> Result<()> {
     }
 
     assert_eq!(api.query_value("count(m{__replica__='', job=''})")?, 1.0);
-    retry_until_ok(|| {
+    eventually("both replicas are forwarded", || {
         let forwarded = ApiClient::for_tenant(&receiver, "");
         ensure!(forwarded.query_value("count(m{__replica__!='', job=''})")? == 2.0);
         Ok(())
@@ -100,7 +101,7 @@ fn a_tenant_without_limits_sees_its_usage_in_the_whole_cluster() -> Result<()> {
     }
 
     let api = ApiClient::for_tenant(cluster.running_node(2)?, "a");
-    retry_until_ok(|| {
+    eventually("the usage is reported", || {
         let totals = api.get_json("/api/v1/status/limits")?["data"]["totals"].take();
         let has_rate = totals["samplesPerSecond"].as_f64() > Some(0.0);
         ensure!(totals["activeSeries"] == 30 && has_rate, "{totals}");

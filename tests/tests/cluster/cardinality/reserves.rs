@@ -3,11 +3,10 @@
 
 use anyhow::{Result, anyhow, ensure};
 use serde_json::json;
+use testkit::eventually;
 use tests::remote_write::Series;
 
-use crate::cardinality::support::{
-    ApiClient, generate_series, now_ms, retry_until_ok, start_cluster, start_node,
-};
+use crate::cardinality::support::{ApiClient, generate_series, now_ms, start_cluster, start_node};
 
 fn config_with_overrides(limits: &str) -> String {
     format!("isobar: {{tenancy: {{enabled: true, overrides: {{a: {{{limits}}}}}}}}}")
@@ -15,7 +14,7 @@ fn config_with_overrides(limits: &str) -> String {
 
 /// Waits until the tenant's reported usage of `limit` in `scope` equals `used`.
 fn wait_for_tenant_limit_usage(api: &ApiClient, limit: &str, scope: &str, used: u64) -> Result<()> {
-    retry_until_ok(|| {
+    eventually("the usage is reported", || {
         let usage = api.get_json("/api/v1/status/limits")?["data"]["usage"].take();
         let mut rows = usage.as_array().into_iter().flatten();
         let row =
@@ -26,7 +25,7 @@ fn wait_for_tenant_limit_usage(api: &ApiClient, limit: &str, scope: &str, used: 
 }
 
 fn wait_for_query_value(api: &ApiClient, query: &str, expected: f64) -> Result<()> {
-    retry_until_ok(|| {
+    eventually("the query has the expected value", || {
         let value = api.query_value(query)?;
         ensure!(value == expected, "{query} is {value}");
         Ok(())
@@ -232,7 +231,7 @@ fn series_that_are_not_stored_use_no_quota_and_leave_no_metadata() -> Result<()>
             json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": Vec::from_iter(metrics)}]}]})
                 .to_string();
         let sender = api.with_header("Content-Type", "application/json");
-        retry_until_ok(|| {
+        eventually("the export is handled", || {
             let (status, text) = sender.send_request("POST", "/v1/metrics", body.as_bytes())?;
             ensure!(status < 500, "{status} {text}");
             Ok(())

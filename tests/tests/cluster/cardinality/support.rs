@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
+use testkit::eventually;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
 use tests::cluster::{Cluster, Options};
@@ -17,18 +18,6 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn now_ms() -> i64 {
     SystemClock::new().now_ms()
-}
-
-/// Calls `attempt` until it succeeds. Returns its last error after [`TIMEOUT`].
-#[allow(clippy::disallowed_methods, reason = "it polls real processes")]
-pub(crate) fn retry_until_ok<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let started = std::time::Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if started.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_millis(100)),
-            outcome => return outcome,
-        }
-    }
 }
 
 pub(crate) fn start_node(dir: &Path, config: &str, flags: &[&str]) -> Result<Node> {
@@ -65,7 +54,7 @@ pub(crate) fn find_node_with_metric(cluster: &Cluster, text: &str) -> Result<usi
             .and_then(|node| node.http_get("/metrics"))
             .is_ok_and(|(_, metrics)| metrics.contains(text))
     };
-    retry_until_ok(|| {
+    eventually("a node has the metric", || {
         cluster
             .running_node_indexes()
             .into_iter()
@@ -177,7 +166,7 @@ impl ApiClient {
     /// Writes `series` and retries server errors, as Prometheus does. Returns the rejection
     /// message, which is empty on success.
     pub(crate) fn write_with_retry(&self, series: &[Series]) -> Result<String> {
-        retry_until_ok(|| {
+        eventually("the write is handled", || {
             let (status, text) = self.write_without_retry(series)?;
             ensure!(status < 500, "{status} {text}");
             Ok(text)

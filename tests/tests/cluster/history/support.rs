@@ -8,7 +8,6 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use testkit::http::percent_encode;
 use testkit::node::Node;
-use tests::cluster::CLUSTER_TIMEOUT;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";
@@ -227,7 +226,7 @@ pub(crate) fn data_dir_has_format_version_3(data: &Path) -> Result<bool> {
 
 /// Waits until the node has exactly `files` day files and uses all of them.
 pub(crate) fn wait_for_day_file_count(node: &mut Node, data: &Path, files: usize) -> Result<()> {
-    node.poll_until_some(CLUSTER_TIMEOUT, "the days are sealed", |node| {
+    node.eventually("the days are sealed", |node| {
         let names = day_file_names(data);
         let sizes = names
             .iter()
@@ -240,7 +239,7 @@ pub(crate) fn wait_for_day_file_count(node: &mut Node, data: &Path, files: usize
 }
 
 pub(crate) fn wait_for_ui_banner(node: &mut Node, text: &str) -> Result<()> {
-    node.poll_until_some(CLUSTER_TIMEOUT, text, |node| {
+    node.eventually(text, |node| {
         Ok(node
             .http_get("/api/v1/notifications")?
             .1

@@ -12,7 +12,7 @@ use tests::receivers::Receivers;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, build_silence_json, instant_query_path, region_config_entry, request_json,
+    REGIONS, build_silence_json, instant_query_path, region_config_entry, request_json,
     scrape_node_metric_value, send_remote_write_to_node, start_standalone_frontend,
 };
 
@@ -146,9 +146,7 @@ fn wait_until(
     description: &str,
     predicate: impl Fn(&Node) -> Result<bool>,
 ) -> Result<()> {
-    node.poll_until_some(TIMEOUT, description, |node| {
-        Ok(predicate(node)?.then_some(()))
-    })
+    node.eventually(description, |node| Ok(predicate(node)?.then_some(())))
 }
 
 fn write_sample_of_errors_metric(

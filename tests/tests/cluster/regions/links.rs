@@ -13,7 +13,7 @@ use tests::random_query::{QueryGenerator, random_series};
 use tests::remote_write::{encode_remote_write_v1, memory_source_to_remote_write_series};
 
 use super::{
-    REGIONS, TIMEOUT, build_remote_write_body_for_region, instant_query_path, region_config_entry,
+    REGIONS, build_remote_write_body_for_region, instant_query_path, region_config_entry,
     send_remote_write_to_node, start_frontend, start_single_node,
 };
 
@@ -236,7 +236,7 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
     );
 
     proxy.heal_links();
-    frontend.poll_until_some(TIMEOUT, "the region is back", |node| {
+    frontend.eventually("the region is back", |node| {
         Ok(node.query_value("count(mem)", None)?.filter(|n| *n == 40.0))
     })?;
     Ok(())

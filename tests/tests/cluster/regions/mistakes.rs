@@ -11,7 +11,7 @@ use testkit::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{
-    TIMEOUT, instant_query_path, region_config_entry, send_remote_write_to_node, start_frontend,
+    instant_query_path, region_config_entry, send_remote_write_to_node, start_frontend,
     start_single_node, write_frontend_config,
 };
 
@@ -126,7 +126,7 @@ fn deletions_rules_and_backfills_stay_in_the_local_region() -> Result<()> {
     ensure!(backfill("sum(orders{__region__='us'})")?.0 == 400);
     ensure!(backfill("sum(orders)")?.0 == 200 && eu.query_value("past", None)? == Some(1.0));
 
-    eu.poll_until_some(TIMEOUT, "one rule records, the other fails", |eu| {
+    eu.eventually("one rule records, the other fails", |eu| {
         let rule = eu.get_api_data("/api/v1/rules?own=true")?["groups"][0]["rules"][1].take();
         let fails =
             rule["health"] == "err" && rule["lastError"].to_string().contains("which is region");

@@ -13,7 +13,7 @@ use tests::peer::{ChildGuard, prometheus3_binary, start_prometheus};
 use tests::wire::WriteRequest;
 
 use super::{
-    TIMEOUT, instant_query_path, region_config_entry, scrape_node_metric_value,
+    instant_query_path, region_config_entry, scrape_node_metric_value,
     send_remote_write_to_address, start_standalone_frontend,
 };
 
@@ -384,7 +384,7 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
         &[],
     )?;
 
-    let alerts = frontend.poll_until_some(TIMEOUT, "the alert fires", |frontend| {
+    let alerts = frontend.eventually("the alert fires", |frontend| {
         Ok(Some(fetch_json_from_frontend(frontend, "/api/v2/alerts")?)
             .filter(|alerts| alerts[0].is_object()))
     })?;

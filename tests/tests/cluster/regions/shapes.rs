@@ -8,7 +8,7 @@ use testkit::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, build_remote_write_body_for_region, ensure_frontend_results_match_reference,
+    REGIONS, build_remote_write_body_for_region, ensure_frontend_results_match_reference,
     instant_query_path, region_config_entry, send_remote_write_to_node, start_frontend,
     start_single_node,
 };
@@ -142,7 +142,7 @@ fn a_region_is_not_queried_until_it_may_have_matching_series() -> Result<()> {
     let mut frontend = start_frontend(dir.path(), "frontend", &regions)?;
 
     let mut expect_queried_regions = |expression: &str, regions: &[&str], series: usize| {
-        frontend.poll_until_some(TIMEOUT, expression, |node| {
+        frontend.eventually(expression, |node| {
             let data = node.get_api_data(&instant_query_path(expression))?;
             let queried = data["stats"]["isobar"]["regions"]
                 .as_array()
@@ -199,7 +199,7 @@ fn rules_alerts_and_targets_are_merged_across_regions() -> Result<()> {
         ("targets", "activeTargets", "/labels"),
         ("rules", "groups", "/rules/0/alerts/0/labels"),
     ] {
-        frontend.poll_until_some(TIMEOUT, path, |node| {
+        frontend.eventually(path, |node| {
             Ok(
                 (regions_at(&node.get_api_data(&format!("/api/v1/{path}"))?[key], labels)
                     == json!(["eu", "us"]))

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tests::cluster::{self, CLUSTER_TIMEOUT};
+use tests::cluster::{self};
 
 use crate::import::block_writer::write_thanos_tsdb_block;
 use crate::import::support::{
@@ -83,7 +83,7 @@ fn retention_size_limit_is_suspended_if_imported_day_files_exceed_it() -> Result
     node.stop()?;
     let mut node = start_node(&dir.path().join("node"), "", &flags)?;
     node.wait_for_log("after an import; suspending the limit")?;
-    node.poll_until_some(CLUSTER_TIMEOUT, "the suspension is reported", |node| {
+    node.eventually("the suspension is reported", |node| {
         Ok(node
             .http_get("/metrics")?
             .1

@@ -12,6 +12,7 @@ use model::{Histogram, Labels, LabelsBuilder, MatchOp, Matcher, STALE_NAN_BITS, 
 use serde_json::Value;
 use testkit::http::Client;
 use testkit::node::{Node, binary_path, free_loopback_address};
+use testkit::{HANG_TIMEOUT, Wait};
 use tests::peer::{ChildGuard, prometheus3_binary};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
@@ -31,23 +32,8 @@ pub(crate) fn prometheus3_binary_or_skip(name: &str) -> Option<String> {
         .flatten()
 }
 
-/// Polls until `is_reached` returns true. The iteration limit only detects a hang.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "other processes give no event to wait for"
-)]
-pub(crate) fn wait_until(
-    description: &str,
-    mut is_reached: impl FnMut() -> Result<bool>,
-) -> Result<()> {
-    for _ in 0..6_000 {
-        if is_reached().with_context(|| format!("waiting until {description}"))? {
-            return Ok(());
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    bail!("timed out waiting until {description}")
-}
+/// Polls often, so that a test can interrupt an import while it runs.
+pub(crate) const WAIT: Wait = Wait::within(HANG_TIMEOUT).every(Duration::from_millis(20));
 
 pub(crate) fn start_node(dir: &Path, config: &str, flags: &[&str]) -> Result<Node> {
     std::fs::create_dir_all(dir)?;
@@ -121,7 +107,7 @@ impl Prometheus {
                 .stderr(std::fs::File::create(dir.join("log"))?)
                 .spawn()?,
         );
-        wait_until("Prometheus is ready", || {
+        WAIT.until_true("Prometheus is ready", || {
             ensure!(
                 process.0.try_wait()?.is_none(),
                 "{}",

@@ -8,6 +8,7 @@ use discovery::Discovery;
 use http_client::{HttpConfig, Secret};
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::TargetsView as _;
+use testkit::eventually_async;
 use testkit::mock_http::{MockServer, http_200_response, prometheus_text_format_response};
 
 use super::*;
@@ -77,16 +78,6 @@ fn discovered_target_count(node: &Manager) -> usize {
         .len()
 }
 
-async fn poll_until_condition_holds(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    for _ in 0..1500 {
-        if condition().await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("{description}: condition not met after 30 s");
-}
-
 #[tokio::test]
 async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     let targets = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
@@ -100,7 +91,7 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     );
 
     let nodes = cluster.nodes.clone();
-    poll_until_condition_holds(
+    eventually_async(
         "the second node receives all targets, the third only its own",
         async || {
             let active_count = nodes[2].active_targets().len();
@@ -127,7 +118,7 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
 
     // Removed targets disappear on all nodes, and reappear when they are added again.
     count.store(TARGETS / 2, Ordering::SeqCst);
-    poll_until_condition_holds("half of the targets are removed", async || {
+    eventually_async("half of the targets are removed", async || {
         nodes
             .iter()
             .map(|node| node.active_targets().len())
@@ -136,7 +127,7 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     })
     .await;
     count.store(TARGETS + DROPPED_TARGETS, Ordering::SeqCst);
-    poll_until_condition_holds("all targets are scraped again", async || {
+    eventually_async("all targets are scraped again", async || {
         nodes
             .iter()
             .map(|node| node.active_targets().len())
@@ -156,13 +147,13 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     take_nodes_that_queried_discovery(&service);
     cluster.state.set_peers(&NODES[1..]);
     cluster.wait_until_targets_scraped_by(&NODES[1..]).await;
-    poll_until_condition_holds("the next node queries the service", async || {
+    eventually_async("the next node queries the service", async || {
         !take_nodes_that_queried_discovery(&service).is_empty()
     })
     .await;
 
     count.store(TARGETS / 2, Ordering::SeqCst);
-    poll_until_condition_holds("its discovery results are applied", async || {
+    eventually_async("its discovery results are applied", async || {
         nodes[1..]
             .iter()
             .map(|node| node.active_targets().len())
@@ -171,7 +162,7 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     })
     .await;
     take_nodes_that_queried_discovery(&service);
-    poll_until_condition_holds("a node queries the service", async || {
+    eventually_async("a node queries the service", async || {
         !service.take_requests().is_empty()
     })
     .await;
@@ -206,7 +197,7 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
     .await;
 
     let nodes = cluster.nodes.clone();
-    poll_until_condition_holds(
+    eventually_async(
         "the second node discovers the targets for the third, which is next in order",
         async || {
             discovered_target_count(&nodes[1]) == TARGETS
@@ -230,9 +221,9 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
         .await
         .unwrap();
     cluster.wait_until_targets_scraped_by(&NODES).await;
-    poll_until_condition_holds("only the first node runs discovery", async || {
+    eventually_async("only the first node runs discovery", async || {
         take_nodes_that_queried_discovery(&service);
-        poll_until_condition_holds("a node queries the service", async || {
+        eventually_async("a node queries the service", async || {
             !service.take_requests().is_empty()
         })
         .await;

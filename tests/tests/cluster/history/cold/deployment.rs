@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use testkit::node::{LaunchOptions, Node, free_loopback_address};
-use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
+use tests::cluster::{fetch_status, is_healthy_status};
 
 use crate::history::backup::build_isobar_tsdb_command;
 use crate::history::support::*;
@@ -228,9 +228,7 @@ impl Deployment {
         mut condition: impl FnMut(&Node) -> Result<bool>,
     ) -> Result<()> {
         let node = self.nodes.values_mut().next().context("a running node")?;
-        node.poll_until_some(CLUSTER_TIMEOUT, description, |node| {
-            Ok(condition(node)?.then_some(()))
-        })
+        node.eventually(description, |node| Ok(condition(node)?.then_some(())))
     }
 
     pub(crate) fn wait_on_all_nodes(
@@ -239,9 +237,7 @@ impl Deployment {
         condition: impl Fn(&Node) -> Result<bool>,
     ) -> Result<()> {
         self.nodes.values_mut().try_for_each(|node| {
-            node.poll_until_some(CLUSTER_TIMEOUT, description, |node| {
-                Ok(condition(node)?.then_some(()))
-            })
+            node.eventually(description, |node| Ok(condition(node)?.then_some(())))
         })
     }
 
@@ -265,7 +261,7 @@ impl Deployment {
             all.map(requests).sum::<Result<f64>>()
         };
         let before = total(first)?;
-        first.poll_until_some(CLUSTER_TIMEOUT, "the collector has run", |first| {
+        first.eventually("the collector has run", |first| {
             Ok((total(first)? >= before + 12.0).then_some(()))
         })
     }
