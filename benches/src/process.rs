@@ -2,16 +2,16 @@
 //! `/proc`.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
-use testkit::http::Client;
+use anyhow::{Context as _, Result, ensure};
+use testkit::Wait;
+use testkit::node::{Node, NodeBuilder};
 
 /// A running server process under test. It is killed when dropped.
 #[derive(Debug)]
 pub struct Server {
-    child: Child,
+    node: Node,
     /// The `host:port` of the server's HTTP interface.
     pub address: String,
     /// The command line that started the server, for the benchmark report.
@@ -21,10 +21,6 @@ pub struct Server {
 impl Server {
     /// Starts `binary` with its output redirected to `log`, and waits until `ready_path` returns
     /// 200.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "a benchmark needs the system clock and waits for a process"
-    )]
     pub fn start(
         binary: &str,
         args: &[String],
@@ -32,38 +28,25 @@ impl Server {
         ready_path: &str,
         log: &Path,
     ) -> Result<Self> {
-        let output =
-            std::fs::File::create(log).with_context(|| format!("creating {}", log.display()))?;
-        let child = Command::new(binary)
-            .args(args)
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            .stdin(Stdio::null())
-            .spawn()
-            .with_context(|| format!("starting {binary}"))?;
-        let mut server = Self {
-            child,
+        let mut node = NodeBuilder::for_binary(binary)
+            .flags(args)
+            .log_to_file(log)
+            .spawn()?;
+        address.clone_into(&mut node.address);
+
+        // The interval is the resolution of the measured start times.
+        Wait::default()
+            .every(Duration::from_millis(20))
+            .until_true("the server is ready", || {
+                ensure!(node.is_running()?, "the process ended");
+                Ok(node.client().get(ready_path).is_ok())
+            })
+            .with_context(|| format!("the output of {binary} is in {}", log.display()))?;
+        Ok(Self {
+            node,
             address: address.to_owned(),
             command: format!("{binary} {}", args.join(" ")),
-        };
-
-        let started = Instant::now();
-        while started.elapsed() < Duration::from_secs(60) {
-            if Client::new(address).get(ready_path).is_ok() {
-                return Ok(server);
-            }
-            if let Some(status) = server.child.try_wait()? {
-                bail!(
-                    "{binary} ended with {status}; its output is in {}",
-                    log.display()
-                );
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        bail!(
-            "{binary} was not ready within 60 s; its output is in {}",
-            log.display()
-        )
+        })
     }
 
     /// Returns the CPU seconds (user and system) that the process has used so far.
@@ -79,7 +62,7 @@ impl Server {
 
     /// Returns the user and system CPU time in hundredths of a second.
     fn cpu_ticks(&self) -> Result<(u64, u64)> {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.node.pid()))?;
         let fields: Vec<&str> = stat
             .rsplit(')')
             .next()
@@ -92,7 +75,7 @@ impl Server {
     /// Returns the total number of context switches of the process's current threads.
     pub fn context_switches(&self) -> Result<u64> {
         let mut switches = 0;
-        for thread in std::fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
+        for thread in std::fs::read_dir(format!("/proc/{}/task", self.node.pid()))? {
             // Ignore a read error, because the thread may have exited since the directory was
             // listed.
             let status = std::fs::read_to_string(thread?.path().join("status")).unwrap_or_default();
@@ -109,22 +92,12 @@ impl Server {
     /// Returns a memory field of `/proc/PID/status` in bytes, such as `VmRSS`, `VmHWM` or
     /// `RssAnon`.
     pub fn memory_bytes(&self, field: &str) -> Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
-        let line = status
-            .lines()
-            .find(|l| l.starts_with(field))
-            .with_context(|| format!("no {field} in status"))?;
-        let kib: u64 = line
-            .split_whitespace()
-            .nth(1)
-            .context("a number")?
-            .parse()?;
-        Ok(kib * 1024)
+        Ok(self.node.memory_kb(field)? * 1024)
     }
 
     /// Returns the number of bytes that the process has read from disk so far.
     pub fn disk_bytes_read(&self) -> Result<u64> {
-        let io = std::fs::read_to_string(format!("/proc/{}/io", self.child.id()))?;
+        let io = std::fs::read_to_string(format!("/proc/{}/io", self.node.pid()))?;
         Ok(io
             .lines()
             .find_map(|line| line.strip_prefix("read_bytes: "))
@@ -156,27 +129,13 @@ impl Server {
     }
 
     /// Sends SIGTERM and waits for the process to exit.
-    pub fn stop(mut self) -> Result<()> {
-        Command::new("kill")
-            .arg(self.child.id().to_string())
-            .status()?;
-        self.child.wait()?;
-        Ok(())
+    pub fn stop(self) -> Result<()> {
+        self.node.stop().map(drop)
     }
 
     /// Sends SIGKILL and waits for the process to exit.
-    pub fn kill(mut self) -> Result<()> {
-        self.child.kill()?;
-        self.child.wait()?;
-        Ok(())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // Errors are ignored because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+    pub fn kill(self) -> Result<()> {
+        self.node.kill()
     }
 }
 

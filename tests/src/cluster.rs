@@ -42,35 +42,6 @@ pub fn node_flags(name: &str, expect: usize, extra_flags: &[String]) -> Vec<Stri
     flags
 }
 
-/// Starts a node on the data directory `data`. Returns the node, which is not ready yet, and its
-/// peer address.
-pub fn spawn_cluster_node(data: &Path, flags: &[String]) -> Result<(Node, String)> {
-    spawn_cluster_node_with_options(data, flags, &LaunchOptions::default())
-}
-
-/// Starts a node with the given launch options. Returns the node and its peer address, like
-/// [`spawn_cluster_node`].
-fn spawn_cluster_node_with_options(
-    data: &Path,
-    flags: &[String],
-    options: &LaunchOptions,
-) -> Result<(Node, String)> {
-    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let mut node = Node::spawn_with_options(data, &flags, options)?;
-    let line = node.wait_for_log("listening for other nodes")?;
-    let address = line
-        .split("address=")
-        .nth(1)
-        .context("the line names no address")?;
-    let address = address
-        .split_whitespace()
-        .next()
-        .unwrap_or(address)
-        .trim_matches('"')
-        .to_owned();
-    Ok((node, address))
-}
-
 /// Fetches the cluster status from a node.
 pub fn fetch_status(node: &Node) -> Result<Value> {
     node.get_api_data("/api/v1/cluster/status")
@@ -478,8 +449,10 @@ impl Cluster {
             *flag = format!("--cluster.shards={}", self.options.shards);
         }
 
-        let (mut node, peer_address) =
-            spawn_cluster_node_with_options(&self.data_dir(index), &flags, &launch)?;
+        let (mut node, peer_address) = Node::builder(&self.data_dir(index))
+            .flags(&flags)
+            .launch(&launch)
+            .spawn_member()?;
         node.wait_for_http()?;
         if self.options.security.is_some() {
             node.address.clone_from(&self.addresses[index]);
@@ -504,7 +477,9 @@ impl Cluster {
         let security = (self.options.security.iter()).flat_map(|it| it.node_flags());
         let shared = security.chain(self.options.flags.iter().cloned());
         flags.extend(shared.filter(|flag| flag.starts_with("--cluster.")));
-        let (mut node, _) = spawn_cluster_node(&self.dir.path().join(name), &flags)?;
+        let (mut node, _) = Node::builder(&self.dir.path().join(name))
+            .flags(&flags)
+            .spawn_member()?;
         node.wait_until_ready()?;
         Ok(node)
     }

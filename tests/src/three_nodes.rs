@@ -29,7 +29,7 @@ pub fn spawn_node_of_three_node_cluster(
     }
     args.extend(join.map(|address| format!("--cluster.join={address}")));
     args.extend(flags.iter().map(|flag| (*flag).to_owned()));
-    cluster::spawn_cluster_node(&dir.join(name), &args)
+    Node::builder(&dir.join(name)).flags(&args).spawn_member()
 }
 
 /// Starts nodes `a`, `b` and `c` with `flags`, and waits until all are ready and every shard has a

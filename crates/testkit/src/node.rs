@@ -2,105 +2,32 @@
 //!
 //! Waits are based on the process's log lines, never on time alone.
 
-use std::fs::File;
-use std::io::{BufRead as _, BufReader};
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+mod builder;
+mod ports;
+
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use parking_lot::Mutex;
 use serde_json::Value;
 
+pub use self::builder::{LaunchOptions, NodeBuilder, binary_path};
+pub use self::ports::free_loopback_address;
 use crate::http::{Client, percent_encode};
 use crate::wait::{HANG_TIMEOUT, Wait, start_countdown};
 
 /// Short, because tests also wait for states that pass.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the path of the binary under test: `ISOBAR_BIN`, or the one that cargo built next to
-/// this test.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "tests find the program through the environment"
-)]
-pub fn binary_path() -> PathBuf {
-    if let Ok(path) = std::env::var("ISOBAR_BIN") {
-        return path.into();
-    }
-    let mut path = std::env::current_exe().expect("a running program has a path");
-    path.pop();
-    if path.ends_with("deps") {
-        path.pop();
-    }
-    path.join("isobar")
-}
-
-/// A block of ports that this test process reserves until it exits. They lie outside the range that
-/// the system assigns to other sockets.
-struct PortBlock {
-    first: u32,
-    next: AtomicU32,
-    _lock: File,
-}
-
-impl PortBlock {
-    const COUNT: u32 = 200;
-
-    fn reserve_ports() -> Result<Self> {
-        for block in 0..60 {
-            let path = std::env::temp_dir().join(format!("isobar-tests-ports-{block}"));
-            // Open an existing lock file read-only: one left by another user's run can be locked,
-            // but not written.
-            let lock = File::open(&path).or_else(|_| File::create(&path))?;
-            if lock.try_lock().is_ok() {
-                return Ok(Self {
-                    first: 20_000 + block * Self::COUNT,
-                    next: AtomicU32::new(0),
-                    _lock: lock,
-                });
-            }
-        }
-        bail!("sixty test processes are already running")
-    }
-}
-
-/// Returns a free loopback address for a process that is started later.
-///
-/// # Errors
-/// No port is free.
-pub fn free_loopback_address() -> Result<String> {
-    static PORTS: LazyLock<Result<PortBlock>> = LazyLock::new(PortBlock::reserve_ports);
-    let ports = PORTS.as_ref().map_err(|e| anyhow!("{e:#}"))?;
-    for _ in 0..PortBlock::COUNT {
-        let port = ports.first + ports.next.fetch_add(1, Ordering::Relaxed) % PortBlock::COUNT;
-        let address = format!("127.0.0.1:{port}");
-        if TcpListener::bind(&address).is_ok() {
-            return Ok(address);
-        }
-    }
-    bail!("none of the ports from {} is free", ports.first)
-}
-
-/// Options for starting a process, other than its flags.
-#[derive(Clone, Debug, Default)]
-pub struct LaunchOptions {
-    /// A wrapper command that executes the binary in its own process, such as `ip netns exec NAME`.
-    pub wrapper: Vec<String>,
-    /// Additional environment variables for the process.
-    pub environment: Vec<(String, String)>,
-    /// The listen addresses for clients and for peers. With `None`, free loopback ports are used.
-    pub listen: Option<(String, String)>,
-}
-
-/// A running Isobar process under test, with its captured log.
+/// A running server process under test, with its captured log.
 #[derive(Debug)]
 pub struct Node {
     child: Child,
-    lines: Receiver<String>,
+    /// In a mutex only so that threads can share a node.
+    lines: Mutex<Receiver<String>>,
     /// The log lines that have been read so far.
     pub log: Vec<String>,
     /// The HTTP address, usually `127.0.0.1:PORT`.
@@ -108,99 +35,47 @@ pub struct Node {
 }
 
 impl Node {
+    /// Describes a node of the binary under test on the data directory `data` and free ports. It
+    /// runs in the parent of `data`.
+    pub fn builder(data: &Path) -> NodeBuilder {
+        NodeBuilder::for_data_dir(data)
+    }
+
     /// Starts the binary on the data directory `data` with additional `flags`, and waits until it
     /// is ready.
     pub fn start(data: &Path, flags: &[&str]) -> Result<Self> {
-        let mut node = Self::spawn(data, flags)?;
-        node.wait_until_ready()?;
-        Ok(node)
+        Self::builder(data).flags(flags).start()
     }
 
     /// Waits until the node logs that it is ready to serve.
     pub fn wait_until_ready(&mut self) -> Result<()> {
-        self.wait_for_logged_address("ready to serve")
+        self.address = self.wait_for_logged_address("ready to serve")?;
+        Ok(())
     }
 
     /// Waits until the node serves HTTP, even if it is not ready.
     pub fn wait_for_http(&mut self) -> Result<()> {
-        self.wait_for_logged_address("serving HTTP")
+        self.address = self.wait_for_logged_address("serving HTTP")?;
+        Ok(())
     }
 
-    fn wait_for_logged_address(&mut self, text: &str) -> Result<()> {
+    fn wait_for_logged_address(&mut self, text: &str) -> Result<String> {
         let line = self.wait_for_log(text)?;
         let address = line
             .split("address=")
             .nth(1)
             .context("the line names no address")?;
-        self.address = address
+        Ok(address
             .split_whitespace()
             .next()
             .unwrap_or(address)
             .trim_matches('"')
-            .to_owned();
-        Ok(())
+            .to_owned())
     }
 
     /// Starts the binary on the data directory `data`, without waiting until it is ready.
     pub fn spawn(data: &Path, flags: &[&str]) -> Result<Self> {
-        Self::spawn_with_options(data, flags, &LaunchOptions::default())
-    }
-
-    /// Starts the binary with the given launch options, without waiting until it is ready.
-    pub fn spawn_with_options(
-        data: &Path,
-        flags: &[&str],
-        options: &LaunchOptions,
-    ) -> Result<Self> {
-        let binary = binary_path();
-        let free_ports = || ("127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned());
-        let (client_address, peer_address) = options.listen.clone().unwrap_or_else(free_ports);
-        let mut command_line = options
-            .wrapper
-            .iter()
-            .map(std::ffi::OsString::from)
-            .chain([binary.clone().into()]);
-        let program = command_line.next().context("a program")?;
-
-        let mut child = Command::new(program)
-            .args(command_line)
-            .envs(
-                options
-                    .environment
-                    .iter()
-                    .map(|(name, value)| (name, value)),
-            )
-            .arg(format!("--storage.tsdb.path={}", data.display()))
-            .arg(format!("--web.listen-address={client_address}"))
-            .arg(format!("--cluster.listen-address={peer_address}"))
-            .args(flags)
-            .current_dir(data.parent().unwrap_or(data))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .with_context(|| {
-                format!(
-                    "starting {} (built by `cargo build -p isobar`)",
-                    binary.display()
-                )
-            })?;
-
-        let stderr = child.stderr.take().context("standard error is piped")?;
-        let (sender, lines) = channel();
-        std::thread::spawn(move || {
-            for line in BufReader::new(stderr).lines().map_while(Result::ok) {
-                if sender.send(line).is_err() {
-                    break;
-                }
-            }
-        });
-        Ok(Self {
-            child,
-            lines,
-            log: Vec::new(),
-            address: String::new(),
-        })
+        Self::builder(data).flags(flags).spawn()
     }
 
     /// Waits for a log line that contains `text`, and returns it. Fails with the log if the process
@@ -208,7 +83,7 @@ impl Node {
     pub fn wait_for_log(&mut self, text: &str) -> Result<String> {
         let time_left = start_countdown(HANG_TIMEOUT);
         loop {
-            match self.lines.recv_timeout(time_left()) {
+            match self.lines.get_mut().recv_timeout(time_left()) {
                 Ok(line) => {
                     self.log.push(line.clone());
                     if line.contains(text) {
@@ -366,7 +241,7 @@ impl Node {
         self.child.kill()?;
         self.child.wait()?;
         // The pipe closed when the process exited, so this loop ends.
-        while let Ok(line) = self.lines.recv_timeout(HANG_TIMEOUT) {
+        while let Ok(line) = self.lines.get_mut().recv_timeout(HANG_TIMEOUT) {
             self.log.push(line);
         }
         Ok(std::mem::take(&mut self.log))
@@ -380,7 +255,7 @@ impl Node {
 
     /// Returns the lines that the process has logged so far, without waiting for more.
     pub fn read_log(&mut self) -> &[String] {
-        while let Ok(line) = self.lines.try_recv() {
+        while let Ok(line) = self.lines.get_mut().try_recv() {
             self.log.push(line);
         }
         &self.log
@@ -391,7 +266,7 @@ impl Node {
     pub fn wait_for_exit(&mut self) -> Result<(ExitStatus, Vec<String>)> {
         let time_left = start_countdown(HANG_TIMEOUT);
         loop {
-            match self.lines.recv_timeout(time_left()) {
+            match self.lines.get_mut().recv_timeout(time_left()) {
                 Ok(line) => self.log.push(line),
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {

@@ -46,10 +46,9 @@ fn a_node_that_has_agreed_to_bootstrap_does_not_also_join() -> Result<()> {
                 "--cluster.bootstrap-expect=2",
                 &format!("--cluster.join={join}"),
             ];
-            let (node, address) = cluster::spawn_cluster_node(
-                &dir.path().join(nodes.len().to_string()),
-                &flags.map(String::from),
-            )?;
+            let (node, address) = Node::builder(&dir.path().join(nodes.len().to_string()))
+                .flags(&flags.map(String::from))
+                .spawn_member()?;
             std::thread::spawn(move || {
                 relay_with_delay(&listener, &address, Duration::from_millis(relay_delay_ms))
             });

@@ -117,8 +117,9 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
         "--node.name=copy",
         ADMIN,
     ];
-    let (mut restored, _) =
-        tests::cluster::spawn_cluster_node(&snapshot_dir, &restored_flags.map(str::to_owned))?;
+    let (mut restored, _) = Node::builder(&snapshot_dir)
+        .flags(&restored_flags)
+        .spawn_member()?;
     restored.wait_until_ready()?;
     let original_status = fetch_status(&nodes[0])?;
     let restored_status = fetch_status(&restored)?;
@@ -170,8 +171,9 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
     )?;
     ensure!(response.status == 204, "{response:?}");
     restored.kill()?;
-    let (mut restored, restored_address) =
-        tests::cluster::spawn_cluster_node(&snapshot_dir, &restored_flags.map(str::to_owned))?;
+    let (mut restored, restored_address) = Node::builder(&snapshot_dir)
+        .flags(&restored_flags)
+        .spawn_member()?;
     restored.wait_until_ready()?;
     check_same_samples(&restored, &nodes[0])?;
     ensure!(restored.query_value("sum(later)", Some(eval_time))? == Some(1.0));
@@ -188,7 +190,9 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
         "--node.name=d".to_owned(),
         format!("--cluster.join={restored_address}"),
     ]);
-    let (mut joined, _) = tests::cluster::spawn_cluster_node(&dir.path().join("d"), &join_flags)?;
+    let (mut joined, _) = Node::builder(&dir.path().join("d"))
+        .flags(&join_flags)
+        .spawn_member()?;
     joined.wait_until_ready()?;
     check_same_samples(&joined, &nodes[0])?;
     ensure!(fetch_status(&joined)?["members"].as_array().map(Vec::len) == Some(2));
@@ -198,7 +202,9 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
     joined.kill()?;
     join_flags.retain(|flag| !flag.starts_with("--cluster.join"));
     join_flags.push(format!("--cluster.join={address}"));
-    let (mut joined, _) = tests::cluster::spawn_cluster_node(&dir.path().join("d"), &join_flags)?;
+    let (mut joined, _) = Node::builder(&dir.path().join("d"))
+        .flags(&join_flags)
+        .spawn_member()?;
     joined.wait_until_ready()?;
     ensure!(fetch_status(&nodes[0])?["members"].as_array().map(Vec::len) == Some(3));
     joined.kill()?;

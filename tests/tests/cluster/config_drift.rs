@@ -186,10 +186,9 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
     std::fs::write(root.path().join("p.yml"), "rule_files: [r.yml]")?;
     let config = format!("--config.file={}", root.path().join("p.yml").display());
 
-    let (mut store, address) = cluster::spawn_cluster_node(
-        &root.path().join("a"),
-        &[config.clone(), "--role=store".to_owned()],
-    )?;
+    let (mut store, address) = Node::builder(&root.path().join("a"))
+        .flags(&[config.clone(), "--role=store".to_owned()])
+        .spawn_member()?;
     store.wait_until_ready()?;
 
     wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
@@ -203,14 +202,13 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
         r#"isobar_cluster_role_unassigned{role="rule"} 1"#
     )?);
 
-    let _ruler = cluster::spawn_cluster_node(
-        &root.path().join("b"),
-        &[
+    let _ruler = Node::builder(&root.path().join("b"))
+        .flags(&[
             config,
             "--role=rule".to_owned(),
             format!("--cluster.join={address}"),
-        ],
-    )?;
+        ])
+        .spawn_member()?;
     store.eventually("the banner is gone", |node| {
         Ok(node
             .get_api_data("/api/v1/notifications")?
@@ -224,10 +222,9 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
 fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Result<()> {
     let root = tempfile::tempdir()?;
     let config = "--config.file=/dev/null".to_owned();
-    let (mut store, address) = cluster::spawn_cluster_node(
-        &root.path().join("a"),
-        &[config.clone(), "--role=store,alert".to_owned()],
-    )?;
+    let (mut store, address) = Node::builder(&root.path().join("a"))
+        .flags(&[config.clone(), "--role=store,alert".to_owned()])
+        .spawn_member()?;
     store.wait_until_ready()?;
 
     let flags = [
@@ -237,7 +234,9 @@ fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Resu
         &config,
     ]
     .map(str::to_owned);
-    let (ruler, _) = cluster::spawn_cluster_node(&root.path().join("b"), &flags)?;
+    let (ruler, _) = Node::builder(&root.path().join("b"))
+        .flags(&flags)
+        .spawn_member()?;
 
     let group = b"{name: g, interval: 1s, rules: [{alert: Incident, expr: vector(1)}]}";
     ensure!(
@@ -321,12 +320,10 @@ fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_
         wrapper,
         ..Default::default()
     };
-    let mut node = Node::spawn_with_options(
-        &root.path().join("alone"),
-        &["--config.file=prometheus.yml"],
-        &launch,
-    )?;
-    node.wait_until_ready()?;
+    let mut node = Node::builder(&root.path().join("alone"))
+        .flags(&["--config.file=prometheus.yml"])
+        .launch(&launch)
+        .start()?;
 
     let stored = b"{name: g, interval: 1s, rules: [{record: of_api, expr: vector(1)}]}";
     ensure!(

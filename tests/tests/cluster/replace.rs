@@ -51,15 +51,10 @@ impl NodeSite {
         ];
         flags.extend(extra_flags);
 
-        let listen = Some(("127.0.0.1:0".to_owned(), self.peer_address.clone()));
-        let mut node = Node::spawn_with_options(
-            &self.data,
-            &flags,
-            &LaunchOptions {
-                listen,
-                ..LaunchOptions::default()
-            },
-        )?;
+        let mut node = Node::builder(&self.data)
+            .flags(&flags)
+            .peer_address(&self.peer_address)
+            .spawn()?;
         node.wait_for_http()?;
         Ok(node)
     }

@@ -73,7 +73,9 @@ impl StatefulSet {
         );
         self.pods.insert(
             ordinal,
-            cluster::spawn_cluster_node(&self.dir.path().join(name), &flags)?,
+            Node::builder(&self.dir.path().join(name))
+                .flags(&flags)
+                .spawn_member()?,
         );
         Ok(())
     }

@@ -24,9 +24,9 @@ fn cpu_limit_throttles_long_queries_without_changing_their_results() -> Result<(
     let dir = tempfile::tempdir()?;
     // Start with a CPU limit so high that no machine reaches it.
     let group = Cgroup::with_cpu_limit(1_000_000)?;
-    let mut node =
-        Node::spawn_with_options(&dir.path().join("data"), &[], &group.launch_options())?;
-    node.wait_until_ready()?;
+    let mut node = Node::builder(&dir.path().join("data"))
+        .launch(&group.launch_options())
+        .start()?;
 
     let run_long_query = |node: &Node| -> Result<f64> {
         let sum = node.query_value(

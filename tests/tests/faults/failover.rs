@@ -18,6 +18,7 @@ use serde_json::Value;
 use testkit::eventually;
 use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
+use testkit::node::NodeBuilder;
 use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
 use tests::oracle::Writer;
 use tests::peer::{ChildGuard, debian_prometheus_server_path};
@@ -341,17 +342,14 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
         ),
     )?;
 
-    let peer = Command::new(binary)
-        .arg(format!("--config.file={}", config.display()))
-        .arg(format!(
+    let _peer = NodeBuilder::for_binary(binary)
+        .flag(format!("--config.file={}", config.display()))
+        .flag(format!(
             "--storage.tsdb.path={}",
             dir.path().join("peer").display()
         ))
-        .arg(format!("--web.listen-address={prometheus_address}"))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .flag(format!("--web.listen-address={prometheus_address}"))
         .spawn()?;
-    let _peer = ChildGuard(peer);
 
     let sent_metric = "prometheus_remote_storage_samples_total";
     let wait_for_sent_samples = |min_samples: f64| -> Result<f64> {

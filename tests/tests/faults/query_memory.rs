@@ -64,9 +64,10 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
         "--ingest.memory-limit=300MiB",
         "--query.timeout=10m",
     ];
-    let mut node =
-        Node::spawn_with_options(&dir.path().join("data"), &flags, &cgroup.launch_options())?;
-    node.wait_until_ready()?;
+    let mut node = Node::builder(&dir.path().join("data"))
+        .flags(&flags)
+        .launch(&cgroup.launch_options())
+        .start()?;
 
     let clock = SystemClock::new();
     let end = clock.now_ms() / 1000;

@@ -50,16 +50,10 @@ impl ZonedCluster {
         flags.extend(extra_flags.iter().map(|flag| (*flag).to_owned()));
         let flags = cluster::node_flags(&format!("n{node}"), self.addresses.len(), &flags);
 
-        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        let listen = Some(("127.0.0.1:0".to_owned(), self.addresses[node].clone()));
-        let mut node = Node::spawn_with_options(
-            &self.dir.path().join(data_dir_name),
-            &flags,
-            &LaunchOptions {
-                listen,
-                ..LaunchOptions::default()
-            },
-        )?;
+        let mut node = Node::builder(&self.dir.path().join(data_dir_name))
+            .flags(&flags)
+            .peer_address(&self.addresses[node])
+            .spawn()?;
         node.wait_for_http()?;
         Ok(node)
     }

@@ -166,7 +166,10 @@ fn every_successful_change_is_logged_at_any_level() -> Result<()> {
         ..Default::default()
     };
     let flags = ["--log.level=error", "--web.enable-admin-api"];
-    let mut node = Node::spawn_with_options(dir.path(), &flags, &options)?;
+    let mut node = Node::builder(dir.path())
+        .flags(&flags)
+        .launch(&options)
+        .spawn()?;
     node.address = address;
     node.eventually("readiness", |node| {
         Ok(matches!(node.http_get("/-/ready"), Ok((200, _))).then_some(()))

@@ -11,7 +11,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
-use testkit::node::{LaunchOptions, Node};
+use testkit::node::{LaunchOptions, Node, NodeBuilder};
 use tests::endpoints::fetch_endpoints;
 use tests::peer::{ChildGuard, debian_prometheus_binary, debian_prometheus_server_path};
 use tests::wire::WriteRequest;
@@ -390,21 +390,19 @@ fn grafana_requests_and_the_client_golang_fallback_succeed() -> Result<()> {
 }
 
 /// Starts Debian's Prometheus with `config`. Returns the process and its address.
-fn start_prometheus(binary: &str, dir: &Path, config: &str) -> Result<(ChildGuard, String)> {
+fn start_prometheus(binary: &str, dir: &Path, config: &str) -> Result<(Node, String)> {
     let file = dir.join("peer.yml");
     std::fs::write(&file, config)?;
     let address = testkit::node::free_loopback_address()?;
-    let child = Command::new(binary)
-        .arg(format!("--config.file={}", file.display()))
-        .arg(format!(
+    let peer = NodeBuilder::for_binary(binary)
+        .flag(format!("--config.file={}", file.display()))
+        .flag(format!(
             "--storage.tsdb.path={}",
             dir.join("peer").display()
         ))
-        .arg(format!("--web.listen-address={address}"))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .flag(format!("--web.listen-address={address}"))
         .spawn()?;
-    Ok((ChildGuard(child), address))
+    Ok((peer, address))
 }
 
 fn fetch_range_query_result(
@@ -717,7 +715,9 @@ fn an_address_without_a_host_listens_on_ipv4_and_ipv6() -> Result<()> {
         listen: Some((":9090".into(), "127.0.0.1:0".into())),
         ..LaunchOptions::default()
     };
-    let mut node = Node::spawn_with_options(&dir.path().join("data"), &[], &launch)?;
+    let mut node = Node::builder(&dir.path().join("data"))
+        .launch(&launch)
+        .spawn()?;
     node.wait_for_log("ready to serve")?;
 
     let pid = node.pid().to_string();

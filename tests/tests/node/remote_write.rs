@@ -14,7 +14,7 @@ use model::{Histogram, MetricKind};
 use serde_json::json;
 use testkit::has_test_prerequisites;
 use testkit::http::Client;
-use testkit::node::Node;
+use testkit::node::{Node, NodeBuilder};
 use tests::cluster::{Cluster, Options};
 use tests::peer::{ChildGuard, debian_prometheus_server_path};
 use tests::remote_write::{
@@ -862,18 +862,15 @@ fn native_histograms_sent_by_prometheus_are_stored() -> Result<()> {
         ),
     )?;
 
-    let peer = Command::new(&prometheus)
-        .arg(format!("--config.file={}", config.display()))
-        .arg(format!(
+    let _peer = NodeBuilder::for_binary(&prometheus)
+        .flag(format!("--config.file={}", config.display()))
+        .flag(format!(
             "--storage.tsdb.path={}",
             dir.path().join("peer").display()
         ))
-        .arg("--web.listen-address=127.0.0.1:0")
-        .arg("--enable-feature=native-histograms,exemplar-storage")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .flag("--web.listen-address=127.0.0.1:0")
+        .flag("--enable-feature=native-histograms,exemplar-storage")
         .spawn()?;
-    let _peer = ChildGuard(peer);
 
     node.eventually("histograms arrive and grow", |n| {
         n.query_value("histogram_count(native_seconds) > 15", None)

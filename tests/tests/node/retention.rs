@@ -71,12 +71,6 @@ fn count_samples_in_last_days(node: &Node, days: i64) -> Result<Option<f64>> {
     )
 }
 
-fn start_ready_node(data: &Path, flags: &[&str], options: &LaunchOptions) -> Result<Node> {
-    let mut node = Node::spawn_with_options(data, flags, options)?;
-    node.wait_until_ready()?;
-    Ok(node)
-}
-
 #[test]
 fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     if !testkit::has_test_prerequisites("tools", clock::missing_prerequisite()) {
@@ -87,7 +81,10 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     let data = dir.path().join("data");
     let clocks = Clocks::new(1)?;
     let options = clocks.launch_options(0);
-    let node = start_ready_node(&data, &FLAGS, &options)?;
+    let node = Node::builder(&data)
+        .flags(&FLAGS)
+        .launch(&options)
+        .start()?;
     let base = now_ms();
     ensure!(
         write_incompressible_samples(
@@ -102,7 +99,10 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
 
     // The node starts with its clock 40 days ahead, and stores a sample with that time.
     clocks.set_clock(0, "+3456000")?;
-    let mut node = start_ready_node(&data, &FLAGS, &options)?;
+    let mut node = Node::builder(&data)
+        .flags(&FLAGS)
+        .launch(&options)
+        .start()?;
     ensure!(write_incompressible_samples(&node, 1, &[base + 40 * DAY])?.status == 204);
     flush_to_disk(&node)?;
     let log_line = node.wait_for_log("the clocks are")?;
@@ -127,7 +127,10 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     );
     ensure!(node.stop()?.0.success());
 
-    let node = start_ready_node(&data, &FLAGS, &options)?;
+    let node = Node::builder(&data)
+        .flags(&FLAGS)
+        .launch(&options)
+        .start()?;
     ensure!(write_incompressible_samples(&node, 1, &[base + 3])?.status == 204);
     ensure!(count_samples_in_last_days(&node, 20)? == Some(17.0));
     Ok(())

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use testkit::node::{Node, binary_path};
-use tests::cluster::{poll_healthy, spawn_cluster_node};
+use tests::cluster::poll_healthy;
 
 const FLAGS: &[&str] = &[
     "--config.file=/dev/null",
@@ -274,7 +274,9 @@ fn cluster_data_directories_of_earlier_versions_open_without_loss() -> Result<()
             if !peer_addresses.is_empty() {
                 flags.push(format!("--cluster.join={}", peer_addresses.join(",")));
             }
-            let (node, address) = spawn_cluster_node(&dir.path().join(name), &flags)?;
+            let (node, address) = Node::builder(&dir.path().join(name))
+                .flags(&flags)
+                .spawn_member()?;
             nodes.push(node);
             peer_addresses.push(address);
         }

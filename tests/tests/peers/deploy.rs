@@ -267,21 +267,19 @@ impl Pods {
     fn start_pod(&self, index: usize) -> Result<Node> {
         let dir = self.pod_dir(index)?;
         let mut launch = self.network.launch_options(index);
-        // The pod reads its arguments from its directory. The ones that `Node::spawn_with_options`
+        // The pod reads its arguments from its directory. The ones that `Node::builder`
         // appends are meant for a local binary and are ignored.
         let image = self.dir.join("image");
         let wrapper_args = [script_path("image-run.sh"), image, dir.clone()];
         launch
             .wrapper
             .extend(wrapper_args.map(|arg| arg.display().to_string()));
-        Node::spawn_with_options(
-            &dir.join("volume"),
-            &[],
-            &LaunchOptions {
+        Node::builder(&dir.join("volume"))
+            .launch(&LaunchOptions {
                 listen: None,
                 ..launch
-            },
-        )
+            })
+            .spawn()
     }
 
     /// Waits until the pod is ready and checks its probes, as the kubelet does.

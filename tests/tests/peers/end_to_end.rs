@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use testkit::has_test_prerequisites;
-use testkit::node::{Node, binary_path};
+use testkit::node::{Node, NodeBuilder, binary_path};
 use tests::peer::{ChildGuard, debian_prometheus_server_path, script_path};
 
 /// Starts the example services on free ports. Returns the process, and the job and address of each
@@ -171,17 +171,14 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     )?;
 
     let prometheus_address = testkit::node::free_loopback_address()?;
-    let peer = Command::new(&prometheus)
-        .arg(format!("--config.file={}", config.display()))
-        .arg(format!(
+    let _peer = NodeBuilder::for_binary(&prometheus)
+        .flag(format!("--config.file={}", config.display()))
+        .flag(format!(
             "--storage.tsdb.path={}",
             dir.path().join("peer").display()
         ))
-        .arg(format!("--web.listen-address={prometheus_address}"))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .flag(format!("--web.listen-address={prometheus_address}"))
         .spawn()?;
-    let _peer = ChildGuard(peer);
 
     let sent = "count(up{via=\"prometheus\"} == 1)";
     node.eventually("samples arrive", |n| {

@@ -60,7 +60,9 @@ impl<'a> Service<'a> {
             wrapper,
             ..LaunchOptions::default()
         };
-        Node::spawn_with_options(&self.dir.join("volume"), &[], &options)
+        Node::builder(&self.dir.join("volume"))
+            .launch(&options)
+            .spawn()
     }
 
     /// Runs a container, checks that its configuration has `job`, and returns its log.

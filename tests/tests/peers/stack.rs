@@ -403,15 +403,12 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     options
         .wrapper
         .extend(arguments.map(|word| word.display().to_string()));
-    let mut node = Node::spawn_with_options(
-        &volume,
-        &[],
-        &LaunchOptions {
+    let mut node = Node::builder(&volume)
+        .launch(&LaunchOptions {
             listen: None,
             ..options
-        },
-    )?;
-    node.wait_until_ready()?;
+        })
+        .start()?;
     node.address = network.client_and_peer_addresses(0).0;
 
     node.eventually("the node scrapes itself", |node| {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use testkit::has_test_prerequisites;
 use testkit::node::Node;
-use tests::cluster::{run_cluster_command, spawn_cluster_node};
+use tests::cluster::run_cluster_command;
 use tests::peer::{debian_prometheus_server_path, start_prometheus};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
@@ -48,7 +48,7 @@ fn start_node_joining_cluster(dir: &Path, join: &str, flags: &[&str]) -> Result<
         .into_iter()
         .chain(flags.iter().map(|flag| (*flag).to_owned()))
         .collect();
-    let (mut node, _) = spawn_cluster_node(&dir.join("d"), &args)?;
+    let (mut node, _) = Node::builder(&dir.join("d")).flags(&args).spawn_member()?;
     node.wait_until_ready()?;
     Ok(node)
 }
@@ -158,7 +158,9 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
         "--node.name=a",
         "--config.file=/dev/null",
     ];
-    let (mut store, join) = spawn_cluster_node(&dir.path().join("a"), &flags.map(str::to_owned))?;
+    let (mut store, join) = Node::builder(&dir.path().join("a"))
+        .flags(&flags)
+        .spawn_member()?;
     store.wait_until_ready()?;
 
     let config = write_scrape_and_forward_config(

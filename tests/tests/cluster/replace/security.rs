@@ -9,7 +9,6 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_tim
 use testkit::node::Node;
 use tests::cluster::{
     CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders,
-    spawn_cluster_node,
 };
 use tests::oracle::Writer;
 use tests::remote_write::{self, Series, Version, encode_remote_write_v1};
@@ -251,7 +250,9 @@ fn joining_requires_the_cluster_secret_when_basic_auth_is_enabled() -> Result<()
         "--node.name=a".to_owned(),
         format!("--web.config.file={}", web.display()),
     ];
-    let (mut a, peers) = spawn_cluster_node(&dir.path().join("a"), &flags_with_password)?;
+    let (mut a, peers) = Node::builder(&dir.path().join("a"))
+        .flags(&flags_with_password)
+        .spawn_member()?;
     a.wait_until_ready()?;
 
     let flags_without_secret = [
@@ -259,7 +260,9 @@ fn joining_requires_the_cluster_secret_when_basic_auth_is_enabled() -> Result<()
         "--node.name=b".to_owned(),
         format!("--cluster.join={peers}"),
     ];
-    let (mut b, _) = spawn_cluster_node(&dir.path().join("b"), &flags_without_secret)?;
+    let (mut b, _) = Node::builder(&dir.path().join("b"))
+        .flags(&flags_without_secret)
+        .spawn_member()?;
     b.wait_for_http()?;
     wait_for_not_ready_reason(&mut b, "does not know the cluster's secret")?;
     b.kill()?;
@@ -268,10 +271,9 @@ fn joining_requires_the_cluster_secret_when_basic_auth_is_enabled() -> Result<()
         "--cluster.secret-file={}",
         dir.path().join("a/cluster.secret").display()
     );
-    let (mut b, _) = spawn_cluster_node(
-        &dir.path().join("b"),
-        &[&flags_without_secret[..], &[secret]].concat(),
-    )?;
+    let (mut b, _) = Node::builder(&dir.path().join("b"))
+        .flags(&[&flags_without_secret[..], &[secret]].concat())
+        .spawn_member()?;
     b.wait_until_ready()?;
     ensure!(
         fetch_status(&b)?["members"]

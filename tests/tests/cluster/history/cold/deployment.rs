@@ -138,7 +138,10 @@ impl Deployment {
             listen: peer.map(|peer| ("127.0.0.1:0".to_owned(), peer)),
             ..LaunchOptions::default()
         };
-        let node = Node::spawn_with_options(&self.data_dir(name), &flags, &options)?;
+        let node = Node::builder(&self.data_dir(name))
+            .flags(&flags)
+            .launch(&options)
+            .spawn()?;
         self.nodes.insert(name, node);
         Ok(())
     }
