@@ -2,8 +2,6 @@
 //! requests.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +9,9 @@ use anyhow::{Context as _, Result};
 use model::seam::{Clock as _, SystemClock};
 use parking_lot::{Condvar, Mutex};
 use serde_json::{Value, json};
+use testkit::mock_http::{
+    self, BackgroundServer, TestResponse, http_200_response, http_response, streamed_response,
+};
 
 /// How often a watch writes an empty line, so that it ends soon after its client disconnects.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,20 +67,14 @@ impl MockKubernetes {
     /// # Errors
     /// No port is free.
     pub fn start() -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.2:0")?;
-        let server = Self {
-            address: listener.local_addr()?.to_string(),
+        let mut api = Self {
+            address: String::new(),
             state: Arc::default(),
         };
-        let handle = server.clone();
-        std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let handle = handle.clone();
-                // The thread ends when the client disconnects.
-                std::thread::spawn(move || handle.serve_connection(stream));
-            }
-        });
-        Ok(server)
+        let handle = api.clone();
+        api.address =
+            BackgroundServer::start_on_other_host(move |request| handle.respond(request))?.address;
+        Ok(api)
     }
 
     /// Adds a pod that listens at `address` (`ip:port`).
@@ -139,90 +134,47 @@ impl MockKubernetes {
         self.state.0.lock().requests.clone()
     }
 
-    fn serve_connection(&self, mut stream: TcpStream) -> Result<()> {
-        let mut reader = BufReader::new(stream.try_clone()?);
-        loop {
-            let mut line = String::new();
-            if reader.read_line(&mut line)? == 0 {
-                return Ok(());
-            }
+    fn respond(&self, request: &mock_http::RecordedRequest) -> Result<TestResponse> {
+        let process = crate::scrape_targets::sender_pid(request)?;
+        self.state.0.lock().requests.push(RecordedRequest {
+            at_ms: SystemClock::new().now_ms(),
+            process,
+        });
 
-            let mut process = 0;
-            let mut length = 0;
-            loop {
-                let mut header = String::new();
-                reader.read_line(&mut header)?;
-                let Some((name, value)) = header.trim().split_once(':') else {
-                    break;
-                };
-                if name.eq_ignore_ascii_case("x-process") {
-                    process = value.split_whitespace().next().context("an id")?.parse()?;
-                } else if name.eq_ignore_ascii_case("content-length") {
-                    length = value.trim().parse()?;
-                }
-            }
-            self.state.0.lock().requests.push(RecordedRequest {
-                at_ms: SystemClock::new().now_ms(),
-                process,
-            });
-
-            let path = line.split([' ', '?']).nth(1).context("a path")?;
-            let mut parts: Vec<&str> = path.split('/').skip(2).collect();
-            if parts.contains(&"namespaces") {
-                // Ignore the namespace in a path such as `v1/namespaces/NAMESPACE/secrets/NAME`.
-                let position = parts
-                    .iter()
-                    .position(|part| *part == "namespaces")
-                    .context("a namespace")?;
-                parts.drain(position..position + 2);
-            }
-
-            if line.starts_with("POST ") {
-                let object: Value = serde_json::from_reader((&mut reader).take(length))?;
-                let kind = parts.join("/");
-                let exists = self
-                    .objects_of_kind(&kind)
-                    .iter()
-                    .any(|other| other["metadata"]["name"] == object["metadata"]["name"]);
-                if !exists {
-                    self.put_object(&kind, object);
-                }
-                write!(
-                    stream,
-                    "HTTP/1.1 {}\r\ncontent-length: 0\r\n\r\n",
-                    if exists {
-                        "409 Conflict"
-                    } else {
-                        "201 Created"
-                    }
-                )?;
-                continue;
-            }
-
-            if line.contains("watch=true") {
-                let resource_version = line.split_once("resourceVersion=").context("a version")?.1;
-                let resource_version = resource_version
-                    .split(['&', ' '])
-                    .next()
-                    .context("a version")?
-                    .parse()?;
-                return self.serve_watch(&mut stream, &parts.join("/"), resource_version);
-            }
-
-            let Some(resource) = self.find_resource(&parts) else {
-                write!(
-                    stream,
-                    "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"
-                )?;
-                continue;
-            };
-            let body = resource.to_string();
-            write!(
-                stream,
-                "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
-                body.len()
-            )?;
+        let mut parts: Vec<&str> = request.path().split('/').skip(2).collect();
+        if parts.contains(&"namespaces") {
+            // Ignore the namespace in a path such as `v1/namespaces/NAMESPACE/secrets/NAME`.
+            let position = parts
+                .iter()
+                .position(|part| *part == "namespaces")
+                .context("a namespace")?;
+            parts.drain(position..position + 2);
         }
+
+        if request.method == "POST" {
+            let object: Value = serde_json::from_slice(&request.body)?;
+            let kind = parts.join("/");
+            let exists = self
+                .objects_of_kind(&kind)
+                .iter()
+                .any(|other| other["metadata"]["name"] == object["metadata"]["name"]);
+            if !exists {
+                self.put_object(&kind, object);
+            }
+            return Ok(http_response(if exists { 409 } else { 201 }, &[], ""));
+        }
+
+        if request.query_parameter("watch") == Some("true") {
+            let version = request.query_parameter("resourceVersion");
+            return Ok(self
+                .clone()
+                .watch(parts.join("/"), version.context("a version")?.parse()?));
+        }
+
+        Ok(match self.find_resource(&parts) {
+            Some(resource) => http_200_response("application/json", resource.to_string()),
+            None => http_response(404, &[], ""),
+        })
     }
 
     /// Returns the resource at a path: a list of objects, a single object, or the kinds of an API
@@ -264,30 +216,20 @@ impl MockKubernetes {
 
     /// Streams the watch events of a kind, skipping the first `sent` events, until the client
     /// disconnects.
-    fn serve_watch(&self, stream: &mut TcpStream, kind: &str, mut sent: usize) -> Result<()> {
-        write!(
-            stream,
-            "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n"
-        )?;
-        loop {
-            let new_changes = {
-                let mut state = self.state.0.lock();
-                let count = |state: &State| state.kinds.get(kind).map_or(0, Vec::len);
-                if count(&state) == sent {
-                    self.state.1.wait_for(&mut state, HEARTBEAT_INTERVAL);
-                }
-                state
-                    .kinds
-                    .get(kind)
-                    .map(|changes| changes[sent..].to_vec())
-                    .unwrap_or_default()
-            };
-
-            sent += new_changes.len();
-            for (change, object) in new_changes {
-                writeln!(stream, "{}", json!({"type": change, "object": object}))?;
+    fn watch(self, kind: String, mut sent: usize) -> TestResponse {
+        let next_events = move || {
+            let mut state = self.state.0.lock();
+            if state.kinds.get(&kind).map_or(0, Vec::len) == sent {
+                self.state.1.wait_for(&mut state, HEARTBEAT_INTERVAL);
             }
-            writeln!(stream)?;
-        }
+
+            let mut lines = String::new();
+            for (change, object) in state.kinds.get(&kind).into_iter().flatten().skip(sent) {
+                lines += &format!("{}\n", json!({"type": change, "object": object}));
+                sent += 1;
+            }
+            lines + "\n"
+        };
+        streamed_response("application/json", std::iter::repeat_with(next_events))
     }
 }

@@ -2,15 +2,17 @@
 //! them.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
+use testkit::mock_http::{
+    BackgroundServer, RecordedRequest, TestResponse, http_response, response_cut_before_body,
+    response_with_endless_body,
+};
 
 /// A notification that the mock receiver got.
 #[derive(Clone, Debug, Default)]
@@ -50,9 +52,6 @@ struct State {
     received: Vec<Received>,
     /// The configured behavior for each URL path. Other paths respond with status 200.
     behaviors: BTreeMap<String, ReceiverBehavior>,
-    /// The number of connections that began with a TLS handshake, which this server does not
-    /// support.
-    handshakes: u64,
 }
 
 type Shared = (Mutex<State>, Condvar);
@@ -63,6 +62,7 @@ type Shared = (Mutex<State>, Condvar);
 pub struct Receivers {
     /// The address that the mock server listens on, as `127.0.0.1:PORT`.
     pub address: String,
+    server: BackgroundServer,
     state: Arc<Shared>,
 }
 
@@ -72,20 +72,15 @@ impl Receivers {
     /// # Errors
     /// Fails if no port is free.
     pub fn start() -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let receivers = Self {
-            address: listener.local_addr()?.to_string(),
-            state: Arc::default(),
-        };
-        let state = Arc::clone(&receivers.state);
-        std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let state = Arc::clone(&state);
-                // Serve each connection on its own thread, which ends when the sender disconnects.
-                std::thread::spawn(move || serve_webhook_connection(stream, &state));
-            }
-        });
-        Ok(receivers)
+        let state: Arc<Shared> = Arc::default();
+        let shared = Arc::clone(&state);
+        let server =
+            BackgroundServer::start(move |request| receive_notification(request, &shared))?;
+        Ok(Self {
+            address: server.address.clone(),
+            server,
+            state,
+        })
     }
 
     /// Makes `path` respond with `status`.
@@ -105,7 +100,7 @@ impl Receivers {
 
     /// Returns the number of attempted TLS handshakes.
     pub fn tls_handshakes(&self) -> u64 {
-        self.state.0.lock().handshakes
+        self.server.tls_handshakes()
     }
 
     /// Returns the notifications that `path` has received, in arrival order.
@@ -133,102 +128,70 @@ impl Receivers {
     }
 }
 
-fn serve_webhook_connection(mut stream: TcpStream, (state, changed): &Shared) -> Result<()> {
-    let mut reader = BufReader::new(stream.try_clone()?);
-    if reader.fill_buf()?.first() == Some(&0x16) {
-        state.lock().handshakes += 1;
-        return Ok(stream.write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n")?);
+fn receive_notification(
+    request: &RecordedRequest,
+    (state, changed): &Shared,
+) -> Result<TestResponse> {
+    let path = &request.uri;
+    let received = Received {
+        path: path.clone(),
+        headers: request.headers_by_name(),
+        body: serde_json::from_slice(&request.body)?,
+        received_ms: SystemClock::new().now_ms(),
+        status: 0,
+    };
+
+    let (index, behavior) = {
+        let mut state = state.lock();
+        let index = state.received.len();
+        state.received.push(received);
+        let is_held =
+            |state: &mut State| state.behaviors.get(path) == Some(&ReceiverBehavior::Held);
+        changed.wait_while(&mut state, is_held);
+        (
+            index,
+            state
+                .behaviors
+                .get(path)
+                .copied()
+                .unwrap_or(ReceiverBehavior::Status(200)),
+        )
+    };
+
+    if path.starts_with("/endless") {
+        let body = response_with_endless_body(&[b'x'; 64]).into_body();
+        return Ok(http_response(500, &[("content-length", "99999999999")], "").map(|_| body));
     }
 
-    loop {
-        let mut line = String::new();
-        if reader.read_line(&mut line)? == 0 {
-            return Ok(());
-        }
-
-        let path = line.split(' ').nth(1).context("a path")?.to_owned();
-        let mut received = Received {
-            path: path.clone(),
-            ..Received::default()
-        };
-        loop {
-            let mut header = String::new();
-            reader.read_line(&mut header)?;
-            let Some((name, value)) = header.trim().split_once(':') else {
-                break;
-            };
-            received
-                .headers
-                .insert(name.to_ascii_lowercase(), value.trim().to_owned());
-        }
-
-        let length = received
-            .headers
-            .get("content-length")
-            .map_or(Ok(0), |length| length.parse())?;
-        let mut body = vec![0; length];
-        reader.read_exact(&mut body)?;
-        received.body = serde_json::from_slice(&body)?;
-        received.received_ms = SystemClock::new().now_ms();
-
-        let (index, behavior) = {
-            let mut state = state.lock();
-            let index = state.received.len();
-            state.received.push(received);
-            let is_held =
-                |state: &mut State| state.behaviors.get(&path) == Some(&ReceiverBehavior::Held);
-            changed.wait_while(&mut state, is_held);
-            (
-                index,
-                state
-                    .behaviors
-                    .get(&path)
-                    .copied()
-                    .unwrap_or(ReceiverBehavior::Status(200)),
-            )
-        };
-
-        if path.starts_with("/hang") {
-            // Block until the sender disconnects.
-            reader.read_to_end(&mut Vec::new())?;
-            return Ok(());
-        }
-        if path.starts_with("/endless") {
-            stream.write_all(
-                b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 99999999999\r\n\r\n",
-            )?;
-            loop {
-                stream.write_all(&[b'x'; 65536])?;
-            }
-        }
-
-        let (status, extra_headers) = match behavior {
-            ReceiverBehavior::Status(status) => (status, String::new()),
-            ReceiverBehavior::Busy(seconds) => (429, format!("retry-after: {seconds}\r\n")),
-            ReceiverBehavior::Delayed(delay) => {
-                // Wait for the delay, unless the sender disconnects first.
-                stream.set_read_timeout(Some(delay))?;
-                if reader.fill_buf().is_ok_and(<[u8]>::is_empty) {
-                    return Ok(());
-                }
-                stream.set_read_timeout(None)?;
-                (200, String::new())
-            }
-            ReceiverBehavior::Rejects(word) if String::from_utf8_lossy(&body).contains(word) => {
-                (422, String::new())
-            }
-            ReceiverBehavior::Cut | ReceiverBehavior::Held | ReceiverBehavior::Rejects(_) => {
-                (200, String::new())
-            }
-        };
-
-        state.lock().received[index].status = status;
-        let head = format!("HTTP/1.1 {status} As Told\r\n{extra_headers}content-length: 2\r\n\r\n");
-        if behavior == ReceiverBehavior::Cut {
-            return Ok(stream.write_all(head.as_bytes())?);
-        }
-        stream.write_all(format!("{head}ok").as_bytes())?;
+    let delay = match behavior {
+        _ if path.starts_with("/hang") => Some(Duration::MAX),
+        ReceiverBehavior::Delayed(delay) => Some(delay),
+        _ => None,
+    };
+    if let Some(delay) = delay {
+        ensure!(
+            !request.client_disconnects_within(delay),
+            "the sender is gone"
+        );
     }
+
+    let response = match behavior {
+        ReceiverBehavior::Status(status) => http_response(status, &[], "ok"),
+        ReceiverBehavior::Busy(seconds) => {
+            http_response(429, &[("retry-after", &seconds.to_string())], "ok")
+        }
+        ReceiverBehavior::Rejects(word)
+            if String::from_utf8_lossy(&request.body).contains(word) =>
+        {
+            http_response(422, &[], "ok")
+        }
+        ReceiverBehavior::Cut => response_cut_before_body(),
+        ReceiverBehavior::Delayed(_) | ReceiverBehavior::Held | ReceiverBehavior::Rejects(_) => {
+            http_response(200, &[], "ok")
+        }
+    };
+    state.lock().received[index].status = response.status().as_u16();
+    Ok(response)
 }
 
 /// Returns a rule file whose alert `High` fires while the recorded series `answer`, which is 42, is

@@ -1,13 +1,12 @@
 //! Scrape targets that record their scrapers and scrape times. Each response has a unique number as
 //! its only sample, so that every stored sample can be traced to its scrape.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use model::seam::{Clock as _, SystemClock};
 use parking_lot::Mutex;
+use testkit::mock_http::{BackgroundServer, RecordedRequest, prometheus_text_format_response};
 
 /// The name of the only metric that stub targets expose.
 pub const METRIC: &str = "stub_scrape";
@@ -42,21 +41,22 @@ impl Stubs {
     /// # Errors
     /// Fails if no port is free.
     pub fn start() -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.2:0")?;
-        let stubs = Self {
-            address: listener.local_addr()?.to_string(),
-            scrapes: Arc::default(),
-        };
-
-        let scrapes = Arc::clone(&stubs.scrapes);
-        std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let scrapes = Arc::clone(&scrapes);
-                // Serve each connection on its own thread, which ends when the scraper disconnects.
-                std::thread::spawn(move || serve_scrape_connection(stream, &scrapes));
-            }
-        });
-        Ok(stubs)
+        let scrapes: Arc<Mutex<Vec<Scrape>>> = Arc::default();
+        let recorded = Arc::clone(&scrapes);
+        let server = BackgroundServer::start_on_other_host(move |request| {
+            let mut scrapes = recorded.lock();
+            let body = format!("{METRIC} {}\n", scrapes.len());
+            scrapes.push(Scrape {
+                at_ms: SystemClock::new().now_ms(),
+                path: request.uri.clone(),
+                pid: sender_pid(request)?,
+            });
+            Ok(prometheus_text_format_response(body))
+        })?;
+        Ok(Self {
+            address: server.address,
+            scrapes,
+        })
     }
 
     /// Returns all scrapes so far, indexed by scrape number.
@@ -65,42 +65,8 @@ impl Stubs {
     }
 }
 
-fn serve_scrape_connection(mut stream: TcpStream, scrapes: &Mutex<Vec<Scrape>>) -> Result<()> {
-    let clock = SystemClock::new();
-    let mut reader = BufReader::new(stream.try_clone()?);
-    loop {
-        let mut line = String::new();
-        if reader.read_line(&mut line)? == 0 {
-            return Ok(());
-        }
-        let path = line.split(' ').nth(1).context("a path")?.to_owned();
-
-        let mut pid = 0;
-        loop {
-            let mut header = String::new();
-            reader.read_line(&mut header)?;
-            let Some((name, value)) = header.trim().split_once(':') else {
-                break;
-            };
-            if name.eq_ignore_ascii_case("x-process") {
-                pid = value.split_whitespace().next().context("an id")?.parse()?;
-            }
-        }
-
-        let number = {
-            let mut scrapes = scrapes.lock();
-            scrapes.push(Scrape {
-                at_ms: clock.now_ms(),
-                path,
-                pid,
-            });
-            scrapes.len() - 1
-        };
-        let body = format!("{METRIC} {number}\n");
-        write!(
-            stream,
-            "HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )?;
-    }
+/// Returns the PID that [`PID_HEADER_CONFIG`] adds to a request, or 0.
+pub(crate) fn sender_pid(request: &RecordedRequest) -> Result<u32> {
+    let pid = request.header("x-process").split_whitespace().next();
+    Ok(pid.map_or(Ok(0), str::parse)?)
 }

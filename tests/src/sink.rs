@@ -3,12 +3,11 @@
 //! with the binary under test.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
+use testkit::mock_http::{BackgroundServer, RecordedRequest, http_response};
 
 /// The sorted labels of a series.
 pub type Labels = BTreeMap<String, String>;
@@ -40,25 +39,17 @@ impl Sink {
     /// # Errors
     /// Fails if no port is free.
     pub fn start() -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let sink = Self {
-            address: listener.local_addr()?.to_string(),
-            state: Arc::default(),
-        };
-        sink.set_response_status(204);
-
-        let state = Arc::clone(&sink.state);
-        std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let state = Arc::clone(&state);
-                std::thread::spawn(move || {
-                    // An error means that the sender disconnected, possibly in the middle of a
-                    // request.
-                    let _ = serve_mock_remote_write_connection(stream, &state);
-                });
-            }
-        });
-        Ok(sink)
+        let state = Arc::new(Mutex::new((SinkRecord::default(), 204)));
+        let shared = Arc::clone(&state);
+        let server = BackgroundServer::start(move |request| {
+            let (record, status) = &mut *shared.lock();
+            record_write_request(record, request, *status);
+            Ok(http_response(*status, &[], ""))
+        })?;
+        Ok(Self {
+            address: server.address,
+            state,
+        })
     }
 
     /// Sets the status of future responses. Samples are accepted only if it is 2xx.
@@ -87,52 +78,17 @@ impl Sink {
     }
 }
 
-fn serve_mock_remote_write_connection(
-    mut stream: TcpStream,
-    shared: &Mutex<(SinkRecord, u16)>,
-) -> Result<()> {
-    let mut reader = BufReader::new(stream.try_clone()?);
-    loop {
-        let mut line = String::new();
-        if reader.read_line(&mut line)? == 0 {
-            return Ok(());
-        }
-
-        let mut headers = BTreeMap::new();
-        loop {
-            let mut header = String::new();
-            reader.read_line(&mut header)?;
-            let Some((name, value)) = header.trim().split_once(':') else {
-                break;
-            };
-            headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
-        }
-
-        let length = headers.get("content-length").context("a length")?.parse()?;
-        let mut body = vec![0; length];
-        reader.read_exact(&mut body)?;
-
-        let status = {
-            let mut shared = shared.lock();
-            let status = shared.1;
-            let record = &mut shared.0;
-            match decode_write_request(&line, &headers, &body) {
-                Err(error) => record.errors.push(format!("{error:#}")),
-                Ok(_) if status / 100 != 2 => record.rejected += 1,
-                Ok(samples) => {
-                    for (series, found) in samples {
-                        record.accepted.entry(series).or_default().extend(found);
-                    }
-                }
+fn record_write_request(record: &mut SinkRecord, request: &RecordedRequest, status: u16) {
+    record.headers = request.headers_by_name();
+    let line = format!("{} {}", request.method, request.uri);
+    match decode_write_request(&line, &record.headers, &request.body) {
+        Err(error) => record.errors.push(format!("{error:#}")),
+        Ok(_) if status / 100 != 2 => record.rejected += 1,
+        Ok(samples) => {
+            for (series, found) in samples {
+                record.accepted.entry(series).or_default().extend(found);
             }
-            record.headers = headers;
-            status
-        };
-
-        write!(
-            stream,
-            "HTTP/1.1 {status} Said\r\ncontent-length: 0\r\n\r\n"
-        )?;
+        }
     }
 }
 
@@ -156,6 +112,7 @@ fn decode_write_request(
         );
     }
     ensure!(headers.contains_key("user-agent"), "no user agent");
+    ensure!(headers.contains_key("content-length"), "no length");
 
     let body = snap::raw::Decoder::new().decompress_vec(body)?;
     let mut decoded = Vec::new();
@@ -264,37 +221,14 @@ fn read_varint(rest: &mut &[u8]) -> Result<u64> {
 pub fn start_mock_server(
     respond: impl Fn(&str, &[u8]) -> (u16, String) + Send + Sync + 'static,
 ) -> Result<String> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let respond = Arc::new(respond);
-    let address = listener.local_addr()?.to_string();
-
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().map_while(Result::ok) {
-            let respond = Arc::clone(&respond);
-            // The connection's thread ends with an error if the client disconnects.
-            std::thread::spawn(move || -> Result<()> {
-                let mut reader = BufReader::new(stream.try_clone()?);
-                let mut head = String::new();
-                while reader.read_line(&mut head)? > 2 {}
-
-                let lower = head.to_ascii_lowercase();
-                let length = lower
-                    .lines()
-                    .find_map(|line| line.strip_prefix("content-length: "));
-                let mut body = vec![0; length.map_or(Ok(0), str::parse)?];
-                reader.read_exact(&mut body)?;
-
-                let (status, text) = respond(&head, &body);
-                let length = text.len();
-                let headers = format!(
-                    "connection: close\r\ncontent-type: text/plain\r\ncontent-length: {length}"
-                );
-                Ok(write!(
-                    stream,
-                    "HTTP/1.1 {status} Said\r\n{headers}\r\n\r\n{text}"
-                )?)
-            });
+    let server = BackgroundServer::start(move |request| {
+        let mut head = format!("{} {} HTTP/1.1\r\n", request.method, request.uri);
+        for (name, value) in &request.headers {
+            head += &format!("{name}: {}\r\n", String::from_utf8_lossy(value.as_bytes()));
         }
-    });
-    Ok(address)
+        let (status, text) = respond(&(head + "\r\n"), &request.body);
+        let headers = [("connection", "close"), ("content-type", "text/plain")];
+        Ok(http_response(status, &headers, text))
+    })?;
+    Ok(server.address)
 }

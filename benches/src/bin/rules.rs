@@ -21,6 +21,7 @@ use benches::process::Server;
 use benches::send::send_write_requests;
 use serde_json::{Value, json};
 use testkit::http::Client;
+use testkit::mock_http::{BackgroundServer, http_response};
 
 /// The rule evaluation interval in seconds.
 const INTERVAL_S: u64 = 15;
@@ -127,48 +128,19 @@ type Notifications = Arc<Mutex<Vec<(usize, usize)>>>;
 /// Starts a mock receiver that accepts every notification. Returns its address and the list that it
 /// records them in.
 fn start_mock_receiver() -> Result<(String, Notifications)> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let address = listener.local_addr()?.to_string();
     let notifications = Notifications::default();
     let recorded = Arc::clone(&notifications);
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let recorded = Arc::clone(&recorded);
-            std::thread::spawn(move || record_notifications(stream, &recorded));
-        }
-    });
-    Ok((address, notifications))
-}
-
-fn record_notifications(mut stream: TcpStream, notifications: &Notifications) -> Result<()> {
-    let mut reader = BufReader::new(stream.try_clone()?);
-    loop {
-        let mut line = String::new();
-        let mut length = 0;
-        loop {
-            line.clear();
-            if reader.read_line(&mut line)? == 0 {
-                return Ok(());
-            }
-            if line.trim().is_empty() {
-                break;
-            }
-            if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-                length = value.trim().parse()?;
-            }
-        }
-
-        let mut body = vec![0; length];
-        reader.read_exact(&mut body)?;
-        let alerts = String::from_utf8_lossy(&body)
+    let server = BackgroundServer::start(move |request| {
+        let alerts = String::from_utf8_lossy(&request.body)
             .matches("\"startsAt\"")
             .count();
-        notifications
+        recorded
             .lock()
             .map_err(|_| anyhow::anyhow!("a receiver panicked"))?
-            .push((length, alerts));
-        stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok")?;
-    }
+            .push((request.body.len(), alerts));
+        Ok(http_response(200, &[], "ok"))
+    })?;
+    Ok((server.address, notifications))
 }
 
 /// The kind (`isobar` or `prometheus`), directory and alert receiver address of one server under

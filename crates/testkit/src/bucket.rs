@@ -1,14 +1,58 @@
-//! A mock S3 bucket on loopback. It keeps its objects in memory, records requests, and can delay
-//! responses or become unreachable. It checks no signatures and cannot list objects.
+//! A bucket in memory that records requests, and can delay or fail them. It has the part of the XML
+//! API that S3 and Google Cloud Storage share, and checks no credentials.
+
+mod objects;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use http_body::Body as _;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::{Value, json};
+
+use self::objects::{Objects, percent_decode, requested_range};
+use crate::mock_http::{BackgroundServer, RecordedRequest, TestResponse, http_response};
+
+/// A kind of request of cold storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Writes an object that is not a day file.
+    WriteMarker,
+    /// Writes a day file.
+    Upload,
+    /// Reads a whole day file.
+    Download,
+    /// Reads a part of a day file.
+    ReadRange,
+    /// Deletes any object.
+    Delete,
+}
+
+impl Operation {
+    fn of_request(request: &RecordedRequest, key: &str) -> Option<Self> {
+        Some(match (&*request.method, key.ends_with(".0")) {
+            ("PUT", false) => Self::WriteMarker,
+            ("PUT", true) => Self::Upload,
+            ("GET", true) if requested_range(request).is_some() => Self::ReadRange,
+            ("GET", true) => Self::Download,
+            ("DELETE", _) => Self::Delete,
+            _ => return None,
+        })
+    }
+}
+
+/// How the bucket fails a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// The request gets 500.
+    Error,
+    /// The request takes effect, but gets no response while the fault lasts.
+    LateResponse,
+    /// The request takes effect only when the fault ends.
+    LateRequest,
+}
 
 /// A request that the bucket has served.
 #[derive(Clone, Debug)]
@@ -23,35 +67,33 @@ pub struct BucketRequest {
 
 #[derive(Debug, Default)]
 struct State {
-    objects: BTreeMap<String, Arc<[u8]>>,
+    objects: Objects,
     requests: Vec<BucketRequest>,
     delay: Duration,
     is_unreachable: bool,
+    fault: Option<(Operation, Fault)>,
+    victim: Option<String>,
 }
 
 /// A handle of a mock bucket, which serves until the process exits.
 #[derive(Clone, Debug)]
 pub struct MockBucket {
-    address: SocketAddr,
+    /// The listen address, as `host:port`.
+    pub address: String,
     state: Arc<Mutex<State>>,
+    fault_changed: Arc<Condvar>,
 }
 
 impl MockBucket {
     /// Starts an empty bucket on a free port.
     pub fn start() -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let bucket = Self {
-            address: listener.local_addr()?,
+        let mut bucket = Self {
+            address: String::new(),
             state: Arc::default(),
+            fault_changed: Arc::default(),
         };
-        let server = bucket.clone();
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let server = server.clone();
-                // An error only ends the connection, whose client may have been killed.
-                std::thread::spawn(move || server.serve_connection(&stream));
-            }
-        });
+        let handle = bucket.clone();
+        bucket.address = BackgroundServer::start(move |request| handle.respond(request))?.address;
         Ok(bucket)
     }
 
@@ -59,7 +101,7 @@ impl MockBucket {
     pub fn objstore_config(&self) -> Value {
         json!({"type": "S3", "config": {
             "bucket": "mock",
-            "endpoint": self.address.to_string(),
+            "endpoint": self.address,
             "region": "local",
             "insecure": true,
             "access_key": "key",
@@ -89,106 +131,71 @@ impl MockBucket {
 
     /// Returns the size of each object, by key.
     pub fn object_sizes(&self) -> BTreeMap<String, usize> {
-        let state = self.state();
-        let objects = state.objects.iter();
-        objects
-            .map(|(key, bytes)| (key.clone(), bytes.len()))
-            .collect()
+        self.state().objects.sizes()
+    }
+
+    /// Applies a fault to all requests of one kind, and ends the previous one.
+    pub fn set_fault(&self, fault: Option<(Operation, Fault)>) {
+        let mut state = self.state();
+        state.fault = fault;
+        state.victim = None;
+        self.fault_changed.notify_all();
+    }
+
+    /// Returns the S3 access key of the first request that the current fault has affected.
+    pub fn victim(&self) -> Option<String> {
+        self.state().victim.clone()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     #[allow(
         clippy::disallowed_methods,
         reason = "the delay simulates a distant server"
     )]
-    fn serve_connection(&self, mut stream: &TcpStream) -> Result<()> {
-        stream.set_nodelay(true)?;
-        let mut reader = BufReader::new(stream);
-        loop {
-            let request = read_request(&mut reader)?;
-            if self.is_unreachable() {
-                return Ok(());
-            }
-            let delay = self.state().delay;
-            std::thread::sleep(delay);
+    fn respond(&self, request: &RecordedRequest) -> Result<TestResponse> {
+        ensure!(!self.is_unreachable(), "the bucket is unreachable");
+        let delay = self.state().delay;
+        std::thread::sleep(delay);
 
-            let (status, object) = self.apply_request(&request);
-            let (status, body) = match request.range {
-                Some((first, last)) if status == 200 => (
-                    206,
-                    &object[first.min(object.len())..(last + 1).min(object.len())],
-                ),
-                _ => (status, &object[..]),
-            };
-            self.state().requests.push(BucketRequest {
-                method: request.method,
-                key: request.key,
-                response_bytes: body.len(),
-            });
-            let head = format!(
-                "HTTP/1.1 {status} Mock\r\nContent-Length: {}\r\n\r\n",
-                body.len()
-            );
-            stream.write_all(head.as_bytes())?;
-            stream.write_all(body)?;
-        }
+        let path = request
+            .path()
+            .strip_prefix("/mock")
+            .context("another bucket")?;
+        let key = percent_decode(path.trim_start_matches('/'));
+        let response = self.apply_with_fault(request, &key);
+        self.state().requests.push(BucketRequest {
+            method: request.method.clone(),
+            key,
+            response_bytes: response.size_hint().lower() as usize,
+        });
+        Ok(response)
     }
 
-    /// Returns the status, and the object if the request reads one.
-    fn apply_request(&self, request: &Request) -> (u16, Arc<[u8]>) {
-        let objects = &mut self.state().objects;
-        match request.method.as_str() {
-            "GET" => (objects.get(&request.key))
-                .map_or_else(|| (404, Arc::default()), |bytes| (200, Arc::clone(bytes))),
-            "PUT" => {
-                objects.insert(request.key.clone(), Arc::clone(&request.body));
-                (200, Arc::default())
-            }
-            "DELETE" => {
-                objects.remove(&request.key);
-                (200, Arc::default())
-            }
-            _ => (405, Arc::default()),
-        }
+    fn apply_with_fault(&self, request: &RecordedRequest, key: &str) -> TestResponse {
+        let mut state = self.state();
+        let active = state.fault;
+        let operation = Operation::of_request(request, key);
+        let Some((_, fault)) = active.filter(|(kind, _)| operation == Some(*kind)) else {
+            return state.objects.apply(request, key);
+        };
+
+        state.victim.get_or_insert_with(|| access_key(request));
+        let response = match fault {
+            Fault::Error => return http_response(500, &[], ""),
+            Fault::LateResponse => Some(state.objects.apply(request, key)),
+            Fault::LateRequest => None,
+        };
+        self.fault_changed
+            .wait_while(&mut state, |state| state.fault == active);
+        response.unwrap_or_else(|| state.objects.apply(request, key))
     }
 }
 
-struct Request {
-    method: String,
-    key: String,
-    /// The offsets of the first and the last byte to read.
-    range: Option<(usize, usize)>,
-    body: Arc<[u8]>,
-}
-
-fn read_request(reader: &mut BufReader<&TcpStream>) -> Result<Request> {
-    let mut lines = reader.by_ref().lines();
-    let first = lines.next().context("the connection is closed")??;
-    let (method, target) = first.split_once(" /mock/").context("no object")?;
-    let (key, _) = target.split_once(' ').context("no version")?;
-
-    let (mut length, mut range) = (0, None);
-    for line in lines {
-        let line = line?.to_ascii_lowercase();
-        if line.is_empty() {
-            break;
-        } else if let Some(value) = line.strip_prefix("content-length: ") {
-            length = value.parse()?;
-        } else if let Some(value) = line.strip_prefix("range: bytes=") {
-            let (first, last) = value.split_once('-').context("invalid range")?;
-            range = Some((first.parse()?, last.parse()?));
-        }
-    }
-
-    let mut body = vec![0; length];
-    reader.read_exact(&mut body)?;
-    Ok(Request {
-        method: method.to_owned(),
-        key: key.to_owned(),
-        range,
-        body: body.into(),
-    })
+fn access_key(request: &RecordedRequest) -> String {
+    let credential = request.header("authorization").split_once("Credential=");
+    let key = credential.and_then(|(_, rest)| rest.split('/').next());
+    key.unwrap_or_default().to_owned()
 }

@@ -1,49 +1,32 @@
-//! A small HTTP server for tests: responds through a closure, records requests and optionally uses
-//! TLS.
+//! A mock HTTP server that responds through a closure. Async tests start it as a [`MockServer`] on
+//! their own runtime, and others as a [`BackgroundServer`].
 
-#![allow(missing_docs, clippy::unwrap_used, reason = "test code")]
+mod request;
+mod response;
+mod service;
+#[cfg(test)]
+mod tests;
 
-use std::convert::Infallible;
-use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 
-use bytes::Bytes;
-use http::{HeaderMap, Request, Response};
-use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use anyhow::Result;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Runtime;
 use tokio_rustls::TlsAcceptor;
 
-pub type TestResponse = Response<BoxBody<Bytes, Infallible>>;
+pub use self::request::RecordedRequest;
+pub use self::response::*;
+use self::service::{Handler, Service};
 
-type Handler = Arc<dyn Fn(&RecordedRequest) -> TestResponse + Send + Sync>;
+const THIS_HOST: &str = "127.0.0.1:0";
+const OTHER_HOST: &str = "127.0.0.2:0";
 
-trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
-
-/// A request that a test server has received.
-#[derive(Clone, Debug)]
-pub struct RecordedRequest {
-    pub uri: String,
-    pub headers: HeaderMap,
-    pub body: Vec<u8>,
-}
-
-impl RecordedRequest {
-    pub fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", |v| v.to_str().unwrap())
-    }
-}
-
-/// An HTTP server for tests, which runs until it is dropped.
+/// A server on the test's runtime, which records requests and runs until it is dropped.
 pub struct MockServer {
+    /// The listen address.
     pub address: SocketAddr,
     requests: Arc<Mutex<Vec<RecordedRequest>>>,
     task: tokio::task::JoinHandle<()>,
@@ -56,6 +39,7 @@ impl Drop for MockServer {
 }
 
 impl MockServer {
+    /// Starts a server on a free port.
     pub async fn start(
         handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
     ) -> Self {
@@ -66,48 +50,38 @@ impl MockServer {
     pub async fn start_on_other_host(
         handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
     ) -> Self {
-        Self::start_at("127.0.0.2:0", None, Arc::new(handler)).await
+        Self::start_at(OTHER_HOST, None, handler).await
     }
 
+    /// Starts a server that uses TLS if it is given a configuration.
     pub async fn start_with_tls(
         tls: Option<rustls::ServerConfig>,
         handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
     ) -> Self {
-        Self::start_at("127.0.0.1:0", tls, Arc::new(handler)).await
+        Self::start_at(THIS_HOST, tls, handler).await
     }
 
-    // The handler is type-erased, so that the server is compiled only once for all tests.
-    async fn start_at(address: &str, tls: Option<rustls::ServerConfig>, handler: Handler) -> Self {
-        let listener = TcpListener::bind(address).await.unwrap();
-        let address = listener.local_addr().unwrap();
+    async fn start_at(
+        address: &str,
+        tls: Option<rustls::ServerConfig>,
+        handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
+    ) -> Self {
+        let listener = TcpListener::bind(address).await.expect("a free port");
         let requests: Arc<Mutex<Vec<RecordedRequest>>> = Arc::default();
         let log = Arc::clone(&requests);
-        let acceptor = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
-
-        let task = tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let log = Arc::clone(&log);
-                let handler = Arc::clone(&handler);
-                let acceptor = acceptor.clone();
-                tokio::spawn(async move {
-                    match acceptor {
-                        None => {
-                            serve_and_record_http_requests(Box::new(stream), log, handler).await
-                        }
-                        Some(acceptor) => {
-                            if let Ok(stream) = acceptor.accept(stream).await {
-                                serve_and_record_http_requests(Box::new(stream), log, handler)
-                                    .await;
-                            }
-                        }
-                    }
-                });
-            }
-        });
+        let service = Service {
+            handler: Box::new(move |request| {
+                log.lock().push(request.clone());
+                Ok(handler(request))
+            }),
+            handler_may_block: false,
+            tls: tls.map(|config| TlsAcceptor::from(Arc::new(config))),
+            tls_handshakes: Arc::default(),
+        };
         Self {
-            address,
+            address: listener.local_addr().expect("a bound socket"),
             requests,
-            task,
+            task: service.spawn(listener),
         }
     }
 
@@ -116,109 +90,86 @@ impl MockServer {
         std::mem::take(&mut self.requests.lock())
     }
 
+    /// Returns the address as `host:port`.
     pub fn host_and_port(&self) -> String {
         self.address.to_string()
     }
 
+    /// Returns the plain HTTP URL of `path`.
     pub fn url(&self, path: &str) -> String {
         format!("http://{}{path}", self.address)
     }
 }
 
+/// A server that needs no runtime, and runs until the process exits. Its handler may block, and
+/// closes the connection without a response by returning an error.
+#[derive(Clone, Debug)]
+pub struct BackgroundServer {
+    /// The listen address, as `host:port`.
+    pub address: String,
+    tls_handshakes: Arc<AtomicU64>,
+}
+
+impl BackgroundServer {
+    /// Starts a server on a free port.
+    pub fn start(
+        handler: impl Fn(&RecordedRequest) -> Result<TestResponse> + Send + Sync + 'static,
+    ) -> Result<Self> {
+        Self::start_at(THIS_HOST, Box::new(handler))
+    }
+
+    /// Starts a server on 127.0.0.2, which no node considers its own address.
+    pub fn start_on_other_host(
+        handler: impl Fn(&RecordedRequest) -> Result<TestResponse> + Send + Sync + 'static,
+    ) -> Result<Self> {
+        Self::start_at(OTHER_HOST, Box::new(handler))
+    }
+
+    fn start_at(address: &str, handler: Handler) -> Result<Self> {
+        static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+            tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                // Each request that a handler holds has a thread, and must not delay the others.
+                .max_blocking_threads(10_000)
+                .enable_all()
+                .build()
+                .expect("a runtime")
+        });
+
+        let listener = std::net::TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        let server = Self {
+            address: listener.local_addr()?.to_string(),
+            tls_handshakes: Arc::default(),
+        };
+        let service = Service {
+            handler,
+            handler_may_block: true,
+            tls: None,
+            tls_handshakes: Arc::clone(&server.tls_handshakes),
+        };
+        let _runtime = RUNTIME.enter();
+        service.spawn(TcpListener::from_std(listener)?);
+        Ok(server)
+    }
+
+    /// Returns the number of connections that began with a TLS handshake, which all fail.
+    pub fn tls_handshakes(&self) -> u64 {
+        self.tls_handshakes.load(Ordering::Relaxed)
+    }
+}
+
 /// Listens on a new port, and calls `on_connection` for each connection for as long as the test
-/// runs.
+/// runs. It is for proxies and for peers that do not speak valid HTTP.
 pub async fn spawn_tcp_listener<F: Future<Output = ()> + Send + 'static>(
     on_connection: impl Fn(TcpStream) -> F + Send + 'static,
 ) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("a free port");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(on_connection(stream));
         }
     });
     address
-}
-
-async fn serve_and_record_http_requests(
-    io: Box<dyn Io>,
-    log: Arc<Mutex<Vec<RecordedRequest>>>,
-    handler: Handler,
-) {
-    let service = service_fn(move |request: Request<Incoming>| {
-        let log = Arc::clone(&log);
-        let handler = Arc::clone(&handler);
-        async move {
-            let (parts, body) = request.into_parts();
-            let body = body
-                .collect()
-                .await
-                .map(|body| body.to_bytes().to_vec())
-                .unwrap_or_default();
-            let recorded = RecordedRequest {
-                uri: parts.uri.to_string(),
-                headers: parts.headers,
-                body,
-            };
-            log.lock().push(recorded.clone());
-            Ok::<_, Infallible>(handler(&recorded))
-        }
-    });
-    // A client that disconnects early does not fail the test.
-    let _ = hyper::server::conn::http1::Builder::new()
-        .serve_connection(TokioIo::new(io), service)
-        .await;
-}
-
-/// Returns a response with the given content type and body.
-pub fn http_200_response(content_type: &str, body: impl Into<Bytes>) -> TestResponse {
-    let body = Full::new(body.into()).boxed();
-    Response::builder()
-        .header("content-type", content_type)
-        .body(body)
-        .unwrap()
-}
-
-/// Returns a response with the content type of Prometheus's text format.
-pub fn prometheus_text_format_response(body: impl Into<Bytes>) -> TestResponse {
-    http_200_response("text/plain; version=0.0.4", body)
-}
-
-/// Returns a 302 redirect to `location`.
-pub fn redirect_response(location: &str) -> TestResponse {
-    let mut response = prometheus_text_format_response("");
-    *response.status_mut() = http::StatusCode::FOUND;
-    response
-        .headers_mut()
-        .insert("location", location.parse().unwrap());
-    response
-}
-
-/// Returns a response with an endless body that repeats `piece`, a thousand times per frame.
-pub fn response_with_endless_body(piece: &[u8]) -> TestResponse {
-    let piece = Bytes::from(piece.repeat(1_000));
-    let frames = futures::stream::repeat_with(move || Ok(http_body::Frame::data(piece.clone())));
-    let mut response = prometheus_text_format_response("")
-        .map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
-    response.headers_mut().remove("content-length");
-    response
-}
-
-/// Returns a response whose body never arrives.
-pub fn response_whose_body_never_arrives() -> TestResponse {
-    let frames = futures::stream::pending::<Result<http_body::Frame<Bytes>, Infallible>>();
-    prometheus_text_format_response("")
-        .map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)))
-}
-
-/// Returns a response with `body` compressed by gzip.
-pub fn response_with_gzipped_body(body: &[u8]) -> TestResponse {
-    use std::io::Write as _;
-    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-    encoder.write_all(body).unwrap();
-    let mut response = prometheus_text_format_response(encoder.finish().unwrap());
-    response
-        .headers_mut()
-        .insert("content-encoding", "gzip".parse().unwrap());
-    response
 }

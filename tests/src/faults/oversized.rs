@@ -2,8 +2,6 @@
 //! entry nor into one message between nodes. Every node must return them completely, and the load
 //! on the same shards must continue.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -11,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::MAX_ENTRY_BYTES;
 use testkit::Random;
 use testkit::http::{Client, percent_encode};
+use testkit::mock_http::{BackgroundServer, streamed_response};
 
 use super::{run_workload_until_condition, wait_for_load_progress};
 use crate::oracle::encode_remote_write_v1_request;
@@ -39,7 +38,7 @@ pub(super) fn run_count_query(s: &Scenario, node: usize, query: &str) -> Result<
 }
 
 /// A giant scrape target that can drop its first series on demand. It counts the scrapes that it
-/// served completely.
+/// served.
 struct GiantTarget {
     address: String,
     drop_first_series: Arc<AtomicBool>,
@@ -59,31 +58,23 @@ impl GiantTarget {
         let lines: Vec<String> = lines.collect();
         let bytes = lines.iter().map(String::len).sum();
 
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let address = listener.local_addr()?.to_string();
         let drop_first_series = Arc::new(AtomicBool::new(false));
         let scrapes = Arc::new(AtomicU64::new(0));
         let should_drop = Arc::clone(&drop_first_series);
         let scrape_counter = Arc::clone(&scrapes);
 
-        std::thread::spawn(move || {
-            for mut stream in listener.incoming().flatten() {
-                let mut request = [0; 4096];
-                let head = "HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\nconnection: close\r\n\r\n";
-                let body = lines[usize::from(should_drop.load(Ordering::SeqCst))..].concat();
-                // The connection only breaks if the scraper was stopped, so errors are ignored.
-                let read = stream.read(&mut request);
-                if read
-                    .and_then(|_| stream.write_all(format!("{head}{body}").as_bytes()))
-                    .is_ok()
-                {
-                    scrape_counter.fetch_add(1, Ordering::SeqCst);
-                }
-            }
-        });
+        let server = BackgroundServer::start(move |_| {
+            let body = lines[usize::from(should_drop.load(Ordering::SeqCst))..].concat();
+            scrape_counter.fetch_add(1, Ordering::SeqCst);
+            // Without a length, the scraper learns the size only while it reads.
+            Ok(streamed_response(
+                "text/plain; version=0.0.4",
+                std::iter::once(body),
+            ))
+        })?;
 
         Ok(Self {
-            address,
+            address: server.address,
             drop_first_series,
             scrapes,
             bytes,

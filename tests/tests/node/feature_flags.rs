@@ -1,15 +1,16 @@
 //! The feature flags that change which samples are stored. Prometheus 3 must give the same results.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
+use testkit::mock_http::{BackgroundServer, http_200_response};
 use testkit::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
@@ -17,35 +18,26 @@ use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_re
 /// Starts an OpenMetrics target whose metrics are created just before its first scrape. `plain`
 /// has no `_created` line, and grows by 1 with each scrape.
 fn start_target() -> Result<String> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let address = listener.local_addr()?.to_string();
-    std::thread::spawn(move || {
-        let mut first_scrape = None;
-        for (scrape, mut stream) in listener.incoming().map_while(Result::ok).enumerate() {
-            let head = BufReader::new(&stream).lines().map_while(Result::ok);
-            head.take_while(|line| !line.is_empty()).for_each(drop);
-            let now_ms = SystemClock::new().now_ms();
-            let created = *first_scrape.get_or_insert(now_ms) as f64 / 1000.0 - 10.0;
-            let plain = 100 + scrape;
-            let body = format!(
-                "# TYPE errors counter\nerrors_total 1\nerrors_created {created}\n\
-                 # TYPE plain counter\nplain_total {plain}\n\
-                 # TYPE wait_seconds histogram\n# UNIT wait_seconds seconds\n\
-                 wait_seconds_bucket{{le=\"1\"}} 2\nwait_seconds_bucket{{le=\"+Inf\"}} 3\n\
-                 wait_seconds_count 3\nwait_seconds_sum 4\nwait_seconds_created {created}\n\
-                 # TYPE pod_created gauge\npod_created 5\n# EOF\n"
-            );
-            // A scraper that has gone away does not concern the next one.
-            let _ = write!(
-                stream,
-                "HTTP/1.1 200 OK\r\nconnection: close\r\n\
-                 content-type: application/openmetrics-text; version=1.0.0\r\n\
-                 content-length: {}\r\n\r\n{body}",
-                body.len()
-            );
-        }
-    });
-    Ok(address)
+    let first_scrape_ms = OnceLock::new();
+    let next_plain = AtomicUsize::new(100);
+    let server = BackgroundServer::start(move |_| {
+        let first_ms = *first_scrape_ms.get_or_init(|| SystemClock::new().now_ms());
+        let created = first_ms as f64 / 1000.0 - 10.0;
+        let plain = next_plain.fetch_add(1, Ordering::Relaxed);
+        let body = format!(
+            "# TYPE errors counter\nerrors_total 1\nerrors_created {created}\n\
+             # TYPE plain counter\nplain_total {plain}\n\
+             # TYPE wait_seconds histogram\n# UNIT wait_seconds seconds\n\
+             wait_seconds_bucket{{le=\"1\"}} 2\nwait_seconds_bucket{{le=\"+Inf\"}} 3\n\
+             wait_seconds_count 3\nwait_seconds_sum 4\nwait_seconds_created {created}\n\
+             # TYPE pod_created gauge\npod_created 5\n# EOF\n"
+        );
+        Ok(http_200_response(
+            "application/openmetrics-text; version=1.0.0",
+            body,
+        ))
+    })?;
+    Ok(server.address)
 }
 
 fn write_scrape_config(dir: &Path) -> Result<()> {

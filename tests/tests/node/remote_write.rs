@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,6 +15,7 @@ use model::{Histogram, MetricKind};
 use serde_json::json;
 use testkit::has_test_prerequisites;
 use testkit::http::Client;
+use testkit::mock_http::{BackgroundServer, TestResponse, http_200_response};
 use testkit::node::{Node, NodeBuilder};
 use tests::cluster::{Cluster, Options};
 use tests::peer::{ChildGuard, debian_prometheus_server_path};
@@ -782,25 +784,15 @@ fn invalid_remote_write_requests_do_not_affect_other_requests() -> Result<()> {
 /// Starts a target that serves one integer native histogram in the protobuf format, with higher
 /// counts on each scrape. Returns its address.
 fn start_native_histogram_target() -> Result<String> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let address = listener.local_addr()?.to_string();
-    std::thread::spawn(move || {
-        for (number, stream) in (1u64..).zip(listener.incoming().flatten()) {
-            if serve_native_histogram_scrape(stream, number).is_err() {
-                return;
-            }
-        }
-    });
-    Ok(address)
+    let next_scrape = AtomicU64::new(1);
+    let server = BackgroundServer::start(move |_| {
+        let number = next_scrape.fetch_add(1, Ordering::Relaxed);
+        Ok(expose_native_histogram(number))
+    })?;
+    Ok(server.address)
 }
 
-fn serve_native_histogram_scrape(mut stream: TcpStream, number: u64) -> std::io::Result<()> {
-    let mut reader = BufReader::new(stream.try_clone()?);
-    let mut line = String::new();
-    while reader.read_line(&mut line)? > 2 {
-        line.clear();
-    }
-
+fn expose_native_histogram(number: u64) -> TestResponse {
     let mut span = ProtoWriter::default();
     span.put_signed_varint(1, 2).put_varint(2, 2);
     let mut histogram = ProtoWriter::default();
@@ -829,14 +821,9 @@ fn serve_native_histogram_scrape(mut stream: TcpStream, number: u64) -> std::io:
     // `bytes` wrote before it.
     let body = &body.0[1..];
 
-    let head = format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.google.protobuf; \
-         proto=io.prometheus.client.MetricFamily; encoding=delimited\r\nContent-Length: {}\r\nConnection: \
-         close\r\n\r\n",
-        body.len()
-    );
-    stream.write_all(head.as_bytes())?;
-    stream.write_all(body)
+    let content_type = "application/vnd.google.protobuf; \
+        proto=io.prometheus.client.MetricFamily; encoding=delimited";
+    http_200_response(content_type, body.to_vec())
 }
 
 #[test]

@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::Labels;
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
+use testkit::mock_http::{BackgroundServer, http_response};
 use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
 use tests::peer::ChildGuard;
 use tests::proxy::{LinkCondition, LinkEnd};
@@ -283,33 +284,15 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
 /// Starts a server without streamed remote read that responds with `bodies` in rotation. Returns
 /// its URL.
 fn start_non_streaming_remote_read_server(bodies: Vec<Vec<u8>>) -> Result<String> {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    let url = format!("http://{}/read", listener.local_addr()?);
-    std::thread::spawn(move || -> Result<()> {
-        for (stream, body) in listener.incoming().zip(bodies.iter().cycle()) {
-            let mut stream = BufReader::new(stream?);
-            let mut length = 0;
-            for line in stream
-                .by_ref()
-                .lines()
-                .map_while(Result::ok)
-                .take_while(|line| !line.is_empty())
-            {
-                length = line
-                    .strip_prefix("content-length: ")
-                    .map_or(Ok(length), str::parse)?;
-            }
-            stream.read_exact(&mut vec![0; length])?;
-            write!(
-                stream.get_mut(),
-                "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
-                body.len()
-            )?;
-            stream.get_mut().write_all(body)?;
-        }
-        Ok(())
-    });
-    Ok(url)
+    let bodies = parking_lot::Mutex::new(bodies.into_iter().cycle());
+    let server = BackgroundServer::start(move |_| {
+        Ok(http_response(
+            200,
+            &[],
+            bodies.lock().next().unwrap_or_default(),
+        ))
+    })?;
+    Ok(format!("http://{}/read", server.address))
 }
 
 #[test]

@@ -1,14 +1,13 @@
 //! An OpenMetrics target that gains a counter with a `_created` line at each progress check. Each
 //! counter must begin with exactly one zero, however often the target and the shard's leader move.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use serde_json::json;
 use testkit::eventually;
+use testkit::mock_http::{BackgroundServer, TestResponse, http_200_response};
 
 use super::Workload;
 use crate::production::client::Api;
@@ -30,23 +29,16 @@ pub(super) struct StartZeros {
 
 impl StartZeros {
     pub(super) fn new() -> Result<Self> {
+        let start_seconds: Arc<Mutex<Vec<i64>>> = Arc::default();
+        let shared = Arc::clone(&start_seconds);
         // No node considers this address its own, so any of them may get the target.
-        let listener = TcpListener::bind("127.0.0.2:0")?;
-        let workload = Self {
-            address: listener.local_addr()?.to_string(),
-            start_seconds: Arc::default(),
+        let server =
+            BackgroundServer::start_on_other_host(move |_| Ok(expose_counters(&shared.lock())))?;
+        Ok(Self {
+            address: server.address,
+            start_seconds,
             checkpoints: Vec::new(),
-        };
-
-        let start_seconds = Arc::clone(&workload.start_seconds);
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let start_seconds = start_seconds.lock().clone();
-                // If serving fails, the scraper sees a failed scrape.
-                std::thread::spawn(move || serve_scrape(stream, &start_seconds));
-            }
-        });
-        Ok(workload)
+        })
     }
 
     fn wait_until_all_counters_are_stored(&mut self, api: &Api) -> Result<usize> {
@@ -65,26 +57,14 @@ impl StartZeros {
     }
 }
 
-fn serve_scrape(mut stream: TcpStream, start_seconds: &[i64]) -> Result<()> {
-    for line in BufReader::new(&stream).lines() {
-        if line?.is_empty() {
-            break;
-        }
-    }
-
+fn expose_counters(start_seconds: &[i64]) -> TestResponse {
     let mut body = format!("# TYPE {FAMILY} counter\n");
     for (counter, start) in start_seconds.iter().enumerate() {
         let labels = format!("{{counter=\"{counter}\"}}");
         body += &format!("{FAMILY}_total{labels} 1\n{FAMILY}_created{labels} {start}\n");
     }
     body += "# EOF\n";
-    let response = format!(
-        "HTTP/1.1 200 OK\r\nconnection: close\r\n\
-         content-type: application/openmetrics-text; version=1.0.0\r\n\
-         content-length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    Ok(stream.write_all(response.as_bytes())?)
+    http_200_response("application/openmetrics-text; version=1.0.0", body)
 }
 
 impl Workload for StartZeros {

@@ -1,19 +1,20 @@
 //! Tests the deletion of unneeded objects while replicas move and while the collector is frozen.
 
 use anyhow::{Context as _, Result, ensure};
+use testkit::bucket::{Fault, MockBucket, Operation};
 use tests::cluster::run_cluster_command;
 
 use super::deployment::*;
-use super::mock::{Fault, MockBucket, Operation};
+use super::mock::{day_objects_in, s3_config};
 use crate::history::support::*;
 
 #[test]
 fn collection_keeps_needed_objects_while_replicas_move_and_the_collector_is_frozen() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (history, bucket) = (History::new(DAYS), MockBucket::start()?);
-    let mut cluster = Deployment::cluster(dir.path(), &bucket.s3_config())?;
+    let mut cluster = Deployment::cluster(dir.path(), &s3_config(&bucket))?;
     let original_results = cluster.start_with_cold_history(&history)?;
-    let original = bucket.day_objects();
+    let original = day_objects_in(&bucket);
 
     // A day is rewritten, and its object becomes unneeded, while `d` replaces `c`.
     cluster.start(&["d"])?;
@@ -32,11 +33,11 @@ fn collection_keeps_needed_objects_while_replicas_move_and_the_collector_is_froz
     cluster.wait_until_healthy()?;
     cluster.clean_tombstones()?;
     cluster.wait_until("the rewritten day's object is replaced", |_| {
-        let objects = bucket.day_objects();
+        let objects = day_objects_in(&bucket);
         Ok(objects.len() == FILES && objects != original)
     })?;
     cluster.wait_for_cold_files(FILES)?;
-    let objects = bucket.day_objects();
+    let objects = day_objects_in(&bucket);
     let kept = original.keys().filter(|key| objects.contains_key(*key));
     ensure!(
         kept.count() >= FILES - 2,
@@ -52,7 +53,7 @@ fn freeze_collector_while_its_objects_become_needed_again(
     cluster: &mut Deployment,
     bucket: &MockBucket,
 ) -> Result<()> {
-    let before = bucket.day_objects();
+    let before = day_objects_in(&bucket);
     bucket.set_fault(Some((Operation::Delete, Fault::LateRequest)));
     cluster.configure_cold_storage(OFF)?;
     cluster.wait_for_cold_files(0)?;
@@ -70,7 +71,7 @@ fn freeze_collector_while_its_objects_become_needed_again(
     cluster.wait_until("the next collector misses the frozen node", |node| {
         Ok(has_problem(node, "collection")? || has_problem(&other.1, "collection")?)
     })?;
-    ensure!(bucket.day_objects() == before);
+    ensure!(day_objects_in(&bucket) == before);
 
     collector.send_signal("CONT")?;
     cluster.nodes.extend([(name, collector), other]);
@@ -78,7 +79,7 @@ fn freeze_collector_while_its_objects_become_needed_again(
     cluster.configure_cold_storage(ON)?;
     cluster.wait_for_cold_files(FILES)?;
     cluster.wait_until("the deleted object is replaced", |_| {
-        let objects = bucket.day_objects();
+        let objects = day_objects_in(&bucket);
         Ok(objects.len() == FILES && objects != before)
     })
 }

@@ -1,9 +1,10 @@
 //! Tests an error and a crash at each kind of request to the bucket.
 
 use anyhow::{Result, ensure};
+use testkit::bucket::{Fault, MockBucket, Operation};
 
 use super::deployment::*;
-use super::mock::{Fault, MockBucket, Operation};
+use super::mock::{day_objects_in, s3_config};
 use crate::history::support::*;
 
 /// Fails the requests of `operation` until `activity` reports it, and kills the node during its next
@@ -32,7 +33,7 @@ fn fail_and_crash_at(
 fn an_error_and_a_crash_at_each_kind_of_request_lose_nothing_and_leave_no_object() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (history, bucket) = (History::new(DAYS), MockBucket::start()?);
-    let mut node = Deployment::single_node(dir.path(), &bucket.s3_config())?;
+    let mut node = Deployment::single_node(dir.path(), &s3_config(&bucket))?;
     let expected = node.start_with_history(&history)?;
     node.stop()?;
 
@@ -49,16 +50,16 @@ fn an_error_and_a_crash_at_each_kind_of_request_lose_nothing_and_leave_no_object
     node.start(&["a"])?;
     node.wait_for_cold_files(FILES)?;
     node.wait_until("each file has one object", |_| {
-        Ok(bucket.day_objects().len() == FILES)
+        Ok(day_objects_in(&bucket).len() == FILES)
     })?;
     node.verify_results_from_bucket(&history, &expected)?;
     node.stop()?;
 
     node.configure_cold_storage(OFF)?;
     fail_and_crash_at(&mut node, &bucket, Operation::Download, "moving")?;
-    ensure!(bucket.day_objects().len() == FILES);
+    ensure!(day_objects_in(&bucket).len() == FILES);
     fail_and_crash_at(&mut node, &bucket, Operation::Delete, "collection")?;
-    ensure!(bucket.day_objects().len() < FILES);
+    ensure!(day_objects_in(&bucket).len() < FILES);
 
     // The same files move again, while the catalog still lists the object that was deleted.
     node.configure_cold_storage(ON)?;
@@ -66,6 +67,6 @@ fn an_error_and_a_crash_at_each_kind_of_request_lose_nothing_and_leave_no_object
     node.wait_for_cold_files(FILES)?;
     node.wait_for_collections()?;
     node.verify_results_from_bucket(&history, &expected)?;
-    ensure!(bucket.day_objects().len() == FILES);
+    ensure!(day_objects_in(&bucket).len() == FILES);
     Ok(())
 }

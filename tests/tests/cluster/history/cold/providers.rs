@@ -4,10 +4,11 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use testkit::bucket::MockBucket;
 
 use super::azurite::Azurite;
 use super::deployment::*;
-use super::mock::MockBucket;
+use super::mock::day_objects_in;
 use super::objects::{day_objects_in_directory, directory_config};
 use crate::history::backup::format_server_url_flag;
 use crate::history::support::*;
@@ -76,7 +77,7 @@ fn cold_days_and_backups_work_on_a_mock_of_gcs() -> Result<()> {
     ];
     let bucket = json!({"type": "GCS", "config": {"bucket": "mock"}});
     use_bucket_for_cold_days_and_backups(dir.path(), &bucket, &environment, || {
-        Ok(mock.day_objects().len())
+        Ok(day_objects_in(&mock).len())
     })
 }
 
