@@ -199,7 +199,8 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
 /// Returns the nodes that lead the most and the fewest shards. Retries, because leadership may be
 /// in transfer.
 fn pick_nodes_leading_most_and_fewest_shards(s: &Scenario) -> Result<(usize, usize)> {
-    let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
+    let timeout = s.cluster.timeout_for_latency_limit(RECOVERY_TIMEOUT);
+    let deadline = s.clock.monotonic_time() + timeout;
     loop {
         match s.cluster.nodes_leading_most_and_fewest_shards() {
             Ok(both) => return Ok(both),
@@ -222,7 +223,7 @@ fn wait_for_load_progress(s: &Scenario) -> Result<()> {
         &s.load.progress_snapshot(),
         REQUIRED_ROUNDS,
         2,
-        RESUME_TIMEOUT,
+        s.cluster.timeout_for_latency_limit(RESUME_TIMEOUT),
     )
 }
 
@@ -342,7 +343,8 @@ fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
 /// until writes have progressed.
 fn starve_node_of_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
     let mark = s.load.progress_snapshot();
-    let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
+    let timeout = s.cluster.timeout_for_latency_limit(RESUME_TIMEOUT);
+    let deadline = s.clock.monotonic_time() + timeout;
     let mut freezes = 0;
 
     loop {
@@ -411,11 +413,12 @@ fn run_workload_until_condition(
     description: &str,
     mut condition: impl FnMut(&Scenario) -> Result<bool>,
 ) -> Result<()> {
-    let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
+    let timeout = s.cluster.timeout_for_latency_limit(RECOVERY_TIMEOUT);
+    let deadline = s.clock.monotonic_time() + timeout;
     while !condition(s)? {
         ensure!(
             s.clock.monotonic_time() < deadline,
-            "not within {RECOVERY_TIMEOUT:?}: {description}"
+            "not within {timeout:?}: {description}"
         );
         s.load.run_for(Duration::from_millis(50));
     }

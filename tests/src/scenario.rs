@@ -327,7 +327,7 @@ impl Scenario {
             &scenario.load.progress_snapshot(),
             WARM_UP_ROUNDS,
             1,
-            RECOVERY_TIMEOUT,
+            testkit::HANG_TIMEOUT,
         )?;
         Ok(scenario)
     }
@@ -500,7 +500,8 @@ impl FinalChecks<'_> {
 
     /// Retries the write rounds whose outcome is unknown until all are acknowledged.
     fn retry_unacknowledged_writes(&self, writer: &mut Writer, cluster: &Cluster) -> Result<()> {
-        let deadline = self.clock.monotonic_time() + RECOVERY_TIMEOUT;
+        let timeout = cluster.timeout_for_latency_limit(RECOVERY_TIMEOUT);
+        let deadline = self.clock.monotonic_time() + timeout;
         while writer.unknown_outcome_write_count() > 0
             && writer.request_history().rejections.is_empty()
         {
@@ -509,7 +510,7 @@ impl FinalChecks<'_> {
             let _ = writer.retry_unacknowledged_writes(&cluster.addresses[0]);
             ensure!(
                 self.clock.monotonic_time() < deadline,
-                "{}: {writer:?} still has unacknowledged rounds {RECOVERY_TIMEOUT:?} after healing",
+                "{}: {writer:?} still has unacknowledged rounds {timeout:?} after healing",
                 self.name
             );
         }
@@ -581,7 +582,8 @@ fn wait_for_and_verify_alert_notifications(
     }
 
     let until = clock.now_ms();
-    let deadline = clock.monotonic_time() + RECOVERY_TIMEOUT;
+    let timeout = cluster.timeout_for_latency_limit(RECOVERY_TIMEOUT);
+    let deadline = clock.monotonic_time() + timeout;
     loop {
         match alerts.check_rules_and_notifications(&cluster.addresses[0], until) {
             Ok(stats) => {

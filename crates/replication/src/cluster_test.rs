@@ -26,7 +26,7 @@ use crate::{Peering, Replication, ReplicationConfig};
 
 /// The timeout of every wait for a condition. It is generous because these tests share the machine
 /// with other tests.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+pub(crate) const TIMEOUT: Duration = testkit::HANG_TIMEOUT;
 
 /// The data directory, peer address and name of a test node, which outlive its restarts.
 pub(crate) struct Site {

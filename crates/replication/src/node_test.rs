@@ -360,7 +360,7 @@ fn group_stopped_by_a_corrupt_entry_is_reported_and_others_continue() {
         assert!(group.propose_entry(corrupt_entry, term).await.is_err());
         let mut metrics = group.raft().metrics();
         while group.fatal_error().is_none() {
-            tokio::time::timeout(Duration::from_secs(20), metrics.changed())
+            tokio::time::timeout(testkit::HANG_TIMEOUT, metrics.changed())
                 .await
                 .unwrap()
                 .unwrap();
@@ -402,7 +402,7 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
             .with_raft_state(|_| -> u64 { panic!("a test of panics") })
             .await;
         assert!(result.is_err());
-        tokio::time::timeout(Duration::from_secs(20), async {
+        tokio::time::timeout(testkit::HANG_TIMEOUT, async {
             while !group.has_stopped() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -422,7 +422,7 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
         let reason = node.unready_reason().unwrap();
         assert!(reason.contains("has stopped"), "{reason}");
 
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+        let deadline = tokio::time::Instant::now() + testkit::HANG_TIMEOUT;
         while node.unready_reason().is_some()
             || node
                 .write(shard, build_test_write_batch(0..3, 5))

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use testkit::HANG_TIMEOUT;
 
 use super::{
     Fault, clocks, run_workload_for_jittered_duration, run_workload_until_condition,
@@ -16,10 +17,8 @@ use super::{
 use crate::alerts::PATH;
 use crate::proxy::LinkCondition;
 use crate::receivers::{Received, ReceiverBehavior, Receivers};
-use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
+use crate::scenario::Scenario;
 
-/// How long a test waits for an expected alert notification before it fails.
-const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(40);
 /// The delay and the jitter of messages between nodes, which stretch the steps of an evaluation.
 const STEP_DELAY_AND_JITTER: (Duration, Duration) =
     (Duration::from_millis(60), Duration::from_millis(30));
@@ -62,18 +61,17 @@ fn log_field(line: &str, name: &str) -> Result<String> {
 fn wait_for_log_line(
     s: &mut Scenario,
     positions: &[usize],
-    timeout: Duration,
     description: &str,
     predicate: impl Fn(&str) -> bool,
 ) -> Result<(usize, String)> {
-    let deadline = s.clock.monotonic_time() + timeout;
+    let deadline = s.clock.monotonic_time() + HANG_TIMEOUT;
     loop {
         if let Some(found) = s.cluster.find_log_line_after(positions, &predicate) {
             return Ok(found);
         }
         ensure!(
             s.clock.monotonic_time() < deadline,
-            "no node logged within {timeout:?}: {description}"
+            "no node logged within {HANG_TIMEOUT:?}: {description}"
         );
         s.load.run_for(Duration::from_millis(1));
     }
@@ -94,13 +92,9 @@ fn inject_fault_during_rule_evaluation(
     run_workload_for_jittered_duration(s, 1_000, 2_000);
 
     let positions = s.cluster.log_line_counts();
-    let step_line = wait_for_log_line(
-        s,
-        &positions,
-        RECOVERY_TIMEOUT,
-        step.log_message(),
-        |line| line.contains(step.log_message()),
-    );
+    let step_line = wait_for_log_line(s, &positions, step.log_message(), |line| {
+        line.contains(step.log_message())
+    });
     let injected = step_line.and_then(|(node, line)| inject(s, node).map(|()| line));
     s.cluster
         .proxy
@@ -116,7 +110,6 @@ fn inject_fault_during_rule_evaluation(
     let (_, takeover_line) = wait_for_log_line(
         s,
         &positions,
-        RECOVERY_TIMEOUT,
         "another node takes over the rule group",
         is_takeover,
     )?;
@@ -232,7 +225,7 @@ fn wait_for_notifications(
     description: &str,
     predicate: impl Fn(&Received) -> bool,
 ) -> Result<Vec<Received>> {
-    let deadline = s.clock.monotonic_time() + NOTIFICATION_TIMEOUT;
+    let deadline = s.clock.monotonic_time() + HANG_TIMEOUT;
     loop {
         let matching = alert_receivers(s)?
             .notifications_at(PATH)
@@ -246,7 +239,7 @@ fn wait_for_notifications(
 
         ensure!(
             s.clock.monotonic_time() < deadline,
-            "not within {NOTIFICATION_TIMEOUT:?}: {description} ({} of {count}, {} messages in all)",
+            "not within {HANG_TIMEOUT:?}: {description} ({} of {count}, {} messages in all)",
             matching.len(),
             alert_receivers(s)?.notifications_at(PATH).len() - skip
         );
@@ -399,12 +392,9 @@ pub(super) fn break_receiver_tls(s: &mut Scenario) -> Result<u64> {
     let receiver = alert_receivers(s)?;
     let before = receiver.tls_handshakes();
     set_webhook_url_scheme_and_reload(s, "https")?;
-    let attempted = run_load_until_with_timeout(
-        s,
-        NOTIFICATION_TIMEOUT,
-        "a TLS handshake is attempted",
-        |_| Ok(receiver.tls_handshakes() >= before + 2),
-    );
+    let attempted = run_workload_until_condition(s, "a TLS handshake is attempted", |_| {
+        Ok(receiver.tls_handshakes() >= before + 2)
+    });
     set_webhook_url_scheme_and_reload(s, "http")?;
     attempted?;
     Ok(receiver.tls_handshakes() - before)
@@ -421,21 +411,4 @@ fn set_webhook_url_scheme_and_reload(s: &Scenario, scheme: &str) -> Result<()> {
         .running_node_indexes()
         .into_iter()
         .try_for_each(|node| s.cluster.write_and_reload_config(node, ""))
-}
-
-fn run_load_until_with_timeout(
-    s: &Scenario,
-    timeout: Duration,
-    description: &str,
-    condition: impl Fn(&Scenario) -> Result<bool>,
-) -> Result<()> {
-    let deadline = s.clock.monotonic_time() + timeout;
-    while !condition(s)? {
-        ensure!(
-            s.clock.monotonic_time() < deadline,
-            "not within {timeout:?}: {description}"
-        );
-        s.load.run_for(Duration::from_millis(50));
-    }
-    Ok(())
 }

@@ -58,14 +58,15 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
             ("Content-Type", "application/x-protobuf"),
             ("Content-Encoding", "snappy"),
         ];
-        let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
+        let timeout = s.cluster.timeout_for_latency_limit(RECOVERY_TIMEOUT);
+        let deadline = s.clock.monotonic_time() + timeout;
         while !client
             .fetch_status_and_body("POST", "/api/v1/write", &headers, &body)
             .is_ok_and(|(status, _)| status < 300)
         {
             ensure!(
                 s.clock.monotonic_time() < deadline,
-                "series to delete are not stored within {RECOVERY_TIMEOUT:?}"
+                "series to delete are not stored within {timeout:?}"
             );
         }
     }

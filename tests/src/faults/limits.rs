@@ -48,8 +48,12 @@ pub(super) fn force_oom_kills(s: &mut Scenario, node: usize) -> Result<u64> {
         if kills == 0 {
             percent -= 10;
         }
-        s.load
-            .wait_for_progress(&s.load.progress_snapshot(), 1, 1, RESUME_TIMEOUT)?;
+        s.load.wait_for_progress(
+            &s.load.progress_snapshot(),
+            1,
+            1,
+            s.cluster.timeout_for_latency_limit(RESUME_TIMEOUT),
+        )?;
     }
 
     wait_for_load_progress(s)?;

@@ -56,7 +56,8 @@ pub(super) fn break_peer_link_and_check_writes(
                 .set_link_faults(*from, *to, LinkCondition::fully_blocked());
         }
 
-        let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
+        let timeout = s.cluster.timeout_for_latency_limit(RESUME_TIMEOUT);
+        let deadline = s.clock.monotonic_time() + timeout;
         for node in [first, second] {
             for shard in all_test_cluster_shard_ids() {
                 let mut probe = s.new_probe_writer(Some(shard))?;
@@ -67,7 +68,7 @@ pub(super) fn break_peer_link_and_check_writes(
                     let timed_out = s.clock.monotonic_time() >= deadline;
                     ensure!(
                         !timed_out,
-                        "I12: node {node} accepts no writes to shard {shard} within {RESUME_TIMEOUT:?}, {broken:?} broken"
+                        "I12: node {node} accepts no writes to shard {shard} within {timeout:?}, {broken:?} broken"
                     );
                     s.load.run_for(Duration::from_millis(50));
                 }

@@ -99,9 +99,12 @@ fn run_concurrent_clients(
         let started = s.clock.monotonic_time();
         let mut outcome = Ok(());
         while outcome.is_ok() && s.clock.monotonic_time() - started < MIN_STORM_DURATION {
-            outcome = s
-                .load
-                .wait_for_progress(&s.load.progress_snapshot(), 1, 1, RESUME_TIMEOUT);
+            outcome = s.load.wait_for_progress(
+                &s.load.progress_snapshot(),
+                1,
+                1,
+                s.cluster.timeout_for_latency_limit(RESUME_TIMEOUT),
+            );
         }
 
         should_stop.store(true, Ordering::Relaxed);

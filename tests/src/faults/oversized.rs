@@ -197,7 +197,8 @@ pub(super) fn send_giant_writes(s: &mut Scenario) -> Result<u64> {
             ("Content-Type", "application/x-protobuf"),
             ("Content-Encoding", "snappy"),
         ];
-        let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
+        let timeout = s.cluster.timeout_for_latency_limit(RECOVERY_TIMEOUT);
+        let deadline = s.clock.monotonic_time() + timeout;
         loop {
             // Retry on 503, as real senders do. Samples that an earlier attempt stored remain.
             let mut client =
@@ -216,7 +217,7 @@ pub(super) fn send_giant_writes(s: &mut Scenario) -> Result<u64> {
             );
             ensure!(
                 s.clock.monotonic_time() < deadline,
-                "a giant request is not stored within {RECOVERY_TIMEOUT:?}: {text}"
+                "a giant request is not stored within {timeout:?}: {text}"
             );
         }
 

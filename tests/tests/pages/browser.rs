@@ -9,11 +9,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::HANG_TIMEOUT;
 
-/// The maximum wait for a response from the browser.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum wait for a response from the browser, which may itself wait for a condition.
+const RESPONSE_TIMEOUT: Duration = HANG_TIMEOUT.saturating_mul(2);
 /// The maximum wait for a JavaScript condition to become true in a web page, in milliseconds.
-const CONDITION_TIMEOUT_MS: u64 = 20_000;
+const CONDITION_TIMEOUT_MS: u128 = HANG_TIMEOUT.as_millis();
 
 /// The Ctrl modifier for key presses and clicks.
 pub(crate) const CTRL: u64 = 2;

@@ -72,7 +72,7 @@ impl RunningSource {
             }
             Vec::new()
         };
-        let outcome = tokio::time::timeout(Duration::from_secs(60), wait).await;
+        let outcome = tokio::time::timeout(testkit::HANG_TIMEOUT, wait).await;
         outcome.unwrap_or_else(|_| panic!("wanted {addresses:?}, got {last:?}"))
     }
 }

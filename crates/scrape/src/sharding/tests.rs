@@ -270,7 +270,7 @@ impl TestCluster {
             }
         };
 
-        tokio::time::timeout(Duration::from_secs(30), search)
+        tokio::time::timeout(testkit::HANG_TIMEOUT, search)
             .await
             .expect("the targets are sharded across the nodes")
     }
@@ -292,7 +292,7 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), balanced)
+    tokio::time::timeout(testkit::HANG_TIMEOUT, balanced)
         .await
         .expect("the targets are balanced");
     // The removed node stops scraping solely because the table that assigns targets to nodes has
@@ -356,7 +356,7 @@ async fn fencing_off_former_scrapers_is_retried_for_an_unresponsive_shard() {
             cluster.written.recv().await.expect("the scrapers run");
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), owns_all_targets)
+    tokio::time::timeout(testkit::HANG_TIMEOUT, owns_all_targets)
         .await
         .expect("one node owns all targets");
 
@@ -366,7 +366,7 @@ async fn fencing_off_former_scrapers_is_retried_for_an_unresponsive_shard() {
             cluster.written.recv().await.expect("the scrapers run");
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), fence_installed)
+    tokio::time::timeout(testkit::HANG_TIMEOUT, fence_installed)
         .await
         .expect("the fence is installed");
 
