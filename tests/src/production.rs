@@ -27,9 +27,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use testkit::Random;
 use testkit::bucket::MockBucket;
-use testkit::eventually;
+use testkit::{Random, eventually};
 
 use crate::cluster::{Cluster, Options};
 use crate::tls::Security;

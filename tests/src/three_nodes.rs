@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 use testkit::node::Node;
 
-use crate::cluster::{self, poll_healthy};
+use crate::cluster::poll_healthy;
 
 /// Starts node `name` of a three-node cluster, with its data under `dir` and the additional
 /// `flags`. `join` is the peer address of a running node. Returns the node, which is not ready yet,

@@ -8,8 +8,6 @@
 //! Usage: `rules --isobar BIN [--prometheus BIN] [--rules N] [--series N] [--steps N] [--out FILE]`
 
 use std::fmt::Write as _;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -13,8 +13,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use prometheus_client::registry::Registry;
 use storage::log::LogConfig;
 use tempfile::TempDir;
-use testkit::Random;
-use testkit::eventually_async;
+use testkit::{Random, eventually_async};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 

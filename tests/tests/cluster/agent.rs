@@ -4,7 +4,6 @@ mod cluster;
 mod secrets;
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};

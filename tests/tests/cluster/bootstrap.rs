@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use testkit::node::Node;
-use tests::cluster;
 
 /// Accepts connections on `listener` and relays each one to `target` after `delay`.
 fn relay_with_delay(listener: &TcpListener, target: &str, delay: Duration) -> Result<()> {

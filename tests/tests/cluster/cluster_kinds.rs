@@ -3,7 +3,6 @@
 //! timestamps, sent by remote write 2.0 and OTLP.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};

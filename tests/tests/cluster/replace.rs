@@ -6,7 +6,7 @@ mod security;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use testkit::node::{LaunchOptions, Node, free_loopback_address};
+use testkit::node::{Node, free_loopback_address};
 use tests::cluster::{fetch_status, poll_healthy, run_cluster_command};
 use tests::faults::stale_directory::copy_dir;
 use tests::oracle::Writer;

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use testkit::node::{Node, binary_path};
-use tests::cluster::{self, fetch_status, is_healthy_status};
+use tests::cluster::{fetch_status, is_healthy_status};
 use tests::mock_kubernetes::MockKubernetes;
 use tests::oracle::Writer;
 

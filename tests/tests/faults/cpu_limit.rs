@@ -1,7 +1,5 @@
 //! Tests a node whose cgroup limits its CPU, as in a pod with `resources.limits.cpu`.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use testkit::has_test_prerequisites;
 use testkit::node::Node;

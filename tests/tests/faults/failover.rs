@@ -6,7 +6,7 @@
 //! Without `ISOBAR_FAILOVER_KILLS=N` nothing is measured, and Prometheus sees one kill instead of
 //! ten; without `ISOBAR_BUSY_MINUTES=N` no core is kept busy.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,10 +15,9 @@ use anyhow::{Context as _, Result, ensure};
 use model::ShardId;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
-use testkit::eventually;
-use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
 use testkit::node::NodeBuilder;
+use testkit::{eventually, has_test_prerequisites};
 use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
 use tests::oracle::Writer;
 use tests::peer::{ChildGuard, debian_prometheus_server_path};

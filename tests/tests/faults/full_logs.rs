@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use testkit::Random;
-use testkit::has_test_prerequisites;
 use testkit::http::HttpResponse;
 use testkit::node::Node;
 use testkit::power::{Disk, missing_loop_mount_prerequisite};
+use testkit::{Random, has_test_prerequisites};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, shard_leaders};
 use tests::remote_write::{Series, encode_remote_write_v2};
 use tests::three_nodes;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tempfile::TempDir;
-use testkit::node::{LaunchOptions, Node, free_loopback_address};
+use testkit::node::{Node, free_loopback_address};
 use tests::cluster::{self, fetch_status, is_healthy_status, run_cluster_command};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 

@@ -1,8 +1,6 @@
 //! Tests who may change what on a running node, how the audit log records it, and the requests with
 //! which Grafana and Terraform edit rules and Alertmanager configurations.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -2,7 +2,6 @@
 //! `docs/internals/bad-input.md` lists every case.
 
 use std::io::{Read as _, Write as _};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use testkit::node::Node;

@@ -3,8 +3,7 @@
 //! after a crash.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use model::seam::{Clock as _, SystemClock};
@@ -13,7 +12,7 @@ use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
 use testkit::node::{LaunchOptions, Node, NodeBuilder};
 use tests::endpoints::fetch_endpoints;
-use tests::peer::{ChildGuard, debian_prometheus_binary, debian_prometheus_server_path};
+use tests::peer::{debian_prometheus_binary, debian_prometheus_server_path};
 use tests::wire::WriteRequest;
 
 /// Starts a node and writes two series with a sample every 10 s for ten minutes. Returns the node

@@ -1,8 +1,6 @@
 //! Prometheus Operator objects as part of a node's configuration: jobs, rules and routes are added,
 //! updated and removed.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use testkit::node::Node;

@@ -3,11 +3,7 @@
 //! used, and that the next valid request succeeds.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{TcpListener, TcpStream};
-use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
@@ -18,7 +14,7 @@ use testkit::http::Client;
 use testkit::mock_http::{BackgroundServer, TestResponse, http_200_response};
 use testkit::node::{Node, NodeBuilder};
 use tests::cluster::{Cluster, Options};
-use tests::peer::{ChildGuard, debian_prometheus_server_path};
+use tests::peer::debian_prometheus_server_path;
 use tests::remote_write::{
     ProtoWriter, Series, Version, WriteResponse, encode_remote_write_v1, encode_remote_write_v2,
     send_write_request,

@@ -1,14 +1,11 @@
 //! Tests of which data retention deletes and when, and which data it always keeps. A wrong clock, a
 //! default value or a size limit must not cause unintended data loss.
 
-use std::path::Path;
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use testkit::Random;
-use testkit::node::{LaunchOptions, Node};
+use testkit::node::Node;
 use tests::clock::{self, Clocks};
 use tests::cluster::{fetch_status, run_cluster_command};
 use tests::remote_write::{

@@ -1,7 +1,6 @@
 //! Tests dashboards, and the web UI pages that are generated as dashboards: metrics and SLOs.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};

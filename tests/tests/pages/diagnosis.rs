@@ -1,8 +1,6 @@
 //! Tests the diagnostic pages of the web UI: slow queries, usage, routing, external Alertmanagers,
 //! a failed reload, and the manual.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use testkit::node::Node;

@@ -1,8 +1,6 @@
 //! Tests the home page: on an empty node, through an incident, for a tenant's user and on a
 //! frontend.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use testkit::node::{Node, free_loopback_address};

@@ -17,7 +17,6 @@ mod transformations;
 mod tutorial;
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use browser::{Browser, CTRL};

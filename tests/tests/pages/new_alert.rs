@@ -2,7 +2,6 @@
 //! the rule that it stores.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};

@@ -1,7 +1,5 @@
 //! Tests the web UI of a standalone query frontend that federates two regions.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use testkit::node::Node;
 

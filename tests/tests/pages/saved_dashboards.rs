@@ -1,7 +1,5 @@
 //! Tests saved dashboards: through the API on three nodes, and with the buttons of the web UI.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use testkit::Random;

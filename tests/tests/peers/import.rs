@@ -7,7 +7,6 @@ mod size_limit;
 mod support;
 mod thanos;
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 

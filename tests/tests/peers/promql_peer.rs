@@ -11,10 +11,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, bail};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use testkit::Random;
-use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
+use testkit::{Random, has_test_prerequisites};
 use tests::oracle::{SeriesToSend, encode_remote_write_v1_request};
 use tests::peer::start_prometheus;
 

@@ -22,6 +22,8 @@ const WRITE_PATH: &str = "/api/v1/write";
 const DAY_S: i64 = 86_400;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const WAIT: Wait = Wait::within(Duration::from_mins(10)).every(POLL_INTERVAL);
+/// More steps than can be written before [`WAIT`] expires.
+const MAX_STEPS: usize = 12_000;
 const QUERY_RUNS: usize = 20;
 const QUERIES: [(&str, &str); 2] = [
     ("one metric", "sum(rate(http_requests_total[1h]))"),
@@ -118,7 +120,7 @@ fn measure_pause(isobar: &str, shape: &WorkloadShape, nodes: usize, days: usize)
     // Each request has several targets, and so reaches both children.
     let probe = WorkloadShape {
         series: 8 * SERIES_PER_TARGET,
-        steps: MAX_POLLS,
+        steps: MAX_STEPS,
         interval_ms: 1,
         ..shape.clone()
     };

@@ -20,7 +20,6 @@ use crate::node_test::{
 };
 use crate::{Peering, Replication, ReplicationConfig};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const SHARD: ShardId = ShardId(1);
 
 async fn start_node(config: ReplicationConfig) -> (Arc<Replication>, String) {

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use model::TenantId;
 use serde_json::json;
-use testkit::Random;
 use testkit::bucket::MockBucket;
-use testkit::eventually;
 use testkit::http::percent_encode;
+use testkit::{Random, eventually};
 use topology::{ShardMap, placement_key};
 
 use super::Workload;

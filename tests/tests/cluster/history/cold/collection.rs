@@ -53,7 +53,7 @@ fn freeze_collector_while_its_objects_become_needed_again(
     cluster: &mut Deployment,
     bucket: &MockBucket,
 ) -> Result<()> {
-    let before = day_objects_in(&bucket);
+    let before = day_objects_in(bucket);
     bucket.set_fault(Some((Operation::Delete, Fault::LateRequest)));
     cluster.configure_cold_storage(OFF)?;
     cluster.wait_for_cold_files(0)?;
@@ -71,7 +71,7 @@ fn freeze_collector_while_its_objects_become_needed_again(
     cluster.wait_until("the next collector misses the frozen node", |node| {
         Ok(has_problem(node, "collection")? || has_problem(&other.1, "collection")?)
     })?;
-    ensure!(day_objects_in(&bucket) == before);
+    ensure!(day_objects_in(bucket) == before);
 
     collector.send_signal("CONT")?;
     cluster.nodes.extend([(name, collector), other]);
@@ -79,7 +79,7 @@ fn freeze_collector_while_its_objects_become_needed_again(
     cluster.configure_cold_storage(ON)?;
     cluster.wait_for_cold_files(FILES)?;
     cluster.wait_until("the deleted object is replaced", |_| {
-        let objects = day_objects_in(&bucket);
+        let objects = day_objects_in(bucket);
         Ok(objects.len() == FILES && objects != before)
     })
 }
