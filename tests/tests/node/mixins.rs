@@ -107,10 +107,7 @@ fn every_metric_of_the_prometheus_mixin_is_tested_or_documented_as_missing() -> 
         .chain(ALTERNATIVES)
         .collect();
     let unknown = &names(text) - &names(&known.join("\n"));
-    ensure!(
-        unknown.is_empty() && names(text).len() > 40,
-        "{unknown:#?}"
-    );
+    ensure!(unknown.is_empty() && names(text).len() > 40, "{unknown:#?}");
     Ok(())
 }
 
