@@ -10,7 +10,7 @@ use storage::{SelectorTable, StoreConfig};
 
 /// The newest version of the on-disk data format. It adds day files, the retirement of sources (the
 /// series of one target) and retention rules to version 2.
-pub const DATA_FORMAT: u32 = 3;
+pub const DAY_FILE_DATA_FORMAT: u32 = 3;
 /// The format with skeletons of day files. A cluster switches to it only when it uses cold storage.
 pub const COLD_DATA_FORMAT: u32 = 4;
 /// The format with shards that were split. A cluster switches to it at its first split.

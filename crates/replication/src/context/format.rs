@@ -7,7 +7,7 @@ use model::Failure;
 use storage::MetaWrite;
 
 use super::Context;
-use crate::config::DATA_FORMAT;
+use crate::config::DAY_FILE_DATA_FORMAT;
 use crate::error::RETRY_AFTER;
 use crate::meta::members::node_accepts_data_format;
 use crate::raft::command::Command;
@@ -24,7 +24,7 @@ impl Context {
     }
 
     /// Returns whether the cluster writes day files, according to the local meta state.
-    pub(crate) fn uses_newest_data_format(&self) -> bool {
+    pub(crate) fn uses_day_files(&self) -> bool {
         self.recorded_data_format().is_some()
     }
 
@@ -50,16 +50,15 @@ impl Context {
         // Check the local configuration too, because this node's member record may date from its
         // previous run.
         let is_agreed = || {
-            self.config.format >= DATA_FORMAT
-                && self.members_rejecting_data_format(DATA_FORMAT).is_empty()
+            self.config.format >= DAY_FILE_DATA_FORMAT
+                && self
+                    .members_rejecting_data_format(DAY_FILE_DATA_FORMAT)
+                    .is_empty()
         };
-        if !self.uses_newest_data_format()
-            && self.meta_group()?.leader_term().is_some()
-            && is_agreed()
-        {
+        if !self.uses_day_files() && self.meta_group()?.leader_term().is_some() && is_agreed() {
             let writes = vec![MetaWrite::Put {
                 key: FORMAT_KEY.to_vec(),
-                value: DATA_FORMAT.to_string().into_bytes(),
+                value: DAY_FILE_DATA_FORMAT.to_string().into_bytes(),
             }];
             if self
                 .commit_meta_command(&Command {
@@ -69,7 +68,7 @@ impl Context {
                 .await?
             {
                 tracing::info!(
-                    format = DATA_FORMAT,
+                    format = DAY_FILE_DATA_FORMAT,
                     "all nodes support the newest data format; using it"
                 );
             }

@@ -586,7 +586,7 @@ async fn remove_targets_without_series_from_head(local: &LocalShards) {
         if let Some(term) = handle
             .group
             .leader_term()
-            .filter(|_| context.uses_newest_data_format())
+            .filter(|_| context.uses_day_files())
         {
             let entry = handle
                 .shard

@@ -253,7 +253,7 @@ fn retention_rules_agreed_by_quorum(context: &Context, cluster: &Cluster) -> Opt
         .filter(|(_, member)| member.has_retention_rules(&rules))
         .count();
     (same * 2 > cluster.storage_members().count()
-        && (rules.0.is_empty() || context.uses_newest_data_format()))
+        && (rules.0.is_empty() || context.uses_day_files()))
     .then_some(rules)
 }
 
@@ -265,7 +265,7 @@ async fn update_series_retention_floors(local: &LocalShards, state: &RetentionSt
     for (id, handle) in local
         .ready_shards()
         .into_iter()
-        .filter(|_| context.uses_newest_data_format())
+        .filter(|_| context.uses_day_files())
     {
         let Some(term) = handle.group.leader_term() else {
             continue;

@@ -149,9 +149,9 @@ pub(crate) fn retention_status_messages(local: &LocalShards) -> Vec<String> {
     notes.extend(crate::node::snapshot_pins::pins_status_message(context));
 
     let outdated_nodes = context
-        .members_rejecting_data_format(crate::config::DATA_FORMAT)
+        .members_rejecting_data_format(crate::config::DAY_FILE_DATA_FORMAT)
         .join(", ");
-    if !context.uses_newest_data_format() && !outdated_nodes.is_empty() {
+    if !context.uses_day_files() && !outdated_nodes.is_empty() {
         notes.push(format!("day files and isobar.retention are inactive until these nodes run this version without --storage.format=2: {outdated_nodes}"));
     }
     notes

@@ -12,7 +12,7 @@ use storage::{IncomingState, StorageError, Store, StoreConfig, Subject};
 use super::Replication;
 use super::cold::UPLOADS_FILE;
 use super::new_cluster::{NewNode, RestorePart, ShardLocation, hash_to_nonzero_id};
-use crate::config::{COLD_DATA_FORMAT, DATA_FORMAT, SPLIT_DATA_FORMAT};
+use crate::config::{COLD_DATA_FORMAT, DAY_FILE_DATA_FORMAT, SPLIT_DATA_FORMAT};
 use crate::data_dir::{
     DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, random_nonzero_id,
     restrict_to_owner, write_identity_to_node_file,
@@ -212,7 +212,7 @@ impl RestoreDir {
             } else if dir.join(UPLOADS_FILE).try_exists().map_err(failed())? {
                 COLD_DATA_FORMAT
             } else {
-                DATA_FORMAT
+                DAY_FILE_DATA_FORMAT
             },
         )?;
         fs::remove_dir_all(dir.join(RESTORING))

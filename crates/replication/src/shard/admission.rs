@@ -150,7 +150,7 @@ impl LocalShards {
             report.rejections.extend(first.map(|(position, timestamp)| {
                 (*position as u32, timestamp, RejectReason::SeriesLimit)
             }));
-            report.exceeded_limit = Some(reason).filter(|_| self.context.uses_newest_data_format());
+            report.exceeded_limit = Some(reason).filter(|_| self.context.uses_day_files());
         }
         Ok(report)
     }

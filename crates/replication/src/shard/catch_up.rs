@@ -305,7 +305,7 @@ async fn download_raft_snapshot(
     if incoming.has_day_files() {
         context
             .data_dir
-            .upgrade_format(crate::config::DATA_FORMAT)?;
+            .upgrade_format(crate::config::DAY_FILE_DATA_FORMAT)?;
     }
 
     let seconds = context
