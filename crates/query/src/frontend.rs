@@ -159,11 +159,11 @@ pub(crate) struct Inner {
     /// Concurrency permits for the fragments of distributed queries that read this node's shards.
     /// They are separate from those of whole queries, or nodes that wait for each other's fragments
     /// could deadlock.
-    leaf_pool: PermitPool,
+    fragment_pool: PermitPool,
     /// Rule queries have their own concurrency permits for evaluations and for query fragments, so
     /// that they never queue behind ad-hoc queries.
     rule_evaluation_pool: PermitPool,
-    rule_leaf_pool: PermitPool,
+    rule_fragment_pool: PermitPool,
     /// Concurrency permits for the queries of global (multi-region) rules, which have no other
     /// limit on their concurrency and must not delay local rules.
     global_rule_pool: PermitPool,
@@ -204,9 +204,9 @@ impl Frontend {
             clock,
             evaluation_pool: pool(Priority::Low),
             lookup_pool: pool(Priority::Low),
-            leaf_pool: pool(Priority::Low),
+            fragment_pool: pool(Priority::Low),
             rule_evaluation_pool: pool(Priority::Normal),
-            rule_leaf_pool: pool(Priority::Normal),
+            rule_fragment_pool: pool(Priority::Normal),
             global_rule_pool: pool(Priority::Normal),
             region_reads: RegionReadPools::default(),
             active_queries: Arc::new(ActiveQueryTable::from_config(&config)),
@@ -241,9 +241,7 @@ impl Frontend {
     pub fn frontend_for_global_rules(&self, federation: Arc<Federation>) -> Self {
         Self {
             is_for_global_rules: true,
-            ..self
-                .with_shard_reader(federation)
-                .with_high_priority_for_rule_queries()
+            ..self.with_shard_reader(federation).for_rule_queries()
         }
     }
 
@@ -261,7 +259,7 @@ impl Frontend {
     /// rules, runs at the same thread priority as writes, and has precedence for memory. This also
     /// applies to the query fragments that it sends to other nodes.
     #[must_use]
-    pub fn with_high_priority_for_rule_queries(self) -> Self {
+    pub fn for_rule_queries(self) -> Self {
         Self {
             priority: Priority::Normal,
             ..self
@@ -301,8 +299,8 @@ impl Frontend {
     /// frontend's priority.
     pub(crate) fn query_fragment_permit_pool(&self) -> &PermitPool {
         match self.priority {
-            Priority::Low => &self.inner.leaf_pool,
-            Priority::Normal => &self.inner.rule_leaf_pool,
+            Priority::Low => &self.inner.fragment_pool,
+            Priority::Normal => &self.inner.rule_fragment_pool,
         }
     }
 
@@ -342,7 +340,7 @@ impl Frontend {
     /// priority if `is_rule`.
     pub(crate) fn frontend_for_peer_query(&self, is_rule: bool) -> Self {
         if is_rule {
-            self.clone().with_high_priority_for_rule_queries()
+            self.clone().for_rule_queries()
         } else {
             self.clone()
         }
@@ -687,7 +685,7 @@ impl Frontend {
         let inner = &self.inner;
         FanOut {
             reader: self.shard_reader(),
-            leaf_pool: self.query_fragment_permit_pool(),
+            fragment_pool: self.query_fragment_permit_pool(),
             root_pool: self.evaluation_permit_pool(),
             metrics: &inner.metrics,
             tenant: &call.tenant,
@@ -840,7 +838,7 @@ mod tests {
             Arc::new(SystemClock::new()),
             &mut Registry::default(),
         );
-        let rules = queries.clone().with_high_priority_for_rule_queries();
+        let rules = queries.clone().for_rule_queries();
         let options = Options::for_tenant(TenantId::anonymous());
         let deadline = Instant::now() + Duration::from_secs(60);
 

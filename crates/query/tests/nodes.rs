@@ -806,9 +806,7 @@ async fn rule_query_preempts_ad_hoc_queries_on_other_nodes() {
     );
 
     let aborted = tokio::spawn(async move { response.wait_for_preemption().await });
-    let rules = three_nodes.frontends[0]
-        .clone()
-        .with_high_priority_for_rule_queries();
+    let rules = three_nodes.frontends[0].clone().for_rule_queries();
     rules
         .range_query(text, grid.0, grid.1, grid.2, &default_query_options())
         .await

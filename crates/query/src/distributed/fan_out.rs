@@ -45,7 +45,7 @@ pub(crate) type NodeShards = (Option<NodeId>, Vec<ShardId>);
 pub(crate) struct FanOut<'f> {
     pub(crate) reader: &'f dyn ShardReader,
     /// Concurrency permits for evaluating the part of the query that reads this node's shards.
-    pub(crate) leaf_pool: &'f PermitPool,
+    pub(crate) fragment_pool: &'f PermitPool,
     /// Permits for merging the partial results and evaluating the rest of the query on this node.
     pub(crate) root_pool: &'f PermitPool,
     pub(crate) metrics: &'f Metrics,
@@ -505,7 +505,7 @@ impl FanOut<'_> {
         shards: &[ShardId],
     ) -> Result<RequestOutcome, QueryError> {
         let permit = self
-            .leaf_pool
+            .fragment_pool
             .acquire_permit(self.tenant, self.deadline)
             .await?;
         let snapshots = match snapshot::take_shard_read_snapshots_without_retry(
@@ -568,7 +568,7 @@ impl FanOut<'_> {
         };
 
         let result = self
-            .leaf_pool
+            .fragment_pool
             .run_on_compute_thread(permit, self.deadline, self.budget, work)
             .await;
         if failed_due_to_shard_move(self.reader, shards, &result) {

@@ -118,7 +118,7 @@ impl Frontend {
                 self.begin_query_tracking("exemplars", format_selectors(&selectors), options);
             let inner = &self.inner;
             let pool = if options.for_frontend {
-                &inner.leaf_pool
+                &inner.fragment_pool
             } else {
                 &inner.lookup_pool
             };

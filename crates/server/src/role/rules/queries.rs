@@ -48,7 +48,7 @@ impl RuleQueries {
         Self {
             frontend: frontend
                 .frontend_for_local_rules(Arc::clone(&federation))
-                .with_high_priority_for_rule_queries(),
+                .for_rule_queries(),
             background: frontend.frontend_for_local_rules(Arc::clone(&federation)),
             outages: RegionOutages::start_probing_regions(Arc::clone(&federation), clock),
             federation,
