@@ -33,16 +33,16 @@ impl Fingerprinter {
     }
 
     /// Hashes the inputs of a series fingerprint that are the same for a whole write batch: the
-    /// `tenant`, the label decoder `decode` and the settings version `epoch`.
+    /// `tenant`, the label decoder `decode` and `settings_version`.
     pub(crate) fn hash_batch_wide_fingerprint_inputs(
         &self,
         tenant: &TenantId,
         decode: DecodeLabels,
-        epoch: u64,
+        settings_version: u64,
     ) -> FingerprintContext {
         let mut bytes = Vec::with_capacity(32 + tenant.as_str().len());
         bytes.extend_from_slice(&(decode as usize).to_le_bytes());
-        bytes.extend_from_slice(&epoch.to_le_bytes());
+        bytes.extend_from_slice(&settings_version.to_le_bytes());
         bytes.extend_from_slice(tenant.as_str().as_bytes());
         // Hash twice, because a series' fingerprint is this result XORed with the hash of its
         // labels. With a single hash, label bytes equal to `bytes` would cancel it out.

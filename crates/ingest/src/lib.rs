@@ -76,14 +76,14 @@ pub struct Ingest {
     metrics: Metrics,
 }
 
-/// The current limits and HA settings. `epoch` counts their changes, so that series accepted under
-/// older settings are validated again.
+/// The current limits and HA settings. `version` counts their changes, so that series accepted
+/// under older settings are validated again.
 #[derive(Clone, Default)]
 struct Settings {
     limits: Limits,
     tenants: Arc<LimitTable>,
     ha: HaConfig,
-    epoch: u64,
+    version: u64,
 }
 
 impl Settings {
@@ -103,7 +103,7 @@ impl Settings {
     /// whether HA deduplication applies, because the same label bytes denote a different series
     /// once the replica label is removed, and likewise the batch's relabelling.
     fn settings_version_for_series_cache_keys(&self, batch: &WriteBatch) -> u64 {
-        (self.epoch << 1 | u64::from(self.is_ha_deduplicated(batch))) ^ batch.relabeling_hash()
+        (self.version << 1 | u64::from(self.is_ha_deduplicated(batch))) ^ batch.relabeling_hash()
     }
 
     /// Returns the labels under which a series of `batch` is stored: without the HA replica label
@@ -193,7 +193,7 @@ impl Ingest {
                 .keys()
                 .chain(tenants.overrides.keys())
                 .map(TenantId::as_str);
-            // Incrementing the version (`epoch`) of the ingestion settings invalidates the whole
+            // Incrementing the version of the ingestion settings invalidates the whole
             // series cache, so do it only if label limits or HA labels changed.
             let changed = label_settings(&old.defaults) != label_settings(&tenants.defaults)
                 || tenant_names.any(|name| {
@@ -201,7 +201,7 @@ impl Ingest {
                 });
             Settings {
                 tenants: Arc::clone(tenants),
-                epoch: settings.epoch + u64::from(changed),
+                version: settings.version + u64::from(changed),
                 ..Settings::clone(settings)
             }
         });
@@ -212,7 +212,7 @@ impl Ingest {
         if self.settings.load().ha != *ha {
             self.settings.rcu(|settings| Settings {
                 ha: ha.clone(),
-                epoch: settings.epoch + 1,
+                version: settings.version + 1,
                 ..Settings::clone(settings)
             });
             self.unmerged.clear();

@@ -16,8 +16,8 @@ use crate::part::{Part, SeriesOrigin};
 #[derive(Debug)]
 pub(crate) struct CachedScrapePlan {
     series: WeakSeriesRef,
-    /// The epochs of the ingestion settings and of the shard map when this routing plan was built.
-    epochs: (u64, Epoch),
+    /// The versions of the ingestion settings and of the shard map when this plan was built.
+    versions: (u64, Epoch),
     parts: Vec<CachedPart>,
 }
 
@@ -70,7 +70,7 @@ impl CachedScrapePlan {
 
         Some(Self {
             series: batch.weak_series_ref(),
-            epochs: (settings.epoch, map.epoch()),
+            versions: (settings.version, map.epoch()),
             parts: parts.iter().map(to_cached_part).collect::<Option<_>>()?,
         })
     }
@@ -96,7 +96,7 @@ impl CachedScrapePlan {
         now: i64,
     ) -> Option<Vec<Part>> {
         let is_reusable = batch.has_same_series(&self.series)
-            && self.epochs == (settings.epoch, map.epoch())
+            && self.versions == (settings.version, map.epoch())
             && has_one_float_per_series_at_scrape_time(batch, mark);
         if !is_reusable {
             return None;
