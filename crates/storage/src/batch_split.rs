@@ -46,7 +46,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A pair of indexes: one into a write batch's float samples, and one into its histograms.
 type BatchOffsets = (usize, usize);
 
-/// The part of an oversized write batch that goes into one of its pieces.
+/// The content of one piece of an oversized write batch.
 #[derive(Clone, Debug)]
 enum PieceContent {
     /// The samples and histograms in a range of the batch, given by its start and end offsets.
@@ -56,20 +56,20 @@ enum PieceContent {
     Mark,
 }
 
-/// The sub-batches (pieces) into which an oversized write batch is split. The log entry of each is
+/// The pieces into which an oversized write batch is split. The log entry of each is
 /// built only after that of the previous one is applied.
 #[derive(Debug)]
 pub struct BatchPieces {
     batch: Arc<ShardBatch>,
     pending: VecDeque<PieceContent>,
-    /// For each series of the sub-batch that `next` last returned, the index of that series in the
+    /// For each series of the piece that `next` last returned, the index of that series in the
     /// original batch.
     origins: Vec<usize>,
     report: ShardReport,
 }
 
 impl BatchPieces {
-    /// Splits a write `batch` into sub-batches whose Raft log entries have at most about
+    /// Splits a write `batch` into pieces whose Raft log entries have at most about
     /// `max_bytes`. Returns `None` if it fits into one entry. The estimate assumes that existing
     /// series share scrape targets; if each belongs to a different one, an entry may be three times
     /// as large.
@@ -113,7 +113,7 @@ impl BatchPieces {
             refs: vec![None; batch.series.len()],
             ..ShardReport::default()
         };
-        split_samples_into_sub_batches(batch, &mut splitter, &mut report);
+        split_samples_into_pieces(batch, &mut splitter, &mut report);
         for (index, (series, exemplar)) in batch.exemplars.iter().enumerate() {
             let series_index = *series as usize;
             if batch
@@ -127,7 +127,7 @@ impl BatchPieces {
                     exemplar.timestamp,
                     RejectReason::ExemplarWithoutSeries,
                 );
-            } else if !splitter.try_add_to_sub_batch(
+            } else if !splitter.try_add_to_piece(
                 PieceContent::Exemplars(index..index + 1),
                 RECORD_BYTES + exemplar.labels.as_bytes().len(),
             ) {
@@ -142,7 +142,7 @@ impl BatchPieces {
 
         for (index, item) in batch.metadata.iter().enumerate() {
             let bytes = metadata_bytes(item);
-            if !splitter.try_add_to_sub_batch(PieceContent::Metadata(index..index + 1), bytes) {
+            if !splitter.try_add_to_piece(PieceContent::Metadata(index..index + 1), bytes) {
                 tracing::warn!(family = %item.family, bytes, max = limit, "metadata is too long to be stored");
             }
         }
@@ -172,7 +172,7 @@ impl BatchPieces {
 
         let mut piece = match content {
             PieceContent::Samples(from, until) => {
-                self.build_sub_batch_with_samples(&batch, from, until)
+                self.build_piece_with_samples(&batch, from, until)
             }
             PieceContent::Exemplars(range) => {
                 let mut wanted = vec![false; batch.series.len()];
@@ -181,7 +181,7 @@ impl BatchPieces {
                         *wanted = true;
                     }
                 }
-                let mut piece = self.build_sub_batch_with_series(|index| wanted[index]);
+                let mut piece = self.build_piece_with_series(|index| wanted[index]);
                 let exemplars = batch.exemplars[range]
                     .iter()
                     .filter_map(|(series, exemplar)| {
@@ -192,7 +192,7 @@ impl BatchPieces {
                 piece
             }
             PieceContent::Metadata(range) => {
-                let mut piece = self.build_sub_batch_with_series(|_| false);
+                let mut piece = self.build_piece_with_series(|_| false);
                 piece.metadata = batch.metadata[range].to_vec();
                 piece
             }
@@ -201,7 +201,7 @@ impl BatchPieces {
                 self.report.refs = refs.clone();
                 // Leave out the series that were assigned no ref (series id) because all their
                 // samples were rejected.
-                let mut piece = self.build_sub_batch_with_series(|index| {
+                let mut piece = self.build_piece_with_series(|index| {
                     refs[index].is_some() || matches!(batch.series[index], ShardSeries::Known(_))
                 });
                 piece.scrape = batch.scrape;
@@ -219,9 +219,9 @@ impl BatchPieces {
         Some(Arc::new(piece))
     }
 
-    /// Merges the write report of the sub-batch that `next` last returned into the report of the
+    /// Merges the write report of the piece that `next` last returned into the report of the
     /// whole batch.
-    pub fn merge_sub_batch_write_report(&mut self, report: ShardReport) {
+    pub fn merge_piece_write_report(&mut self, report: ShardReport) {
         let merged = &mut self.report;
         merged.incarnation = report.incarnation;
         for (origin, reference) in self.origins.iter().zip(report.refs) {
@@ -251,8 +251,8 @@ impl BatchPieces {
         }));
     }
 
-    /// Converts the write error of the current sub-batch into an error of the whole batch. If a
-    /// leader change invalidated series refs that only earlier sub-batches had obtained, the error
+    /// Converts the write error of the current piece into an error of the whole batch. If a
+    /// leader change invalidated series refs that only earlier pieces had obtained, the error
     /// is retryable, and the batch must be resent unchanged.
     pub fn to_whole_batch_write_error(&self, error: ShardWriteError) -> ShardWriteError {
         let had_refs = self
@@ -263,7 +263,7 @@ impl BatchPieces {
         match error {
             ShardWriteError::UnknownRefs if !had_refs => {
                 ShardWriteError::Failed(Failure::unavailable(
-                    "the shard leader changed while a large write was being stored in parts",
+                    "the shard leader changed while a large write was being stored in pieces",
                     RETRY_DELAY,
                 ))
             }
@@ -271,14 +271,14 @@ impl BatchPieces {
         }
     }
 
-    /// Returns the write report of the whole batch, once all its sub-batches are committed.
+    /// Returns the write report of the whole batch, once all its pieces are committed.
     pub fn into_write_report(self) -> ShardReport {
         self.report
     }
 
-    /// Builds a sub-batch with the samples and histograms of `batch` between the offsets `from` and
+    /// Builds a piece with the samples and histograms of `batch` between the offsets `from` and
     /// `until`.
-    fn build_sub_batch_with_samples(
+    fn build_piece_with_samples(
         &mut self,
         batch: &ShardBatch,
         from: BatchOffsets,
@@ -297,7 +297,7 @@ impl BatchPieces {
             )
         };
 
-        let mut piece = self.build_sub_batch_with_series(|index| {
+        let mut piece = self.build_piece_with_series(|index| {
             let (samples, histograms) = ranges_of(index);
             !samples.is_empty() || !histograms.is_empty()
         });
@@ -324,10 +324,10 @@ impl BatchPieces {
         piece
     }
 
-    /// Builds a sub-batch of a split write that lists the series passing `is_wanted`, without any
-    /// samples yet. If the shard returned a series ref for an earlier sub-batch, the series is
+    /// Builds a piece of a split write that lists the series passing `is_wanted`, without any
+    /// samples yet. If the shard returned a series ref for an earlier piece, the series is
     /// listed by that ref.
-    fn build_sub_batch_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
+    fn build_piece_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
         let batch = &self.batch;
         let is_known = |index: usize| matches!(batch.series[index], ShardSeries::Known(_));
         let has_known_series =
@@ -372,20 +372,20 @@ impl BatchPieces {
     }
 }
 
-/// Groups the samples, exemplars and metadata of a write batch into sub-batches (pieces) of bounded
+/// Groups the samples, exemplars and metadata of a write batch into pieces of bounded
 /// size.
 struct Splitter {
     max_bytes: usize,
     pieces: Vec<PieceContent>,
-    /// The size in bytes of the sub-batch that is currently being filled.
+    /// The size in bytes of the piece that is currently being filled.
     last_piece_bytes: usize,
     total_bytes: usize,
 }
 
 impl Splitter {
-    /// Adds `item`, of size `bytes`, to the last sub-batch, or starts a new sub-batch. Returns
-    /// `false` if the item is too large for any sub-batch.
-    fn try_add_to_sub_batch(&mut self, item: PieceContent, bytes: usize) -> bool {
+    /// Adds `item`, of size `bytes`, to the last piece, or starts a new piece. Returns
+    /// `false` if the item is too large for any piece.
+    fn try_add_to_piece(&mut self, item: PieceContent, bytes: usize) -> bool {
         if bytes > self.max_bytes {
             return false;
         }
@@ -418,7 +418,7 @@ impl Splitter {
     }
 }
 
-fn split_samples_into_sub_batches(
+fn split_samples_into_pieces(
     batch: &ShardBatch,
     splitter: &mut Splitter,
     report: &mut ShardReport,
@@ -453,7 +453,7 @@ fn split_samples_into_sub_batches(
             last_timestamp = timestamp;
             let next = (offsets.0 + 1, offsets.1);
             if too_large
-                || !splitter.try_add_to_sub_batch(
+                || !splitter.try_add_to_piece(
                     PieceContent::Samples(offsets, next),
                     definition_bytes + SAMPLE_BYTES + row_bytes + start_bytes,
                 )
@@ -472,7 +472,7 @@ fn split_samples_into_sub_batches(
             let next = (offsets.0, offsets.1 + 1);
             if let Some((timestamp, histogram)) = batch.histograms.get(offsets.1)
                 && (too_large
-                    || !splitter.try_add_to_sub_batch(
+                    || !splitter.try_add_to_piece(
                         PieceContent::Samples(offsets, next),
                         definition_bytes + max_encoded_histogram_bytes(histogram) + growth,
                     ))

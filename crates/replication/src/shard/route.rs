@@ -131,7 +131,7 @@ impl LocalShards {
                 .route_batch_to_shard_leader(shard, piece)
                 .await
                 .map_err(|error| pieces.to_whole_batch_write_error(error))?;
-            pieces.merge_sub_batch_write_report(report);
+            pieces.merge_piece_write_report(report);
         }
         Ok(pieces.into_write_report())
     }

@@ -25,7 +25,7 @@ fn write_batch_split_into_log_entries(
         Some(mut pieces) => {
             while let Some(piece) = pieces.next() {
                 let report = node.write_batch((*piece).clone());
-                pieces.merge_sub_batch_write_report(report);
+                pieces.merge_piece_write_report(report);
             }
             pieces.into_write_report()
         }

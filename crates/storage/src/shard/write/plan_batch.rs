@@ -221,7 +221,7 @@ impl Planner {
         };
 
         let samples = batch.samples.get(floats.clone()).unwrap_or_default();
-        // A large scrape is split into several batches (`pieces.rs`). A series without samples had
+        // A large scrape is split into pieces (`batch_split.rs`). A series without samples had
         // them in an earlier batch, and is listed only so that it is not marked stale.
         let mut is_omitted = samples.is_empty() && histograms.is_empty();
         // A new series may be listed several times in the batch, so check whether the log entry
