@@ -30,6 +30,7 @@ mod skeleton;
 #[cfg(test)]
 mod tests;
 mod write;
+mod zstd;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

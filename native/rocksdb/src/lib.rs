@@ -2,6 +2,5 @@
 #![allow(non_camel_case_types, non_upper_case_globals, missing_docs)]
 
 mod bindings;
-pub mod zstd;
 
 pub use bindings::*;

@@ -3,9 +3,7 @@
 
 use std::ops::Range;
 
-use librocksdb_sys::zstd;
-
-use super::{SeriesLocation, VERSION};
+use super::{SeriesLocation, VERSION, zstd};
 use crate::codec::{
     DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_signed_varint,
     put_varint,
