@@ -8,10 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::ShardId;
-
-/// Marks a failure of cold storage. It has no [`Code`] of its own, which earlier versions would reject.
-const FROM_COLD_STORAGE: &str = " from cold storage: ";
-const WAS_SPLIT: &str = " has been split";
+use crate::message_markers::{FROM_COLD_STORAGE, WAS_SPLIT};
 
 /// The category of a failure, on which local and remote callers base their handling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -122,3 +119,23 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_that_peers_recognize_by_their_text_are_unchanged() {
+        let cold = "shard 7: failed to read 2026-01-31 from cold storage: timeout";
+        let sent = Failure::cold_storage(ShardId(7), "2026-01-31", &"timeout");
+        assert_eq!((sent.code, &*sent.message), (Code::Unavailable, cold));
+        assert!(Failure::new(Code::Unavailable, cold).is_from_cold_storage());
+        assert!(!Failure::invalid(cold).is_from_cold_storage());
+
+        let split = "shard 7 has been split";
+        let sent = Failure::shard_was_split(ShardId(7));
+        assert_eq!((sent.code, &*sent.message), (Code::WrongOwner, split));
+        assert!(Failure::new(Code::WrongOwner, split).is_from_split_shard());
+        assert!(!Failure::new(Code::WrongOwner, "shard 7 has moved").is_from_split_shard());
+    }
+}

@@ -22,6 +22,10 @@ pub const NOT_FRONTENDS_DEFAULT_TENANT: &str = "is not the frontend's default te
 /// Marks the error of a remote read that would return too many samples. Prometheus uses the same
 /// words.
 pub const SAMPLE_LIMIT_EXCEEDED: &str = "exceeded sample limit";
+/// Marks a failure of cold storage. It has no code of its own, which earlier versions would reject.
+pub const FROM_COLD_STORAGE: &str = " from cold storage: ";
+/// Marks the failure of a request to a shard that two others have replaced.
+pub const WAS_SPLIT: &str = " has been split";
 
 #[cfg(test)]
 mod tests {
@@ -33,6 +37,12 @@ mod tests {
         assert_eq!(UNSUPPORTED_VERSION, " version ");
         assert_eq!(UNSENT_SAMPLES, " samples to send to remote write");
         assert_eq!(WAITING_FOR_SPACE, "waiting for space");
+        assert_eq!(
+            NOT_FRONTENDS_DEFAULT_TENANT,
+            "is not the frontend's default tenant"
+        );
         assert_eq!(SAMPLE_LIMIT_EXCEEDED, "exceeded sample limit");
+        assert_eq!(WAS_SPLIT, " has been split");
+        assert_eq!(FROM_COLD_STORAGE, " from cold storage: ");
     }
 }
