@@ -41,7 +41,7 @@ impl Context {
             .collect()
     }
 
-    /// Commits the upgrade to the newest data format if this node leads the meta group and all
+    /// Commits the upgrade to the format of day files if this node leads the meta group and all
     /// members accept that format. Once the upgrade is committed, switches the local storage to it.
     /// The node must belong to a cluster.
     pub(crate) async fn upgrade_data_format_if_all_members_support_it(
@@ -69,7 +69,7 @@ impl Context {
             {
                 tracing::info!(
                     format = DAY_FILE_DATA_FORMAT,
-                    "all nodes support the newest data format; using it"
+                    "all nodes accept the data format of day files; using it"
                 );
             }
         }

@@ -57,7 +57,7 @@ impl RetentionTracker {
             .upgrade_data_format_if_all_members_support_it()
             .await
         {
-            tracing::warn!(error = %failure, "failed to switch to the newest data format; will retry");
+            tracing::warn!(error = %failure, "failed to switch to the cluster's data format; will retry");
         }
         if let Err(failure) = self.update_cluster_retention_state(local, &cluster).await {
             tracing::debug!(error = %failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
