@@ -26,6 +26,9 @@ pub const SAMPLE_LIMIT_EXCEEDED: &str = "exceeded sample limit";
 pub const FROM_COLD_STORAGE: &str = " from cold storage: ";
 /// Marks the failure of a request to a shard that two others have replaced.
 pub const WAS_SPLIT: &str = " has been split";
+/// The text that precedes the number of the data format, and a semicolon, when a cluster rejects a
+/// joining node that does not accept that format.
+pub const CLUSTER_USES_FORMAT: &str = "the cluster uses data format ";
 
 #[cfg(test)]
 mod tests {
@@ -42,6 +45,7 @@ mod tests {
             "is not the frontend's default tenant"
         );
         assert_eq!(SAMPLE_LIMIT_EXCEEDED, "exceeded sample limit");
+        assert_eq!(CLUSTER_USES_FORMAT, "the cluster uses data format ");
         assert_eq!(WAS_SPLIT, " has been split");
         assert_eq!(FROM_COLD_STORAGE, " from cold storage: ");
     }

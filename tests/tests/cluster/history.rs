@@ -102,15 +102,6 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
     let files = day_file_names(&data[0]);
     ensure!(data.iter().all(|data| day_file_names(data) == files));
 
-    three_nodes::spawn_node_of_three_node_cluster(
-        dir.path(),
-        "old",
-        Some(&address),
-        &[OLD_FORMAT],
-    )?
-    .0
-    .wait_for_log("the cluster uses data format 3")?;
-
     // A replica that has lost a day file is rebuilt from the other replicas.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
@@ -129,7 +120,24 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
         history
             .verify_query_results_unchanged(node, &before)
             .map(Some)
-    })
+    })?;
+
+    // The flag cannot undo the switch, so it must not keep a new node out.
+    for (name, roles) in [
+        ("stateless", Some("--role=scrape,rule,alert")),
+        ("new", None),
+    ] {
+        let flags = Vec::from_iter(roles.into_iter().chain([OLD_FORMAT]));
+        let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(
+            dir.path(),
+            name,
+            Some(&address),
+            &flags,
+        )?;
+        node.wait_until_ready()?;
+        nodes.push(node);
+    }
+    Ok(())
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use model::message_markers::CLUSTER_USES_FORMAT;
 use model::{Failure, NodeId};
 use rpc::Identity as PeerIdentity;
 
@@ -153,7 +154,7 @@ pub(crate) async fn handle_cluster_join_request(
         && !meta::members::node_accepts_data_format(&candidate.node_config, format)
     {
         return Ok(Response::Rejected(format!(
-            "the cluster uses data format {format}; upgrade this node, and start it without --storage.format"
+            "{CLUSTER_USES_FORMAT}{format}; upgrade this node, and start it without --storage.format"
         )));
     }
 

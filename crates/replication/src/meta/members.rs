@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::config::SPLIT_DATA_FORMAT;
 use model::NodeId;
+use model::message_markers::CLUSTER_USES_FORMAT;
 use storage::SelectorTable;
 
 use crate::ReplicationConfig;
@@ -65,6 +67,24 @@ pub(crate) fn node_accepts_data_format(
         .get(FORMAT_KEY)
         .and_then(|format| format.parse().ok())
         >= Some(format)
+}
+
+/// If a cluster has rejected a node with this published configuration only because of its
+/// `--storage.format`, returns the entry with which the node may join. The flag holds back a switch
+/// of the format, and protects nothing after it.
+///
+/// The joining node decides this, because members of earlier versions would not.
+pub(crate) fn data_format_entry_after_rejection(
+    node_config: &BTreeMap<String, String>,
+    rejection: &str,
+) -> Option<(String, String)> {
+    let (format, _) = rejection
+        .strip_prefix(CLUSTER_USES_FORMAT)?
+        .split_once(';')?;
+    let format: u32 = format.parse().ok()?;
+    let accepted: u32 = node_config.get(FORMAT_KEY)?.parse().ok()?;
+    (accepted < format && format <= SPLIT_DATA_FORMAT)
+        .then(|| (FORMAT_KEY.to_owned(), format.to_string()))
 }
 
 /// Returns the configuration that a node publishes: the settings that its flags request, its role
@@ -289,5 +309,23 @@ mod tests {
         assert_eq!(Member::decode(b"name x\n"), None);
         assert_eq!(Member::decode(&[0xff]), None);
         assert!(is_valid_member_record_field("zone-1") && !is_valid_member_record_field("a\nb"));
+    }
+
+    #[test]
+    fn rejected_node_adopts_only_a_data_format_that_its_binary_supports() {
+        let config = BTreeMap::from([("format".to_owned(), "2".to_owned())]);
+        let adopted = |format: u32| {
+            let rejection = format!("the cluster uses data format {format}; upgrade this node");
+            data_format_entry_after_rejection(&config, &rejection).map(|(_, format)| format)
+        };
+        for format in 3..=SPLIT_DATA_FORMAT {
+            assert_eq!(adopted(format), Some(format.to_string()));
+        }
+        assert_eq!(adopted(2), None);
+        assert_eq!(adopted(SPLIT_DATA_FORMAT + 1), None);
+        assert_eq!(
+            data_format_entry_after_rejection(&config, "the name is taken"),
+            None
+        );
     }
 }
