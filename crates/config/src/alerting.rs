@@ -21,7 +21,8 @@ pub(crate) fn read_receiver_fallback_and_delivery_config(block: &mut Section<'_>
     };
 
     if let Some(mut fallback) = section.subsection("fallback") {
-        extras.fallback_after = fallback.read_duration_or("after", DEFAULT_FALLBACK_AFTER_MS);
+        extras.fallback_after =
+            fallback.read_positive_duration_or("after", DEFAULT_FALLBACK_AFTER_MS);
         for name in fallback.keys_matching(|name| name != "after") {
             let fallback_receivers = fallback.read_text_list(name);
             if fallback_receivers.is_empty() {

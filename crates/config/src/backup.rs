@@ -20,7 +20,7 @@ pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSche
             .filter(|url| !url.is_empty()),
         objstore_config_file: section
             .read_file_path("objstore_config_file", "object storage configuration"),
-        interval_ms: section.read_duration_or("interval", 86_400_000),
+        interval_ms: section.read_exact_duration_or("interval", 86_400_000),
         keep: section.read_number_or("keep", 7) as usize,
         verify_percent: section
             .read_number_or("verify_percent", 10)

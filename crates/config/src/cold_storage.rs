@@ -15,9 +15,9 @@ pub(crate) fn read_cold_storage(block: &mut Section<'_>) -> Option<ColdSettings>
     let settings = ColdSettings {
         objstore_config_file: file.clone().unwrap_or_default(),
         is_enabled: section.read_bool_or("enabled", true),
-        after_ms: section.read_duration_or("after", 35 * DAY_MS),
+        after_ms: section.read_exact_duration_or("after", 35 * DAY_MS),
         cache_size: cache_size.unwrap_or_default(),
-        deletion_delay_ms: section.read_duration_or("deletion_delay", DAY_MS),
+        deletion_delay_ms: section.read_exact_duration_or("deletion_delay", DAY_MS),
     };
 
     let report = |key, problem: &str| section.report_validation_error(key, problem);

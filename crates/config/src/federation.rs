@@ -59,20 +59,13 @@ pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate
             }
         }
 
-        let timeout = duration_from_ms(
-            Some(region.read_duration_or("timeout", DEFAULT_TIMEOUT_MS))
-                .filter(|ms| *ms > 0)
-                .unwrap_or(DEFAULT_TIMEOUT_MS),
-        );
+let timeout = duration_from_ms(region.read_positive_duration_or("timeout", DEFAULT_TIMEOUT_MS));
         let required = region.read_bool_or("required", true);
         region.read_text("policy");
-        let hedge_after = duration_from_ms(region.read_duration_or("hedge_after", 500));
+        let hedge_after = duration_from_ms(region.read_positive_duration_or("hedge_after", 500));
         let digest_max_age = duration_from_ms(region.read_duration_or("digest_max_age", 0));
         let kind = kind.map_or(StoreKind::Isobar, |(_, kind)| kind);
 
-        if hedge_after.is_zero() {
-            region.report_validation_error("hedge_after", "hedge_after must be longer than 0s");
-        }
         if !digest_max_age.is_zero() && (!kind.is_isobar() || digest_max_age < Duration::from_secs(1)) {
             region.report_validation_error(
                 "digest_max_age",

@@ -294,11 +294,11 @@ fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     let flags = [
         (
             "query.timeout",
-            format_duration(query.read_duration_or("timeout", 0)),
+            format_duration(query.read_positive_duration_or("timeout", 0)),
         ),
         (
             "query.lookback-delta",
-            format_duration(query.read_duration_or("lookback_delta", 0)),
+            format_duration(query.read_positive_duration_or("lookback_delta", 0)),
         ),
         (
             "query.max-memory",
@@ -313,7 +313,7 @@ fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
             query.read_number_or("max_text_bytes", 0).to_string(),
         ),
     ];
-    // As elsewhere in the configuration file, zero selects the default, so it sets no flag.
+    // An absent key is read as zero, and sets no flag.
     isobar.flags.extend(
         flags
             .into_iter()

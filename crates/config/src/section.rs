@@ -499,10 +499,33 @@ impl<'a> Section<'a> {
     /// Reads a duration in ms without recording it in the effective configuration. Returns `None`
     /// if it is absent or 0.
     pub(crate) fn read_raw_duration(&mut self, key: &str) -> Option<i64> {
+        self.parse_duration_value(key).filter(|ms| *ms != 0)
+    }
+
+    /// Reads and records a duration in ms of one of Isobar's own keys, or `default` if it is
+    /// absent. The caller must honour or reject 0.
+    pub(crate) fn read_exact_duration_or(&mut self, key: &str, default: i64) -> i64 {
+        let ms = self.parse_duration_value(key).unwrap_or(default);
+        self.record_effective_value(key, EffectiveValue::Text(format_duration(ms)));
+        ms
+    }
+
+    /// Like [`Self::read_exact_duration_or`], but rejects 0. A `default` of 0 stands for "not set".
+    pub(crate) fn read_positive_duration_or(&mut self, key: &str, default: i64) -> i64 {
+        let value = self.parse_duration_value(key);
+        if value == Some(0) {
+            self.report_validation_error(key, format!("{key} must be longer than 0s"));
+        }
+        let ms = value.filter(|ms| *ms != 0).unwrap_or(default);
+        self.put_effective_duration(key, ms);
+        ms
+    }
+
+    fn parse_duration_value(&mut self, key: &str) -> Option<i64> {
         self.consume_non_null_yaml_value(key)?;
         let text = self.read_raw_text(key)?;
         match parse_duration(&text) {
-            Ok(ms) => (ms != 0).then_some(ms),
+            Ok(ms) => Some(ms),
             Err(error) => {
                 self.report_validation_error(key, error.to_string());
                 None
@@ -511,7 +534,8 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a duration in ms, or `default` if it is absent or 0. Records a non-zero result in the
-    /// effective configuration.
+    /// effective configuration. This is Prometheus's convention: Isobar's own keys use it only
+    /// where 0 and the default both mean "off".
     pub(crate) fn read_duration_or(&mut self, key: &str, default: i64) -> i64 {
         let ms = self.read_raw_duration(key).unwrap_or(default);
         self.put_effective_duration(key, ms);

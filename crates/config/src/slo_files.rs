@@ -17,9 +17,9 @@ struct SloFiles {
     warnings: Vec<String>,
 }
 
-/// Reads `isobar.slo_period`. As elsewhere in the file, zero selects the default.
+/// Reads `isobar.slo_period`.
 pub(crate) fn read_default_slo_period(block: &mut Section<'_>) -> SloPeriod {
-    match block.read_duration_or("slo_period", 0) {
+    match block.read_positive_duration_or("slo_period", 0) {
         0 => SloPeriod::default(),
         ms => SloPeriod::from_ms(ms)
             .map_err(|error| block.report_validation_error("slo_period", error))

@@ -1022,7 +1022,7 @@ fn unsupported_region_settings_load_and_are_listed_as_inactive() {
   federation:
     region_label: site
     regions:
-    - {name: a, endpoints: ['http://a'], timeout: 0s}
+    - {name: a, endpoints: ['http://a']}
     - {name: b, endpoints: ['http://b'], copies_of: [a]}
     - {name: c, endpoints: ['http://c'], copies_of: [a, b]}
     - {name: d, endpoints: ['http://d'], copies_of: [nobody]}
@@ -1043,4 +1043,44 @@ fn unsupported_region_settings_load_and_are_listed_as_inactive() {
         "{:?}",
         loaded.inactive_keys
     );
+}
+
+#[test]
+fn zero_durations_of_isobar_keys_are_honoured_or_rejected_at_their_position() {
+    let aggregation = "stream_aggregation: [{match: a, interval: 1m, outputs: [total], KEY}]";
+    let region = "federation: {regions: [{name: a, endpoints: ['http://a'], KEY}]}";
+    let with_zero = |section: &str, key: &str| {
+        format!("isobar: {{{section}}}").replace("KEY", &format!("{key}: 0s"))
+    };
+    for (section, keys) in [
+        (aggregation, "settle staleness_interval keep_input_for"),
+        (region, "timeout hedge_after"),
+        (
+            "cold_storage: {objstore_config_file: b.yml, KEY}",
+            "after deletion_delay",
+        ),
+        ("backup: {destination: 'file:///b', KEY}", "interval"),
+        ("alerting: {fallback: {KEY}}", "after"),
+        ("query: {KEY}", "timeout lookback_delta"),
+        ("KEY", "slo_period"),
+    ] {
+        for key in keys.split(' ') {
+            let text = with_zero(section, key);
+            let error = load_config_text(&text).expect_err(&text);
+            let position = format!("1:{}", text.find("0s").unwrap() + 1);
+            assert!(
+                error
+                    .problems
+                    .iter()
+                    .any(|problem| problem.message.contains(key)
+                        && format!("{}:{}", problem.line, problem.column) == position),
+                "{text}: {error}"
+            );
+        }
+    }
+
+    let loaded = load_valid_config(&with_zero(aggregation, "delay"));
+    assert_eq!(loaded.isobar.aggregations[0].delay, 0);
+    let loaded = load_valid_config("global: {scrape_interval: 0s}");
+    assert_eq!(loaded.global.scrape_interval, 60_000);
 }
