@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::Backoff;
 use model::seam::{BoxFuture, Clock};
 use tokio_util::sync::CancellationToken;
 
@@ -126,7 +127,7 @@ impl DeliveryContext {
             Err(error) => return failed(0, error),
         };
 
-        let mut backoff = BACKOFF_RANGE.0;
+        let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1).with_growth_percent(50);
         let mut attempts = 0;
         loop {
             let (decision, may_have_arrived) = match self.store.verify_lease_is_held().await {
@@ -187,7 +188,7 @@ impl DeliveryContext {
                 tracing::warn!(receiver = %job.receiver, integration = %job.integration.name, %error, "notification was not taken by the receiver; will retry");
             }
 
-            let wait = backoff.max(Duration::from_millis(
+            let wait = backoff.advance().max(Duration::from_millis(
                 retry_after_ms.unwrap_or(0).max(0).unsigned_abs(),
             ));
             if wait >= self.time_until_deadline(job) {
@@ -202,7 +203,6 @@ impl DeliveryContext {
                 () = job.lease_lost.cancelled() => return DeliveryOutcome { is_abandoned: true, ..failed(attempts, error) },
                 () = self.stop.cancelled() => return DeliveryOutcome { may_have_arrived, ..failed(attempts, error) },
             }
-            backoff = (backoff * 3 / 2).min(BACKOFF_RANGE.1);
         }
     }
 

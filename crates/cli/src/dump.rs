@@ -20,7 +20,7 @@ use http::{HeaderValue, Method};
 use model::message_markers::SAMPLE_LIMIT_EXCEEDED;
 use model::seam::{Clock, SystemClock, WriteBatch};
 use model::time::format_rfc3339;
-use model::{LabelsBuilder, METRIC_NAME, Matcher, TimeRange};
+use model::{Backoff, LabelsBuilder, METRIC_NAME, Matcher, TimeRange};
 use promql::ParseOptions;
 use promql::quote::escape_for_terminal;
 use tokio::time::Instant;
@@ -313,6 +313,7 @@ impl MetricReader<'_> {
     #[allow(clippy::print_stderr, reason = "this is the command line")]
     async fn read_next_batch(&mut self) -> Result<Option<WriteBatch>, String> {
         let mut retries = 0;
+        let mut backoff = Backoff::new(Duration::from_secs(1), Duration::MAX);
         let mut has_shrunk = false;
         while self.from <= self.end {
             let begin = self.from.max(self.data_start).min(self.end);
@@ -347,7 +348,7 @@ impl MetricReader<'_> {
                 Err(ReadError::TooLarge(_)) => {}
                 Err(ReadError::Transient(reason)) if retries < MAX_RETRIES => {
                     eprintln!("read failed; will retry: {}", escape_for_terminal(&reason));
-                    tokio::time::sleep(Duration::from_secs(1 << retries)).await;
+                    tokio::time::sleep(backoff.advance()).await;
                     retries += 1;
                 }
                 Err(ReadError::Transient(reason) | ReadError::Permanent(reason)) => {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use http_client::api::{Api, ApiError, ApiResponse, Request};
+use model::Backoff;
 
 const MAX_RETRIES: u32 = 3;
 const FIRST_BACKOFF: Duration = Duration::from_millis(800);
@@ -16,7 +17,8 @@ pub(crate) async fn send_discovery_request_with_retries(
     api: &Api,
     request: Request,
 ) -> Result<ApiResponse, ApiError> {
-    for attempt in 0..MAX_RETRIES {
+    let mut backoff = Backoff::new(FIRST_BACKOFF, MAX_BACKOFF);
+    for _ in 0..MAX_RETRIES {
         let outcome = api.send(request.clone()).await;
         let Err(ApiError::Status {
             status,
@@ -26,14 +28,14 @@ pub(crate) async fn send_discovery_request_with_retries(
         else {
             return outcome;
         };
-        let backoff = retry_after
+        let delay = retry_after
             .filter(|wait| !wait.is_zero())
-            .unwrap_or(FIRST_BACKOFF * 2_u32.pow(attempt));
-        if !matches!(status.as_u16(), 408 | 429 | 500 | 502..=504) || backoff > MAX_BACKOFF {
+            .unwrap_or(backoff.advance());
+        if !matches!(status.as_u16(), 408 | 429 | 500 | 502..=504) || delay > MAX_BACKOFF {
             return outcome;
         }
-        tracing::debug!(%status, ?backoff, "retrying a service discovery request");
-        tokio::time::sleep(backoff).await;
+        tracing::debug!(%status, backoff = ?delay, "retrying a service discovery request");
+        tokio::time::sleep(delay).await;
     }
     api.send(request).await
 }

@@ -22,7 +22,7 @@ use futures::future::join_all;
 use model::seam::{
     HaReplica, RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError, WriteBatch,
 };
-use model::{Code, Failure, ShardId};
+use model::{Backoff, Code, Failure, ShardId};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::cache::CacheUpdate;
@@ -122,7 +122,7 @@ impl Ingest {
     ) -> Result<Vec<(Part, ShardReport)>, Failure> {
         let mut timeout = write_timeout_for_batch_size(batch, settings);
         let mut committed = Vec::new();
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut reservation = None;
         let mut last_reason = "it has not responded".to_owned();
 
@@ -165,7 +165,8 @@ impl Ingest {
                     continue;
                 }
                 Ok(report) => {
-                    (backoff, reservation) = (INITIAL_BACKOFF, None);
+                    backoff.reset();
+                    reservation = None;
                     self.cache_new_series_refs(batch, settings, &part, &report);
                     committed.push((part, report));
                     continue;
@@ -238,7 +239,7 @@ impl Ingest {
                 }
             };
 
-            let retry_at = Instant::now() + backoff;
+            let retry_at = Instant::now() + backoff.delay();
             if retry_at >= start + timeout {
                 return Err(shard_write_timeout_error(
                     part.shard,
@@ -276,7 +277,7 @@ impl Ingest {
 
             self.metrics.record_retry(cause);
             sleep_until(retry_at).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            backoff.advance();
             last_reason = retry_reason;
             pending.push(part);
         }

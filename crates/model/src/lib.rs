@@ -4,6 +4,7 @@
 //! This crate does no I/O, reads no clock, and depends on no async runtime. It also has the small
 //! encodings that several crates share: `varint`, `wire`, `percent` and `quote`.
 
+mod backoff;
 pub mod code;
 pub mod digest;
 mod fair_semaphore;
@@ -32,6 +33,7 @@ pub mod varint;
 pub mod watermark;
 pub mod wire;
 
+pub use backoff::Backoff;
 pub use code::{Code, Failure};
 pub use fair_semaphore::{FairPermit, FairSemaphore};
 pub use histogram::Histogram;

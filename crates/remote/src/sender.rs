@@ -13,7 +13,7 @@ use formats::remote_write::{decode_remote_write_v1, decode_remote_write_v2};
 use formats::{RequestLimits, snappy};
 use model::seam::Clock;
 use model::time::parse_rfc3339;
-use model::{LabelsBuilder, Sample, TenantId};
+use model::{Backoff, LabelsBuilder, Sample, TenantId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -135,7 +135,7 @@ impl Sender {
             }
         };
 
-        let mut backoff = settings.backoff.0;
+        let mut backoff = Backoff::new(settings.backoff.0, settings.backoff.1);
         for attempt in 0.. {
             if attempt > 0 && self.drop_request_if_samples_too_old(request) {
                 return true;
@@ -181,7 +181,8 @@ impl Sender {
             self.log_failed_request(request, &reason);
             self.send_stats.lock().retried = true;
             self.metrics.record_retried_items(request.counts);
-            let wait = after.unwrap_or_default().min(MAX_RETRY_AFTER).max(backoff);
+            backoff.raise_to(after.unwrap_or_default().min(MAX_RETRY_AFTER));
+            let wait = backoff.advance();
             if attempt == 0 {
                 tracing::warn!(remote = %settings.name, url = %settings.url, %reason, "failed to send batch; retrying");
             }
@@ -190,7 +191,6 @@ impl Sender {
                 () = tokio::time::sleep(wait) => {}
                 () = self.stop.cancelled() => return false,
             }
-            backoff = (wait * 2).min(settings.backoff.1);
         }
         false
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::seam::{BoxFuture, Clock, SampleSink};
-use model::{Code, Failure, FairSemaphore, Labels, LabelsBuilder, TenantId, TimeRange};
+use model::{Backoff, Code, Failure, FairSemaphore, Labels, LabelsBuilder, TenantId, TimeRange};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -622,7 +622,7 @@ impl RunningGroup {
         read: impl Fn() -> BoxFuture<'a, Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let shared = &self.shared;
-        let mut backoff = Duration::from_millis(100);
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         loop {
             let result = match first_result.take() {
                 Some(result) => result,
@@ -639,7 +639,7 @@ impl RunningGroup {
             );
             let wait = failure
                 .retry_after
-                .unwrap_or(backoff)
+                .unwrap_or(backoff.advance())
                 .min(Duration::from_secs(5));
             // Retries stop half a second before the next evaluation is due.
             let remaining_ms = deadline - 500 - shared.clock.now_ms();
@@ -652,7 +652,6 @@ impl RunningGroup {
                 () = tokio::time::sleep(wait) => {}
                 () = self.stop.cancelled() => return Err(failure),
             }
-            backoff = (backoff * 2).min(Duration::from_secs(5));
         }
     }
 

@@ -8,6 +8,7 @@ use http::{HeaderMap, Method};
 use http_client::api::{ApiError, json_scalar_to_string};
 use http_client::auth::aws::{S3Service, S3Signer};
 use http_client::{HttpConfig, OutboundRequest, OutboundResponse, RequestClient, Secret, xml};
+use model::Backoff;
 use model::seam::{Clock, SystemClock};
 use model::text::first_chars;
 use serde_json::Value;
@@ -109,7 +110,7 @@ impl S3Client {
         &self,
         request: &S3Request,
     ) -> Result<Option<Bytes>, String> {
-        let mut backoff = FIRST_BACKOFF;
+        let mut backoff = Backoff::new(FIRST_BACKOFF, MAX_BACKOFF);
         let mut retries = 0;
         loop {
             match Box::pin(self.send_without_retry(request)).await {
@@ -118,12 +119,12 @@ impl S3Client {
                 Err(error) => {
                     tracing::warn!(
                         error = error.message,
-                        "an S3 request failed; retrying in {backoff:?}"
+                        "an S3 request failed; retrying in {:?}",
+                        backoff.delay()
                     )
                 }
             }
-            tokio::time::sleep(backoff).await;
-            backoff = MAX_BACKOFF.min(backoff * 2);
+            tokio::time::sleep(backoff.advance()).await;
             retries += 1;
         }
     }

@@ -13,6 +13,7 @@ use http_body_util::BodyExt as _;
 use http_client::api::{Api, ApiError, Request, parse_json_response, percent_encode};
 use http_client::redact_url;
 use hyper::body::Incoming;
+use model::Backoff;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
@@ -171,7 +172,7 @@ pub(crate) async fn list_and_watch_kubernetes_resource<T: DeserializeOwned>(
     on_failure: impl Fn(&ApiError),
 ) {
     let path = format!("{server}{}", resource.path_with_selectors());
-    let mut backoff = Backoff::default();
+    let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
     loop {
         let mut version = match list_kubernetes_objects_paginated(api, &path).await {
             Ok((items, version)) => {
@@ -180,7 +181,7 @@ pub(crate) async fn list_and_watch_kubernetes_resource<T: DeserializeOwned>(
             }
             Err(error) => {
                 on_failure(&error);
-                backoff.sleep_before_retry(Some(&error)).await;
+                sleep_before_retry(&mut backoff, Some(&error)).await;
                 continue;
             }
         };
@@ -208,10 +209,10 @@ pub(crate) async fn list_and_watch_kubernetes_resource<T: DeserializeOwned>(
 
             let was_healthy = started_at.elapsed() > HEALTHY_WATCH_DURATION;
             if was_healthy {
-                backoff = Backoff::default();
+                backoff.reset();
             }
             if !was_healthy || error.is_some() {
-                backoff.sleep_before_retry(error.as_ref()).await;
+                sleep_before_retry(&mut backoff, error.as_ref()).await;
             }
             if !can_resume {
                 break;
@@ -383,25 +384,16 @@ impl LineReader {
     }
 }
 
-/// Exponential backoff with jitter.
-#[derive(Default)]
-struct Backoff {
-    failures: u32,
-}
-
-impl Backoff {
-    async fn sleep_before_retry(&mut self, error: Option<&ApiError>) {
-        let (initial, max) = BACKOFF_RANGE;
-        let base = (initial * 2_u32.pow(self.failures.min(10))).min(max);
-        self.failures += 1;
-        let jitter = RandomState::new().hash_one(self.failures) % 1000;
-        let server_delay = match error {
-            Some(ApiError::Status {
-                retry_after: Some(wait),
-                ..
-            }) => (*wait).min(max),
-            _ => Duration::ZERO,
-        };
-        tokio::time::sleep(server_delay.max(base / 2) + base.mul_f64(jitter as f64 / 2000.0)).await;
-    }
+/// Sleeps for the next delay of `backoff` with jitter, or longer if the API server requires it.
+async fn sleep_before_retry(backoff: &mut Backoff, error: Option<&ApiError>) {
+    let base = backoff.advance();
+    let jitter = RandomState::new().hash_one(base) % 1000;
+    let server_delay = match error {
+        Some(ApiError::Status {
+            retry_after: Some(wait),
+            ..
+        }) => (*wait).min(BACKOFF_RANGE.1),
+        _ => Duration::ZERO,
+    };
+    tokio::time::sleep(server_delay.max(base / 2) + base.mul_f64(jitter as f64 / 2000.0)).await;
 }

@@ -19,7 +19,7 @@ use engine::{EvalContext, EvalResult, StepCounts};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{QueryBudget, ReadLevel, SelectRequest, ShardReader};
-use model::{Epoch, Failure, Matcher, NodeId, ShardId, StepGrid, TenantId, TimeRange};
+use model::{Backoff, Epoch, Failure, Matcher, NodeId, ShardId, StepGrid, TenantId, TimeRange};
 use parking_lot::Mutex;
 use promql::ast::Expr;
 use tokio::time::Instant;
@@ -299,7 +299,7 @@ impl FanOut<'_> {
         let retry_deadline = self
             .deadline
             .min(Instant::now() + self.reader.retry_timeout());
-        let mut backoff = Duration::from_millis(20);
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
         // How the samples of regions that replicate each other are merged depends on the range.
         if groups
@@ -355,7 +355,7 @@ impl FanOut<'_> {
                     return Ok(None);
                 }
                 RequestOutcome::Retry { shards, reason }
-                    if Instant::now() + backoff >= retry_deadline =>
+                    if Instant::now() + backoff.delay() >= retry_deadline =>
                 {
                     let missing = snapshot::shards_unavailable_error(self.reader, &shards, &reason);
                     match self.missing_regions.filter(|missing_regions| {
@@ -379,11 +379,11 @@ impl FanOut<'_> {
                     // overlap.
                     let groups = self.reader.group_shards_by_node(&shards);
                     pending.extend(
-                        groups
-                            .into_iter()
-                            .map(|group| self.send_request_to_node(request, group, backoff)),
+                        groups.into_iter().map(|group| {
+                            self.send_request_to_node(request, group, backoff.delay())
+                        }),
                     );
-                    backoff = (backoff * 2).min(Duration::from_millis(500));
+                    backoff.advance();
                 }
             }
         }

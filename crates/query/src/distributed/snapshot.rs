@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use model::seam::{ReadLevel, SeriesSource, ShardReader};
-use model::{Code, Failure, ShardId, TenantId};
+use model::{Backoff, Code, Failure, ShardId, TenantId};
 use tokio::time::Instant;
 
 use super::union::ShardUnion;
@@ -101,7 +101,7 @@ async fn take_shard_read_snapshot_with_retries(
     deadline: Instant,
     metrics: &Metrics,
 ) -> Result<Arc<dyn SeriesSource>, QueryError> {
-    let mut backoff = Duration::from_millis(20);
+    let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
     let mut last_error = None;
     loop {
         let failure = match tokio::time::timeout_at(deadline, reader.snapshot(shard, level)).await {
@@ -116,14 +116,13 @@ async fn take_shard_read_snapshot_with_retries(
         if !is_shard_read_failure_retryable(&failure) || failure.is_from_split_shard() {
             return Err(failure.into());
         }
-        if Instant::now() + backoff >= deadline {
+        if Instant::now() + backoff.delay() >= deadline {
             return Err(shards_unavailable_error(reader, &[shard], &failure.message));
         }
 
         last_error = Some(failure.message);
         metrics.snapshot_retries.inc();
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(Duration::from_millis(500));
+        tokio::time::sleep(backoff.advance()).await;
     }
 }
 

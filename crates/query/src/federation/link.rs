@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use http::{HeaderName, HeaderValue, Method};
 use http_client::{OutboundRequest, OutboundResponse, Redactor, RequestClient, Secret};
 use model::seam::{BoxFuture, Clock, QueryBudget};
-use model::{Code, Failure, TenantId};
+use model::{Backoff, Code, Failure, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
@@ -203,7 +203,7 @@ impl Link {
     /// Periodically checks which cluster each endpoint belongs to. Requests do not reveal that,
     /// because they go to only one endpoint until it fails.
     async fn probe_cluster_ids_periodically(this: Weak<Self>) {
-        let mut interval = IDENTIFY_INTERVAL.0;
+        let mut interval = Backoff::new(IDENTIFY_INTERVAL.0, IDENTIFY_INTERVAL.1);
         let mut logged_error = None;
         while let Some(link) = this.upgrade() {
             link.probe_endpoint_cluster_ids(0..link.config.endpoints.len())
@@ -214,8 +214,7 @@ impl Link {
             }
             logged_error = error;
             drop(link);
-            sleep(interval).await;
-            interval = (interval * 2).min(IDENTIFY_INTERVAL.1);
+            sleep(interval.advance()).await;
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use formats::remote_write::encode::Version;
+use model::Backoff;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
@@ -85,7 +86,8 @@ impl Queue {
         let mut next_metadata_at = Instant::now().checked_add(interval);
         let mut next_read_at = Some(Instant::now());
         let mut next_release_at = Instant::now();
-        let mut backoff = Duration::ZERO;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, PEER_POLL_INTERVAL).with_growth_percent(50);
+        let mut delay = Duration::ZERO;
 
         loop {
             let next_batch_deadline = self
@@ -107,9 +109,14 @@ impl Queue {
                 () = sleep_until_optional_deadline(Some(next_release_at)), if !self.pending_records.is_empty() => {
                     let is_behind = !has_capacity || self.scanned.1.is_none();
                     let count = self.move_sendable_records_into_requests().await?;
-                    backoff = if count > 0 { Duration::ZERO } else { (backoff * 3 / 2).clamp(INITIAL_BACKOFF, PEER_POLL_INTERVAL) };
+                    delay = if count > 0 {
+                        backoff.reset();
+                        Duration::ZERO
+                    } else {
+                        backoff.advance()
+                    };
                     let should_batch = self.pending_records.is_empty() && !is_behind && self.has_peers() && !outstanding.is_batching_suspended();
-                    next_release_at = Instant::now() + if should_batch { PEER_POLL_INTERVAL.min(self.sender.destination.settings.batch_send_deadline) } else { backoff };
+                    next_release_at = Instant::now() + if should_batch { PEER_POLL_INTERVAL.min(self.sender.destination.settings.batch_send_deadline) } else { delay };
                     // Read more of the remote write queue, because other nodes order their samples
                     // against it and may be waiting to learn about its later records.
                     if next_read_at.is_some_and(|due| due <= Instant::now()) {
@@ -117,7 +124,7 @@ impl Queue {
                     }
                 }
                 () = outstanding.urgency_signal.notified() => {
-                    next_release_at = next_release_at.min(Instant::now() + backoff);
+                    next_release_at = next_release_at.min(Instant::now() + delay);
                     self.flush_shards(None).await?;
                 }
                 () = sleep_until_optional_deadline(next_read_at), if has_capacity => next_read_at = self.fill_read_ahead_buffer().await,

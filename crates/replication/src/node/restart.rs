@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use model::{Failure, ReplicaId};
+use model::{Backoff, Failure, ReplicaId};
 
 use crate::ReplicationError;
 use crate::context::Context;
@@ -147,14 +147,14 @@ async fn restart_replica_with_backoff(
 ) {
     let context = &membership.context;
     let name = &group.name;
-    let mut backoff = replica_restart_backoff(attempts);
+    let mut backoff = Backoff::new(replica_restart_backoff(attempts), BACKOFF_RANGE.1);
     if group.membership().voter_ids().count() > 1 {
         // Wait long enough for another leader to be elected: a replica that restarted sooner would
         // resume the leadership recorded in its saved vote.
-        backoff = backoff.max(context.raft.timeouts.heartbeat * ELECTION_BACKOFF_HEARTBEATS);
+        backoff.raise_to(context.raft.timeouts.heartbeat * ELECTION_BACKOFF_HEARTBEATS);
     }
 
-    tracing::error!(group = %name, %reason, again_in = ?backoff, "a replica has stopped; other replicas lead, and it restarts automatically");
+    tracing::error!(group = %name, %reason, again_in = ?backoff.delay(), "a replica has stopped; other replicas lead, and it restarts automatically");
     let message = format!("the local replica of {name} has stopped: {reason}");
     let shard = match group.state_machine() {
         Target::Shard(shard) => Some(shard.id()),
@@ -178,7 +178,7 @@ async fn restart_replica_with_backoff(
     }
 
     loop {
-        tokio::time::sleep(backoff).await;
+        tokio::time::sleep(backoff.advance()).await;
         let is_stopping =
             context.stopping.load(Ordering::Relaxed) || context.fatal_storage_error().is_some();
         if is_stopping || context.is_replica_removed(ReplicaId(group.id.0)) {
@@ -200,8 +200,7 @@ async fn restart_replica_with_backoff(
                 );
             }
             Err(error) => {
-                backoff = (backoff * 2).min(BACKOFF_RANGE.1);
-                tracing::error!(group = %name, %error, again_in = ?backoff, "failed to restart a stopped replica");
+                tracing::error!(group = %name, %error, again_in = ?backoff.delay(), "failed to restart a stopped replica");
             }
         }
     }

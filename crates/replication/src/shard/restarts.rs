@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use model::ShardId;
+use model::{Backoff, ShardId};
 use parking_lot::Mutex;
 
 /// The initial and the maximum backoff before a stopped replica is restarted.
@@ -34,10 +34,11 @@ pub(crate) struct Restarts {
 /// Returns the delay before a replica is restarted, given the number of its recent restarts in
 /// `attempts`.
 pub(crate) fn replica_restart_backoff(attempts: u32) -> Duration {
-    BACKOFF_RANGE
-        .0
-        .saturating_mul(1 << attempts.min(10))
-        .min(BACKOFF_RANGE.1)
+    let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
+    for _ in 0..attempts.min(10) {
+        backoff.advance();
+    }
+    backoff.delay()
 }
 
 impl Restarts {

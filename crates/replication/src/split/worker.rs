@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use model::{Failure, ReplicaId, ShardId};
+use model::{Backoff, Failure, ReplicaId, ShardId};
 use storage::Shard;
 
 use super::child::{build_children, is_unbuilt};
@@ -46,7 +46,7 @@ struct Worker {
     /// Whether copies may be left from an abandoned split, as after a restart.
     may_have_leftovers: bool,
     failure: Option<PreparationFailure>,
-    next_backoff: Duration,
+    backoff: Backoff,
 }
 
 pub(super) async fn run_local_split_steps(local: Arc<LocalShards>) {
@@ -56,7 +56,7 @@ pub(super) async fn run_local_split_steps(local: Arc<LocalShards>) {
         prepared: None,
         may_have_leftovers: true,
         failure: None,
-        next_backoff: FAILURE_BACKOFF.0,
+        backoff: Backoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1),
     };
     while !local.context.stopping.load(Ordering::Relaxed) {
         let step = worker.take_next_step().await;
@@ -158,8 +158,9 @@ impl Worker {
             self.may_have_leftovers = true;
             if let Some(PreparationFailure::Current) = self.failure {
                 let now = self.local.context.clock.monotonic_time();
-                self.failure = Some(PreparationFailure::BackoffUntil(now + self.next_backoff));
-                self.next_backoff = (self.next_backoff * 2).min(FAILURE_BACKOFF.1);
+                self.failure = Some(PreparationFailure::BackoffUntil(
+                    now + self.backoff.advance(),
+                ));
             }
             self.run_blocking(move |_| {
                 parent.cancel_split_preparation();
@@ -214,7 +215,10 @@ impl Worker {
         let percent = prepared.await;
         match percent {
             Err(_) => self.failure = Some(PreparationFailure::Current),
-            Ok(Some(100)) => (self.failure, self.next_backoff) = (None, FAILURE_BACKOFF.0),
+            Ok(Some(100)) => {
+                self.failure = None;
+                self.backoff.reset();
+            }
             Ok(_) => {}
         }
         let percent = percent?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use engine::Series;
 use model::seam::{BoxFuture, RejectReason, WriteBatch, WriteOrigin};
-use model::{Failure, Matcher, StepGrid, TimeRange};
+use model::{Backoff, Failure, Matcher, StepGrid, TimeRange};
 
 use super::recompute::{Change, Store, Update, UpdateOutcome};
 use super::{DAY, History};
@@ -310,7 +310,7 @@ impl<'g> ClusterStore<'g> {
         let shared = &self.running.shared;
         let step = update.step_ms();
         let mut steps = DAY / step;
-        let mut backoff = BACKOFF.0;
+        let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
         let mut total = UpdateOutcome::default();
 
         while end - start >= step && total.errors_lost_until.is_none() {
@@ -327,14 +327,13 @@ impl<'g> ClusterStore<'g> {
                 Ok(updated) => {
                     total.merge_backfill_outcome(updated);
                     end = grid.start;
-                    backoff = BACKOFF.0;
+                    backoff.reset();
                 }
                 Err(error) => {
                     shared.metrics.backfill_failures.inc();
                     tracing::warn!(slo = self.history.id, %error, "failed to backfill an SLO; retrying with a shorter range");
-                    tokio::time::sleep(backoff).await;
+                    tokio::time::sleep(backoff.advance()).await;
                     steps = (steps / 2).max(12);
-                    backoff = (backoff * 2).min(BACKOFF.1);
                 }
             }
         }

@@ -11,7 +11,7 @@ use http::{HeaderName, HeaderValue, Method};
 use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret, StreamedResponse};
 use model::seam::SystemClock;
 use model::text::{first_chars, mask_url_passwords};
-use model::{MatchOp, Matcher};
+use model::{Backoff, MatchOp, Matcher};
 use promql::quote::escape_for_terminal;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -135,7 +135,7 @@ impl Endpoint {
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, String> {
-        let mut backoff = FIRST_BACKOFF;
+        let mut backoff = Backoff::new(FIRST_BACKOFF, MAX_BACKOFF);
         let mut first_failure = None;
         loop {
             let error = match attempt().await {
@@ -148,11 +148,11 @@ impl Endpoint {
             }
 
             eprintln!(
-                "retrying in {backoff:?}: {}",
+                "retrying in {:?}: {}",
+                backoff.delay(),
                 escape_for_terminal(&error.message)
             );
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.advance()).await;
         }
     }
 }
