@@ -9,6 +9,7 @@
 //! | [`ShardReader`] | `query` | `replication`, and `query` for federation |
 //! | [`FragmentRunner`] | `rpc` (for other nodes) | `query` |
 //! | [`MemoryAccount`] | [`QueryBudget`] | `query` |
+//! | [`KeyValueStore`] | `scrape`, `ruler` | `server`, [`fake::MemoryKeyValueStore`] |
 //! | [`Clock`] | all crates | [`SystemClock`], [`fake::ManualClock`] |
 //! | [`TargetsView`], [`StorageView`], [`ClusterView`] | `api` | `scrape`, `replication` |
 
@@ -25,6 +26,7 @@ mod delta;
 pub mod fake;
 mod fence;
 mod ha;
+mod key_value;
 mod read;
 mod shared;
 mod views;
@@ -43,6 +45,7 @@ pub use cluster::{
 pub use delta::{ADMITTED_LATE, DELTA_RECEIPTS, DeltaOrigin, user_visible_start_timestamp};
 pub use fence::{Fence, FencingToken};
 pub use ha::{HaConfig, HaFailover, HaPairStatus, HaReplica};
+pub use key_value::KeyValueStore;
 pub use read::{
     FragmentRunner, Projection, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
     SeriesSource, ShardReader, ShardWork, Terms,

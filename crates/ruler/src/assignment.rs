@@ -102,7 +102,7 @@ impl RulerMembership {
         coordination: &dyn CoordinationStore,
     ) -> Result<Self, Failure> {
         let mut groups_by_node = BTreeMap::new();
-        for (key, value) in coordination.list_prefix(NODE_GROUPS_PREFIX)? {
+        for (key, value) in coordination.records().list_prefix(NODE_GROUPS_PREFIX)? {
             let node = key
                 .strip_prefix(NODE_GROUPS_PREFIX)
                 .and_then(|node| u64::from_str_radix(node, 16).ok());

@@ -1,7 +1,8 @@
 use std::collections::VecDeque;
 
 use model::Matcher;
-use model::seam::fake::{ManualClock, RecordingSink};
+use model::seam::KeyValueStore;
+use model::seam::fake::{ManualClock, MemoryKeyValueStore, RecordingSink};
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
 
@@ -74,7 +75,8 @@ impl AlertSink for RecordingAlertSink {
 
 /// A coordination store without peers, so that no group is scheduled and the tests trigger the
 /// evaluations.
-struct EmptyCoordinationStore;
+#[derive(Default)]
+struct EmptyCoordinationStore(MemoryKeyValueStore);
 
 impl CoordinationStore for EmptyCoordinationStore {
     fn local_peer(&self) -> Peer {
@@ -89,21 +91,8 @@ impl CoordinationStore for EmptyCoordinationStore {
         Vec::new()
     }
 
-    fn list_prefix(&self, _: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        Ok(Vec::new())
-    }
-
-    fn get(&self, _: &str) -> Result<Option<Vec<u8>>, Failure> {
-        Ok(None)
-    }
-
-    fn compare_and_set(
-        &self,
-        _: String,
-        _: Option<Vec<u8>>,
-        _: Option<Vec<u8>>,
-    ) -> BoxFuture<'_, Result<bool, Failure>> {
-        Box::pin(async { Ok(true) })
+    fn records(&self) -> &dyn KeyValueStore {
+        &self.0
     }
 
     fn watch_changes(&self) -> watch::Receiver<u64> {
@@ -147,7 +136,7 @@ fn new_rule_manager_fixture() -> Fixture {
         Arc::clone(&queries) as _,
         Arc::clone(&sink) as _,
         Arc::clone(&alerts) as _,
-        Arc::new(EmptyCoordinationStore),
+        Arc::new(EmptyCoordinationStore::default()),
         Arc::clone(&clock) as _,
         &mut registry,
     );

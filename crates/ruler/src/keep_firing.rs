@@ -61,7 +61,7 @@ impl RunningGroup {
             &keep_firing_alerts_key_prefix(&self.group),
             |rule| rule.keep_firing_for() > 0,
         ) {
-            let records = self.shared.coordination.list_prefix(&prefix).unwrap_or_else(|error| {
+            let records = self.shared.coordination.records().list_prefix(&prefix).unwrap_or_else(|error| {
                 tracing::error!(group = %self.group.name, %error, "failed to restore keep_firing_for deadlines; they restart");
                 Vec::new()
             });
@@ -151,20 +151,24 @@ impl RunningGroup {
         let coordination = &self.shared.coordination;
         let write = async {
             let mut changes = Vec::new();
-            for (key, value) in coordination.list_prefix(prefix)? {
+            for (key, value) in coordination.records().list_prefix(prefix)? {
                 let new_value = records.remove(&key);
                 if new_value
                     .as_ref()
                     .is_none_or(|new_value| !is_same(new_value, &value))
                 {
-                    changes.push(coordination.compare_and_set(key, Some(value), new_value));
+                    changes.push(coordination.records().compare_and_set(
+                        key,
+                        Some(value),
+                        new_value,
+                    ));
                 }
             }
-            changes.extend(
-                records
-                    .into_iter()
-                    .map(|(key, value)| coordination.compare_and_set(key, None, Some(value))),
-            );
+            changes.extend(records.into_iter().map(|(key, value)| {
+                coordination
+                    .records()
+                    .compare_and_set(key, None, Some(value))
+            }));
             // A failed compare-and-set means that the local view of the store was stale. The next
             // evaluation repeats the change.
             join_all(changes)

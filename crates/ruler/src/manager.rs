@@ -287,6 +287,7 @@ impl Manager {
         let progress = self
             .shared
             .coordination
+            .records()
             .get(&rule_group_progress_key(group.id_hash()))?;
         let progress = progress.as_deref().and_then(Progress::decode);
         Ok(progress.is_some_and(|progress| {
@@ -305,6 +306,7 @@ impl Manager {
             && self
                 .shared
                 .coordination
+                .records()
                 .get(&key_of_all_regions_evaluated_marker(group))?
                 .is_some())
     }
@@ -473,10 +475,11 @@ async fn sync_group_assignment(
             std::iter::empty(),
         )
         .0;
-        let stored = shared.coordination.get(&key)?;
+        let stored = shared.coordination.records().get(&key)?;
         if stored.as_ref() != Some(&own_groups) {
             shared
                 .coordination
+                .records()
                 .compare_and_set(key, stored, Some(own_groups))
                 .await?;
         }

@@ -210,7 +210,7 @@ async fn keep_firing_for_keeps_its_deadline_and_annotations_across_a_restart() {
         assert!(
             !world
                 .table
-                .lock()
+                .entries()
                 .keys()
                 .any(|key| key.starts_with("kept/"))
         );

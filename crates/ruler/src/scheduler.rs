@@ -100,7 +100,7 @@ impl RunningGroup {
 
     fn read_evaluation_progress(&self) -> Option<Progress> {
         let key = rule_group_progress_key(self.group.id_hash());
-        match self.shared.coordination.get(&key) {
+        match self.shared.coordination.records().get(&key) {
             Ok(value) => value.as_deref().and_then(Progress::decode),
             Err(error) => {
                 tracing::error!(group = %self.group.name, %error, "failed to read the rule group's progress; restarting its schedule");
@@ -442,6 +442,7 @@ impl RunningGroup {
         let bytes = |progress: Option<Progress>| progress.map(|progress| progress.encode());
         self.shared
             .coordination
+            .records()
             .compare_and_set(
                 rule_group_progress_key(self.group.id_hash()),
                 bytes(expected),

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use model::seam::fake::{MemorySource, RecordingSink};
+use model::seam::fake::{MemoryKeyValueStore, MemorySource, RecordingSink};
 use model::seam::{
-    BoxFuture, Clock, QueryBudget, RejectReason, SampleSink, SelectRequest, SeriesData,
-    SeriesSource, WriteBatch, WriteReport,
+    BoxFuture, Clock, KeyValueStore, QueryBudget, RejectReason, SampleSink, SelectRequest,
+    SeriesData, SeriesSource, WriteBatch, WriteReport,
 };
 use model::{Failure, Labels, Matcher, TenantId, TimeRange};
 use parking_lot::Mutex;
@@ -54,7 +54,7 @@ struct World {
     next_query_delay: Mutex<Option<Duration>>,
     /// The time until which reading the last samples of series fails, in ms.
     unreadable_until: Mutex<i64>,
-    table: Mutex<BTreeMap<String, Vec<u8>>>,
+    table: MemoryKeyValueStore,
     peers: Mutex<Vec<Peer>>,
     managers: Mutex<BTreeMap<u64, Arc<Manager>>>,
     version: watch::Sender<u64>,
@@ -176,26 +176,14 @@ impl AlertSink for World {
 /// The coordination store as one node sees it.
 struct NodeCoordination(Arc<World>, Peer);
 
-impl CoordinationStore for NodeCoordination {
-    fn local_peer(&self) -> Peer {
-        self.1
-    }
-
-    fn live_peers(&self) -> Vec<Peer> {
-        self.0.peers.lock().clone()
-    }
-
+/// Adds latency and lost responses to the shared table.
+impl KeyValueStore for NodeCoordination {
     fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let table = self.0.table.lock();
-        Ok(table
-            .iter()
-            .filter(|(key, _)| key.starts_with(prefix))
-            .map(|(k, v)| (k.clone(), v.clone()))
-            .collect())
+        self.0.table.list_prefix(prefix)
     }
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
-        Ok(self.0.table.lock().get(key).cloned())
+        self.0.table.get(key)
     }
 
     fn compare_and_set(
@@ -217,18 +205,31 @@ impl CoordinationStore for NodeCoordination {
                 return Err(lost());
             }
 
-            let mut table = self.0.table.lock();
-            let current = table.get(&key).cloned();
-            if current != expected && current != new_value {
+            if !self
+                .0
+                .table
+                .compare_and_set(key, expected, new_value)
+                .await?
+            {
                 return Ok(false);
-            }
-            match new_value {
-                Some(value) => drop(table.insert(key, value)),
-                None => drop(table.remove(&key)),
             }
             self.0.version.send_modify(|version| *version += 1);
             fault.map_or(Ok(true), |_| Err(lost()))
         })
+    }
+}
+
+impl CoordinationStore for NodeCoordination {
+    fn local_peer(&self) -> Peer {
+        self.1
+    }
+
+    fn live_peers(&self) -> Vec<Peer> {
+        self.0.peers.lock().clone()
+    }
+
+    fn records(&self) -> &dyn KeyValueStore {
+        self
     }
 
     fn watch_changes(&self) -> watch::Receiver<u64> {
@@ -263,7 +264,7 @@ impl World {
             sent_alerts: Mutex::default(),
             next_query_delay: Mutex::default(),
             unreadable_until: Mutex::default(),
-            table: Mutex::default(),
+            table: MemoryKeyValueStore::default(),
             peers: Mutex::default(),
             managers: Mutex::default(),
             version: watch::channel(0).0,
@@ -598,7 +599,7 @@ async fn interrupted_evaluation_is_completed_by_the_next_owner() {
             live_since: 0,
         },
     );
-    world.table.lock().insert(
+    world.table.entries().insert(
         rule_group_progress_key(group.group.id_hash()),
         progress.encode(),
     );

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use model::seam::{BoxFuture, SeriesData};
+use model::seam::{BoxFuture, KeyValueStore, SeriesData};
 use model::{Failure, Matcher, StepGrid, TenantId, TimeRange};
 use tokio::sync::watch;
 
@@ -151,22 +151,8 @@ pub trait CoordinationStore: Send + Sync {
     /// consider it live.
     fn live_peers(&self) -> Vec<Peer>;
 
-    /// Returns all entries whose key starts with `prefix`, from this node's possibly stale view of
-    /// the replicated key-value table.
-    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
-
-    /// Returns the value of `key`, from this node's possibly stale view of the replicated key-value
-    /// table.
-    fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure>;
-
-    /// Changes the value of `key` from `expected` to `new_value`, where `None` means absent.
-    /// Returns `false` if the current value is neither `expected` nor `new_value`.
-    fn compare_and_set(
-        &self,
-        key: String,
-        expected: Option<Vec<u8>>,
-        new_value: Option<Vec<u8>>,
-    ) -> BoxFuture<'_, Result<bool, Failure>>;
+    /// Returns the ruler's records.
+    fn records(&self) -> &dyn KeyValueStore;
 
     /// Returns a counter that increases whenever the live peers or the replicated key-value table
     /// may have changed.

@@ -216,17 +216,19 @@ async fn sync_target_assignments(
             JOBS_VERSION,
             &jobs.into_iter().collect::<Vec<_>>(),
         );
-        if store
-            .read_keys_with_prefix(&key)?
-            .first()
-            .map(|(_, stored)| stored)
-            != Some(&value)
+        let records = store.records();
+        let stored = records.get(&key)?;
+        if stored.as_ref() != Some(&value)
+            && !records
+                .compare_and_set(key.clone(), stored, Some(value))
+                .await?
         {
-            store.write_key_owned_by_node(key, value).await?;
+            let reason = format!("{key} was changed concurrently");
+            return Err(Failure::unavailable(reason, RETRY_DELAY));
         }
     }
 
-    let Some((_, bytes)) = store.read_keys_with_prefix(TABLE_KEY)?.into_iter().next() else {
+    let Some(bytes) = store.records().get(TABLE_KEY)? else {
         return Ok(());
     };
     if bytes == *applied_table {

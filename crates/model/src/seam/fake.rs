@@ -1,11 +1,14 @@
-//! Simple implementations of the seams for tests: in-memory series, a recording sink and a manual
-//! clock.
+//! Simple implementations of the seams for tests: in-memory series and records, a recording sink
+//! and a manual clock.
+
+mod key_value;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub use self::key_value::MemoryKeyValueStore;
 use super::{
     BoxFuture, Clock, Counts, SampleSink, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
     SeriesSource, WriteBatch, WriteReport,

@@ -125,14 +125,14 @@ impl AggregationStore for ClusterStore<'_> {
     }
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
-        self.group.shared.coordination.get(key)
+        self.group.shared.coordination.records().get(key)
     }
 
     fn list_entries_with_key_prefix(
         &self,
         prefix: &str,
     ) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        self.group.shared.coordination.list_prefix(prefix)
+        self.group.shared.coordination.records().list_prefix(prefix)
     }
 
     fn compare_and_set(
@@ -141,11 +141,11 @@ impl AggregationStore for ClusterStore<'_> {
         expected: Option<Vec<u8>>,
         new_value: Vec<u8>,
     ) -> BoxFuture<'_, Result<(), Failure>> {
-        let changed =
-            self.group
-                .shared
-                .coordination
-                .compare_and_set(key, expected, Some(new_value));
+        let changed = self.group.shared.coordination.records().compare_and_set(
+            key,
+            expected,
+            Some(new_value),
+        );
         Box::pin(async move {
             changed
                 .await?

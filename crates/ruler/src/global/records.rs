@@ -226,7 +226,7 @@ impl RunningGroup {
 
     fn read_stored_firing_alerts(&self, prefix: &str, last_eval_time: i64) -> Vec<(Labels, Alert)> {
         let group = &self.group.name;
-        let records = self.shared.coordination.list_prefix(prefix).unwrap_or_else(|error| {
+        let records = self.shared.coordination.records().list_prefix(prefix).unwrap_or_else(|error| {
             tracing::error!(%group, %error, "failed to read the evidence of global alerts; they resolve only on complete results");
             Vec::new()
         });

@@ -143,7 +143,7 @@ impl<'g> ClusterStore<'g> {
             history.period.to_duration_string()
         )
         .into_bytes();
-        let mut state = coordination.get(&key)?;
+        let mut state = coordination.records().get(&key)?;
         if state.as_ref() == Some(&done_state) {
             return Ok(true);
         }
@@ -166,6 +166,7 @@ impl<'g> ClusterStore<'g> {
             // replacing only the event counts, the next node can tell from nothing else that the
             // series derived from those counts must be replaced too.
             if !coordination
+                .records()
                 .compare_and_set(key.clone(), state, Some(REPLACING.to_vec()))
                 .await?
             {
@@ -194,6 +195,7 @@ impl<'g> ClusterStore<'g> {
             return Ok(true);
         }
         coordination
+            .records()
             .compare_and_set(key, state, Some(done_state))
             .await
     }
@@ -383,7 +385,8 @@ impl RunningGroup {
         let key = self.slo_backfill_state_key();
         let deleted = async {
             coordination
-                .compare_and_set(key.clone(), coordination.get(&key)?, None)
+                .records()
+                .compare_and_set(key.clone(), coordination.records().get(&key)?, None)
                 .await
         };
         if let Err(error) = deleted.await {

@@ -77,11 +77,7 @@ pub(super) async fn publish_scrape_target_assignments(
     loads: &[u64],
 ) -> Result<bool, Failure> {
     let jobs = read_scrape_jobs_by_node(store)?;
-    let current_bytes = store
-        .read_keys_with_prefix(TABLE_KEY)?
-        .into_iter()
-        .next()
-        .map(|(_, bytes)| bytes);
+    let current_bytes = store.records().get(TABLE_KEY)?;
     // A target assignment table that cannot be decoded is replaced.
     let table = current_bytes
         .as_deref()
@@ -95,7 +91,8 @@ pub(super) async fn publish_scrape_target_assignments(
     // targets' owners outdated epochs (fencing numbers), and storage would permanently reject their
     // scrapes.
     if !store
-        .compare_and_swap(TABLE_KEY.to_owned(), current_bytes, next.encode())
+        .records()
+        .compare_and_set(TABLE_KEY.to_owned(), current_bytes, Some(next.encode()))
         .await?
     {
         return Ok(false);
@@ -109,7 +106,7 @@ pub(super) async fn publish_scrape_target_assignments(
 fn read_scrape_jobs_by_node(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
     let peers = store.reachable_nodes();
     let mut jobs_by_node = JobsByNode::new();
-    for (key, value) in store.read_keys_with_prefix(JOBS_KEY_PREFIX)? {
+    for (key, value) in store.records().list_prefix(JOBS_KEY_PREFIX)? {
         let node = key
             .strip_prefix(JOBS_KEY_PREFIX)
             .and_then(|node| u64::from_str_radix(node, 16).ok())

@@ -1,7 +1,7 @@
 //! The scrapers' interface to the cluster. `server` implements it over the coordination store of
 //! `replication`.
 
-use model::seam::{BoxFuture, Fence};
+use model::seam::{BoxFuture, Fence, KeyValueStore};
 use model::{Failure, NodeId};
 use tokio::sync::watch;
 
@@ -27,30 +27,11 @@ pub trait CoordinationStore: Send + Sync {
     /// Returns whether this node assigns the targets.
     fn is_target_assigner(&self) -> bool;
 
-    /// Returns the key-value pairs whose key begins with `prefix`, from this node's view of the
-    /// store.
-    fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
-
-    /// Stores `value` under a key that no other node writes, such as the key of this node's job
-    /// list.
-    fn write_key_owned_by_node(
-        &self,
-        key: String,
-        value: Vec<u8>,
-    ) -> BoxFuture<'_, Result<(), Failure>>;
-
-    /// Stores `value` under `key` if the current value is still `expected`, and returns whether it
-    /// did. Used by the node that assigns targets, because
-    /// [`CoordinationStore::read_keys_with_prefix`] may lag behind even this node's own writes.
-    fn compare_and_swap(
-        &self,
-        key: String,
-        expected: Option<Vec<u8>>,
-        value: Vec<u8>,
-    ) -> BoxFuture<'_, Result<bool, Failure>>;
+    /// Returns the scrapers' records.
+    fn records(&self) -> &dyn KeyValueStore;
 
     /// Returns a counter that is incremented whenever the result of
-    /// [`CoordinationStore::read_keys_with_prefix`], [`CoordinationStore::reachable_nodes`] or
+    /// [`CoordinationStore::records`], [`CoordinationStore::reachable_nodes`] or
     /// [`CoordinationStore::is_target_assigner`] may have changed.
     fn subscribe_changes(&self) -> watch::Receiver<u64>;
 

@@ -5,8 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use discovery::{Discovery, TargetGroup};
 use http_client::test_server::{Server, prometheus_text_format_response};
+use model::seam::fake::MemoryKeyValueStore;
 use model::seam::{
-    BoxFuture, FencingToken, SampleSink, SystemClock, TargetsView as _, WriteBatch, WriteReport,
+    BoxFuture, FencingToken, KeyValueStore, SampleSink, SystemClock, TargetsView as _, WriteBatch,
+    WriteReport,
 };
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
@@ -25,9 +27,7 @@ pub(crate) const TARGETS: usize = 30;
 
 /// The state of the mock cluster, shared by all its nodes.
 pub(crate) struct MockClusterState {
-    table: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// If set, the stale snapshot that nodes read instead of `table`, as from a lagging replica.
-    stale_snapshot: Mutex<Option<BTreeMap<String, Vec<u8>>>>,
+    table: MemoryKeyValueStore,
     peers: Mutex<Vec<NodeId>>,
     changes: watch::Sender<u64>,
     /// The fences (which reject scrapes by former owners of targets) that the nodes have installed,
@@ -77,45 +77,8 @@ impl CoordinationStore for MockStore {
         self.target_assigner_node() == Some(self.1)
     }
 
-    fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let table = self
-            .0
-            .stale_snapshot
-            .lock()
-            .clone()
-            .unwrap_or_else(|| self.0.table.lock().clone());
-        let pairs = table.iter().filter(|(key, _)| key.starts_with(prefix));
-        Ok(pairs
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect())
-    }
-
-    fn write_key_owned_by_node(
-        &self,
-        key: String,
-        value: Vec<u8>,
-    ) -> BoxFuture<'_, Result<(), Failure>> {
-        self.0.table.lock().insert(key, value);
-        self.0.changes.send_modify(|count| *count += 1);
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn compare_and_swap(
-        &self,
-        key: String,
-        expected: Option<Vec<u8>>,
-        value: Vec<u8>,
-    ) -> BoxFuture<'_, Result<bool, Failure>> {
-        Box::pin(async move {
-            let is_current = self.0.table.lock().get(&key) == expected.as_ref();
-            if is_current {
-                self.write_key_owned_by_node(key, value)
-                    .await
-                    .map(|()| true)
-            } else {
-                Ok(false)
-            }
-        })
+    fn records(&self) -> &dyn KeyValueStore {
+        &self.0.table
     }
 
     fn subscribe_changes(&self) -> watch::Receiver<u64> {
@@ -197,14 +160,17 @@ impl TestCluster {
     /// Starts three nodes, `node0` to `node2`. `configure` adjusts the job for each node index.
     pub(crate) async fn start_with_scrape_job(configure: impl Fn(&mut JobConfig, usize)) -> Self {
         let state = Arc::new(MockClusterState {
-            table: Mutex::default(),
-            stale_snapshot: Mutex::default(),
+            table: MemoryKeyValueStore::default(),
             peers: Mutex::new(NODES.to_vec()),
             changes: watch::channel(0).0,
             fences: Mutex::default(),
             fence_fails: AtomicBool::new(false),
             managers: Mutex::default(),
         });
+        let changes = state.changes.clone();
+        state
+            .table
+            .on_change(move || changes.send_modify(|count| *count += 1));
 
         let (sender, written) = mpsc::unbounded_channel();
         let mut nodes = Vec::new();
@@ -383,9 +349,9 @@ async fn scrape_fencing_epochs_never_decrease_after_reading_a_stale_assignment_t
     let state = Arc::clone(&cluster.state);
     let shared = cluster.nodes[0].shared_scrape_state_for_tests();
     let store = MockStore(Arc::clone(&state), NODES[0]);
-    let table = || AssignmentTable::decode(&state.table.lock()[TABLE_KEY]).unwrap();
+    let table = || AssignmentTable::decode(&state.table.entries()[TABLE_KEY]).unwrap();
 
-    *state.stale_snapshot.lock() = Some(state.table.lock().clone());
+    state.table.set_lagging(true);
     let remaining = [NODES[0], NODES[2]];
     for peers in [&NODES[..2], &remaining] {
         let before = table();
@@ -400,7 +366,7 @@ async fn scrape_fencing_epochs_never_decrease_after_reading_a_stale_assignment_t
         );
     }
 
-    *state.stale_snapshot.lock() = None;
+    state.table.set_lagging(false);
     state.set_peers(&remaining);
     cluster.wait_until_targets_scraped_by(&remaining).await;
 }

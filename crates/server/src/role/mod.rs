@@ -11,6 +11,7 @@ mod no_store;
 mod node;
 mod peering;
 mod process;
+mod records;
 mod relabeling;
 mod remote_write;
 mod restore_guard;

@@ -4,25 +4,28 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use model::seam::{BoxFuture, Fence};
+use model::seam::{BoxFuture, Fence, KeyValueStore};
 use model::{Failure, NodeId};
 use replication::Replication;
 use replication::coordination::{Coordinator, Lease, Participant, Responder};
 use replication::data_dir::MembershipState;
 use tokio::sync::watch;
 
+use super::records::ReplicatedRecords;
+
 /// The lease name under which nodes register to share scraping. The lease holder assigns the
 /// targets.
 const LEASE_NAME: &str = "scrape";
 /// The key prefix of the scraper's records in the coordination store.
 const PREFIX: &str = "scrape/";
-/// The retry delay suggested to a caller whose write conflicted with a concurrent one.
+/// The retry delay suggested to a peer while this node is stopping.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The scraper's view of this cluster's coordination store.
 pub(super) struct ScrapeCoordination {
     replication: Arc<Replication>,
     coordinator: Coordinator,
+    records: ReplicatedRecords,
     peers: watch::Receiver<Vec<Participant>>,
     /// The state of the lease whose holder assigns scrape targets; set once this node has joined
     /// distributed scraping.
@@ -31,12 +34,14 @@ pub(super) struct ScrapeCoordination {
 
 impl ScrapeCoordination {
     /// Creates the scraper's client of the coordination store. This node takes no part in
-    /// distributed scraping until `join_distributed_scraping` is called.
+    /// distributed scraping until `join_distributed_scraping` is called. Must be called inside a
+    /// Tokio runtime.
     pub(super) fn new(replication: &Arc<Replication>) -> Arc<Self> {
         let coordinator = replication.coordinator();
         let peers = coordinator.watch_lease_participants(LEASE_NAME);
         Arc::new(Self {
             replication: Arc::clone(replication),
+            records: ReplicatedRecords::new(coordinator.clone(), PREFIX),
             coordinator,
             peers,
             lease: OnceLock::new(),
@@ -58,10 +63,6 @@ impl ScrapeCoordination {
     fn held_target_assignment_lease(&self) -> Option<Lease> {
         self.lease.get()?.borrow().clone()
     }
-}
-
-fn scrape_coordination_key(name: &str) -> Vec<u8> {
-    format!("{PREFIX}{name}").into_bytes()
 }
 
 impl scrape::CoordinationStore for ScrapeCoordination {
@@ -96,45 +97,8 @@ impl scrape::CoordinationStore for ScrapeCoordination {
         self.held_target_assignment_lease().is_some()
     }
 
-    fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let pairs = self
-            .coordinator
-            .list_entries_with_key_prefix(&scrape_coordination_key(prefix))?;
-        let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
-        Ok(pairs
-            .into_iter()
-            .map(|(key, value)| (name(key), value))
-            .collect())
-    }
-
-    fn write_key_owned_by_node(
-        &self,
-        name: String,
-        value: Vec<u8>,
-    ) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move {
-            let key = scrape_coordination_key(&name);
-            let before = self.coordinator.get(&key)?;
-            let is_applied = self
-                .coordinator
-                .compare_and_set(vec![(key.clone(), before)], vec![(key, Some(value))])
-                .await?;
-            let conflict =
-                || Failure::unavailable(format!("{name} was changed concurrently"), RETRY_AFTER);
-            is_applied.then_some(()).ok_or_else(conflict)
-        })
-    }
-
-    fn compare_and_swap(
-        &self,
-        name: String,
-        before: Option<Vec<u8>>,
-        value: Vec<u8>,
-    ) -> BoxFuture<'_, Result<bool, Failure>> {
-        Box::pin(self.coordinator.compare_and_set(
-            vec![(scrape_coordination_key(&name), before)],
-            vec![(scrape_coordination_key(&name), Some(value))],
-        ))
+    fn records(&self) -> &dyn KeyValueStore {
+        &self.records
     }
 
     fn subscribe_changes(&self) -> watch::Receiver<u64> {

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use alert::{Config, Expiry, QuorumSpan, Standby, State};
-use model::seam::fake::RecordingSink;
-use model::seam::{BoxFuture, Clock, SampleSink, SeriesData, WriteBatch, WriteReport};
+use model::seam::fake::{MemoryKeyValueStore, RecordingSink};
+use model::seam::{
+    BoxFuture, Clock, KeyValueStore, SampleSink, SeriesData, WriteBatch, WriteReport,
+};
 use model::{Failure, Labels, Matcher, TenantId, TimeRange};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -48,7 +50,7 @@ type Samples = BTreeMap<i64, (f64, i64)>;
 #[derive(Default)]
 pub(super) struct Disk {
     series: Mutex<BTreeMap<Labels, Samples>>,
-    rule_records: Mutex<BTreeMap<String, Vec<u8>>>,
+    rule_records: MemoryKeyValueStore,
     alert_records: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
     running: Mutex<std::sync::Weak<Region>>,
 }
@@ -456,38 +458,15 @@ impl CoordinationStore for Region {
         vec![self.peer]
     }
 
-    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let records = self.simulated_disk().rule_records.lock();
-        Ok(records
-            .iter()
-            .filter(|(key, _)| key.starts_with(prefix))
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect())
-    }
-
-    fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
-        Ok(self.simulated_disk().rule_records.lock().get(key).cloned())
-    }
-
-    fn compare_and_set(
-        &self,
-        key: String,
-        expected: Option<Vec<u8>>,
-        new_value: Option<Vec<u8>>,
-    ) -> BoxFuture<'_, Result<bool, Failure>> {
-        let mut records = self.simulated_disk().rule_records.lock();
-        let is_expected = [expected.as_ref(), new_value.as_ref()].contains(&records.get(&key));
-        if is_expected {
-            match new_value {
-                Some(value) => records.insert(key, value),
-                None => records.remove(&key),
-            };
-            self.changes.send_modify(|count| *count += 1);
-        }
-        Box::pin(async move { Ok(is_expected) })
+    fn records(&self) -> &dyn KeyValueStore {
+        &self.simulated_disk().rule_records
     }
 
     fn watch_changes(&self) -> watch::Receiver<u64> {
+        // The records outlive a restart of the region, and must notify its current run.
+        let changes = self.changes.clone();
+        let records = &self.simulated_disk().rule_records;
+        records.on_change(move || changes.send_modify(|count| *count += 1));
         self.changes.subscribe()
     }
 
