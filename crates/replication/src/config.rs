@@ -8,8 +8,8 @@ use std::time::Duration;
 use storage::log::LogConfig;
 use storage::{SelectorTable, StoreConfig};
 
-/// The newest version of the on-disk data format. It adds day files, the retirement of sources (the
-/// series of one target) and retention rules to version 2.
+/// The format that adds day files, the retirement of sources (the series of one target) and
+/// retention rules to format 2.
 pub const DAY_FILE_DATA_FORMAT: u32 = 3;
 /// The format with skeletons of day files. A cluster switches to it only when it uses cold storage.
 pub const COLD_DATA_FORMAT: u32 = 4;

@@ -37,10 +37,12 @@ use state::{CoordinationState, LeaseHolder, NodePresence, lease_key, node_presen
 
 const DATA_PREFIX: &[u8] = b"duty/data/";
 
+mod activation;
 mod keys;
 mod quorum;
 mod state;
 
+pub use activation::ActingNodes;
 pub use quorum::Quorum;
 
 /// The interval between checks of which nodes are reachable.
@@ -615,6 +617,9 @@ async fn dispatch_request_to_named_handler(
     name: &str,
     request: Vec<u8>,
 ) -> Result<Vec<u8>, Failure> {
+    if name == activation::REQUEST_NAME {
+        return activation::handle_request(state, &request).await;
+    }
     let handler = state.handlers.read().get(name).cloned();
     let no_handler = || {
         Failure::unavailable(

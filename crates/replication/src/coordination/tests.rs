@@ -301,3 +301,63 @@ fn holder_keeps_its_lease_while_it_is_live() {
         Some(presence(3, &[]))
     );
 }
+
+/// Loads the key `version`, and fails as the request says.
+struct Loader(Coordinator, Mutex<Option<Vec<u8>>>);
+
+impl Responder for Loader {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move {
+            *self.1.lock() = self.0.get(b"version")?;
+            match &request[..] {
+                b"invalid" => Err(Failure::invalid("a bad value")),
+                b"old" => Err(Failure::unavailable(NO_RESPONDER, RETRY_AFTER)),
+                _ => Ok(Vec::new()),
+            }
+        })
+    }
+}
+
+#[test]
+fn confirmed_change_is_in_force_whichever_node_made_it() {
+    use model::seam::ClusterView as _;
+
+    run_async_test(async {
+        let (_sites, _, nodes) = start_three_nodes(3).await;
+        let holder = nodes[0].coordinator();
+        wait_for_lease(&mut holder.offer_to_hold_lease(SENDER)).await;
+        let loader = Arc::new(Loader(holder.clone(), Mutex::default()));
+        holder.register_peer_request_handler("load", Arc::clone(&loader) as _);
+
+        for (index, node) in nodes.iter().enumerate() {
+            let coordinator = node.coordinator();
+            let value = format!("{}d", 100 + index);
+            let write = build_coordination_store_write("version", &value);
+            coordinator
+                .compare_and_set(Vec::new(), vec![write.clone()])
+                .await
+                .unwrap();
+            let activate = |request: &'static [u8]| {
+                coordinator.activate_change(
+                    b"version",
+                    "load",
+                    request,
+                    ActingNodes::LeaseHolder(SENDER),
+                )
+            };
+            activate(b"").await.unwrap();
+            assert_eq!(*loader.1.lock(), write.1);
+            activate(b"old").await.unwrap();
+            let failure = activate(b"invalid").await.unwrap_err();
+            assert_eq!(failure.code, model::Code::Unavailable, "{failure}");
+
+            let change = vec![("retention".to_owned(), value.clone())];
+            node.change_cluster_settings(change).await.unwrap();
+            let cluster = node.parts.context.cluster_state().unwrap();
+            assert_eq!(cluster.settings.values["retention"], value);
+        }
+        for node in nodes {
+            node.shutdown().await.unwrap();
+        }
+    });
+}

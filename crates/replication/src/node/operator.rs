@@ -9,12 +9,7 @@ use model::{Failure, ShardId};
 
 use crate::error::RETRY_AFTER;
 use crate::maintenance::retention_report::retention_status_messages;
-use crate::meta::replace_cluster_settings;
 use crate::node::{Replication, snapshot_pins};
-
-/// The number of attempts for a change that conflicts with concurrent changes, and the delay
-/// between them.
-const RETRY_POLICY: (usize, Duration) = (10, Duration::from_millis(200));
 
 /// The timeout for a node to report the contents of its remote write queue.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -57,34 +52,6 @@ impl Operator {
             }
         }
     }
-
-    async fn commit_cluster_setting_changes(
-        &self,
-        changes: &[(String, String)],
-    ) -> Result<(), Failure> {
-        let context = &self.0.parts.context;
-        let (attempts, delay) = RETRY_POLICY;
-        for _ in 0..attempts {
-            let cluster = context.cluster_state()?;
-            let new = cluster
-                .settings_with_changes(changes)
-                .map_err(|error| Failure::invalid(error.to_string()))?;
-            if new.values == cluster.settings.values
-                || context
-                    .commit_meta_command(&replace_cluster_settings(&cluster.settings, &new))
-                    .await?
-            {
-                return Ok(());
-            }
-            // Wait before retrying, because the local cluster state may lag slightly behind the
-            // committed one.
-            tokio::time::sleep(delay).await;
-        }
-        Err(Failure::unavailable(
-            "the settings are being changed concurrently; try again",
-            RETRY_AFTER,
-        ))
-    }
 }
 
 impl ClusterView for Operator {
@@ -96,7 +63,7 @@ impl ClusterView for Operator {
         &self,
         changes: Vec<(String, String)>,
     ) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { self.commit_cluster_setting_changes(&changes).await })
+        self.0.change_cluster_settings(changes)
     }
 
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>> {

@@ -23,7 +23,7 @@ use crate::{membership, meta};
 
 /// The number of attempts to commit a change of settings or members that conflicts with concurrent
 /// changes.
-const MAX_ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 10;
 
 impl ClusterView for Replication {
     fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
@@ -40,19 +40,15 @@ impl ClusterView for Replication {
                 let cluster = context.cluster_state()?;
                 let invalid = |error: SettingError| Failure::invalid(error.to_string());
                 let new = cluster.settings_with_changes(&changes).map_err(invalid)?;
+                let mut command = meta::replace_cluster_settings(&cluster.settings, &new);
                 if new.values == cluster.settings.values {
-                    return Ok(());
+                    // The condition is still checked, because this node's settings may be stale.
+                    command.writes.clear();
                 }
-
-                let is_set = context
-                    .commit_meta_command(&meta::replace_cluster_settings(&cluster.settings, &new))
-                    .await?;
-                // Wait until the local cluster state has changed, so that the next request to this
-                // node sees the new settings.
+                if context.commit_meta_command(&command).await? {
+                    return self.coordinator().activate_settings().await;
+                }
                 context.wait_for_cluster_change(&cluster).await;
-                if is_set {
-                    return Ok(());
-                }
             }
             Err(Failure::unavailable(
                 "the settings are being changed concurrently; try again",
