@@ -254,9 +254,14 @@ fn the_routing_tree_is_the_one_that_applies_to_the_tenant() -> Result<()> {
     node.poll_until_some(Duration::from_secs(60), "hidden routes", |node| {
         Ok((tree(node, "owner")? == json!(["", true])).then_some(()))
     })?;
-    node.poll_until_some(Duration::from_secs(60), "the tenant's routes", |node| {
-        send_as(node, "owner", "POST /api/v1/alerts", ALERTMANAGER_CONFIG)?;
-        let own = json!(["nobody", false]);
-        Ok((tree(node, "owner")? == own && tree(node, "frontend")? == own).then_some(()))
-    })
+    expect_status(
+        &node,
+        "owner",
+        "POST /api/v1/alerts",
+        ALERTMANAGER_CONFIG,
+        201,
+    )?;
+    let own = json!(["nobody", false]);
+    ensure!(tree(&node, "owner")? == own && tree(&node, "frontend")? == own);
+    Ok(())
 }

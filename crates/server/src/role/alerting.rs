@@ -76,9 +76,10 @@ impl Alerting {
             Arc::clone(clock),
             http_client::Firewall::default(),
         ));
+        let store = Arc::new(ReplicatedStateStore::new(coordinator.clone(), may_alert));
         let dependencies = AlertingDependencies {
             transport: Arc::clone(&senders) as _,
-            store: Arc::new(ReplicatedStateStore::new(coordinator.clone(), may_alert)),
+            store: Arc::clone(&store) as _,
             clock: Arc::clone(clock),
             external_url: external_url(flags),
             #[cfg(feature = "seeded_bugs")]
@@ -113,6 +114,7 @@ impl Alerting {
             clock,
             flags.tenancy,
         );
+        store.load_with_lease(Arc::downgrade(&tenants));
         tokio::spawn(
             stop.clone()
                 .run_until_cancelled_owned(Arc::clone(&tenants).watch_changes()),

@@ -27,8 +27,6 @@ const SHOP_PATH: &str = "/shop";
 const BROKEN_PATH: &str = "/broken";
 /// The name of the tenant's alert that is routed to the failing receiver at `BROKEN_PATH`.
 const UNDELIVERABLE: &str = "Undeliverable";
-/// The number of the first incident that belongs to the tenant `shop`.
-const FIRST_OF_SHOP: usize = 1;
 /// The number of progress checks for which a simulated incident keeps firing, so that some
 /// incidents span each injected fault.
 const OPEN_INCIDENTS: usize = 3;
@@ -128,19 +126,6 @@ impl Alerting {
 
     fn end_incident(&mut self, api: &Api, incident: usize) -> Result<()> {
         self.wait_for_notification(&incident.to_string(), "firing")?;
-        if incident == FIRST_OF_SHOP {
-            // Send the undeliverable alert only now: until the node with the alerting lease has
-            // loaded the tenant's Alertmanager configuration, the tenant's alerts are routed by the
-            // cluster operator's configuration.
-            let alerts =
-                json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
-            let request = Request::post(
-                "/api/v2/alerts",
-                "application/json",
-                alerts.to_string().into_bytes(),
-            );
-            api.with_user(User::Shop).send_expecting_success(&request)?;
-        }
         self.ended_ms[incident] = Some(now_ms());
         write_sample_of_incident_active_metric(api, incident, 0.0)
     }
@@ -185,7 +170,15 @@ impl Workload for Alerting {
         shop.send_expecting_success(&request)?;
 
         self.receivers.set_status(BROKEN_PATH, 400);
-        Ok(())
+        // The configuration is confirmed, so the very next alert must follow it.
+        let alerts =
+            json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
+        let request = Request::post(
+            "/api/v2/alerts",
+            "application/json",
+            alerts.to_string().into_bytes(),
+        );
+        shop.send_expecting_success(&request).map(drop)
     }
 
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
@@ -242,9 +235,7 @@ impl Workload for Alerting {
         self.wait_for_notification(slo::ALERT, "firing")?;
         self.wait_for_notification(slo::ABSENT_ALERT, "firing")?;
         retry_until_ok("the tenant's failing receiver is tried", || {
-            ensure!(
-                count <= FIRST_OF_SHOP || !self.receivers.notifications_at(BROKEN_PATH).is_empty()
-            );
+            ensure!(!self.receivers.notifications_at(BROKEN_PATH).is_empty());
             Ok(())
         })?;
         Ok(format!(

@@ -88,12 +88,7 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     a.expect_status(201, "POST", "/api/v1/alerts", &tenant_config)?;
     for i in 0..3 {
         let api = ApiClient::for_tenant(cluster.running_node(i)?, "a");
-        retry_until_ok(|| {
-            api.get_json("/api/v2/receivers")?
-                .get(0)
-                .map(drop)
-                .context("the tenant's receiver")
-        })?;
+        assert_eq!(api.get_json("/api/v2/receivers")?[0]["name"], "r");
         assert_eq!(
             api.with_header("Accept", "application/yaml")
                 .expect_status(200, "GET", "/api/v1/alerts", "")?,
@@ -187,12 +182,37 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     );
 
     a.expect_status(200, "DELETE", "/api/v1/alerts", "")?;
+    assert_eq!(a.get_json("/api/v2/receivers")?, json!([]));
     retry_until_ok(|| {
         receivers
             .find_notification_body("/operator", has_second)
             .map(drop)
             .context("the operator's route")
     })
+}
+
+#[test]
+fn next_alert_follows_a_configuration_that_any_node_has_confirmed() -> Result<()> {
+    let cluster = start_cluster("isobar: {tenancy: {limits: {max_alerts: 10}}}")?;
+    let holder = find_node_with_metric(&cluster, "isobar_alerting_here 1")?;
+    let at_holder = ApiClient::for_tenant(cluster.running_node(holder)?, "a");
+    let receiver_of_next_alert = || -> Result<Value> {
+        let alerts = alerts_json(&[json!({"alertname": "Next"})]);
+        at_holder.expect_status(200, "POST", "/api/v2/alerts", &alerts)?;
+        Ok(at_holder.get_json("/api/v2/alerts")?[0]["receivers"][0]["name"].clone())
+    };
+
+    for round in 0..9 {
+        let api = ApiClient::for_tenant(cluster.running_node(round % 3)?, "a");
+        let name = format!("r{round}");
+        let config = format!("route: {{receiver: {name}}}\nreceivers: [{{name: {name}}}]");
+        let document = json!({"alertmanager_config": config}).to_string();
+        api.expect_status(201, "POST", "/api/v1/alerts", &document)?;
+        assert_eq!(receiver_of_next_alert()?, name);
+        api.expect_status(200, "DELETE", "/api/v1/alerts", "")?;
+        assert_ne!(receiver_of_next_alert()?, name);
+    }
+    Ok(())
 }
 
 #[test]

@@ -1,13 +1,17 @@
 //! The alerting state in the coordination store: one node holds the lease, and all nodes replicate
 //! the state.
 
+use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
 use alert::{RecordChange, WriteError};
+use model::Failure;
 use model::seam::BoxFuture;
 use parking_lot::Mutex;
 use replication::coordination::{Coordinator, Lease, LeaseWriteError};
 use tokio::sync::watch;
+
+use super::tenants::TenantConfigs;
 
 /// The name of the alerting lease.
 pub(super) const LEASE_NAME: &str = "alerting";
@@ -24,6 +28,8 @@ pub(super) struct ReplicatedStateStore {
     /// The held alerting lease, which permits writes, and a channel that reports when this node
     /// gains or loses it.
     held_lease: Mutex<Option<(Lease, watch::Receiver<Option<Lease>>)>>,
+    /// Set after construction, because the configurations need the dispatcher that uses this store.
+    tenants: OnceLock<Weak<TenantConfigs>>,
 }
 
 impl ReplicatedStateStore {
@@ -32,7 +38,21 @@ impl ReplicatedStateStore {
             coordinator,
             may_alert,
             held_lease: Mutex::default(),
+            tenants: OnceLock::new(),
         }
+    }
+
+    /// Makes this node load the configurations of `tenants` whenever it gets the lease.
+    pub(super) fn load_with_lease(&self, tenants: Weak<TenantConfigs>) {
+        self.tenants.get_or_init(|| tenants);
+    }
+
+    async fn load_state(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failure> {
+        // A change may have been confirmed when only the previous holder had loaded it.
+        if let Some(tenants) = self.tenants.get().and_then(Weak::upgrade) {
+            tenants.load_stored_configs().await?;
+        }
+        self.coordinator.list_entries_with_key_prefix(PREFIX)
     }
 
     /// Waits until this node's permission to hold the alerting lease equals `wanted`. Never returns
@@ -68,7 +88,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
                     std::future::pending::<()>().await;
                 }
 
-                match self.coordinator.list_entries_with_key_prefix(PREFIX) {
+                match self.load_state().await {
                     Ok(records) => {
                         *self.held_lease.lock() = lease.map(|lease| (lease, lease_updates));
                         return records

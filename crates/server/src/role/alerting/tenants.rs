@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use alert::{TenantConfig, Tenants};
@@ -16,14 +16,15 @@ use http_client::Firewall;
 use model::seam::{BoxFuture, Clock};
 use model::{Failure, LimitTable, TenantId};
 use parking_lot::Mutex;
-use replication::coordination::Coordinator;
+use replication::coordination::{ActingNodes, Coordinator, Responder};
 
 use super::senders::Senders;
+use super::state_store::LEASE_NAME;
 
 const PREFIX: &str = "alertmanager/config/";
 const VERSION_KEY: &[u8] = b"alertmanager/version";
-/// How long a node waits for its own configuration change to appear in its local replica.
-const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The name of the request to load a change. Its body is the name of the tenant.
+const LOAD_REQUEST: &str = "load-alertmanager-config";
 
 pub(super) struct TenantConfigs {
     store: Coordinator,
@@ -60,12 +61,17 @@ impl TenantConfigs {
             ..AppliedConfigs::default()
         };
         alerting.set_tenant_limits_and_configs(applied.tenants.clone());
-        Arc::new(Self {
+        let configs = Arc::new(Self {
             store,
             alerting,
             clock: Arc::clone(clock),
             applied: Mutex::new(applied),
-        })
+        });
+        let responder = Arc::new(LoadResponder(Arc::downgrade(&configs)));
+        configs
+            .store
+            .register_peer_request_handler(LOAD_REQUEST, responder);
+        configs
     }
 
     fn build_tenant_alertmanager_config(
@@ -163,6 +169,12 @@ impl TenantConfigs {
             .map_err(|error| Failure::internal(error.to_string()))
     }
 
+    /// Applies the configurations that are in this node's replica now.
+    pub(super) async fn load_stored_configs(self: &Arc<Self>) -> Result<(), Failure> {
+        self.run_blocking(|this| this.try_refresh_tenant_alertmanager_configs(None))
+            .await?
+    }
+
     /// Applies configuration changes made on any node, until this node stops.
     pub(super) async fn watch_changes(self: Arc<Self>) -> Result<(), Failure> {
         let mut changes = self.store.watch_coordination_store_changes();
@@ -192,6 +204,7 @@ impl api::AlertmanagerConfigStore for TenantConfigs {
         Box::pin(async move {
             let key = tenant_alertmanager_config_key(&tenant);
             if let Some(document) = document.clone() {
+                let tenant = tenant.clone();
                 let built = self.run_blocking(move |this| {
                     this.build_tenant_alertmanager_config(
                         &tenant,
@@ -205,27 +218,42 @@ impl api::AlertmanagerConfigStore for TenantConfigs {
             }
 
             let version = RandomState::new().hash_one(0).to_string().into_bytes();
-            let mut changes = self.store.watch_coordination_store_changes();
             self.store
                 .compare_and_set(
                     Vec::new(),
-                    vec![
-                        (key.clone(), document.clone()),
-                        (VERSION_KEY.to_vec(), Some(version)),
-                    ],
+                    vec![(key, document), (VERSION_KEY.to_vec(), Some(version))],
                 )
                 .await?;
 
-            let visible = async {
-                while self.store.get(&key).as_ref() != Ok(&document)
-                    && changes.changed().await.is_ok()
-                {}
-            };
-            // A timeout is harmless: the change is committed, and a later change may already have
-            // replaced it.
-            let _ = tokio::time::timeout(VISIBILITY_TIMEOUT, visible).await;
-            self.run_blocking(|this| this.refresh_tenant_alertmanager_configs(None))
+            let name = tenant.as_str().as_bytes();
+            let acting = ActingNodes::LeaseHolder(LEASE_NAME);
+            self.store
+                .activate_change(VERSION_KEY, LOAD_REQUEST, name, acting)
                 .await
+        })
+    }
+}
+
+/// Loads a tenant's changed configuration for the node that is about to confirm the change.
+struct LoadResponder(Weak<TenantConfigs>);
+
+impl Responder for LoadResponder {
+    fn respond(&self, tenant: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move {
+            let stopping = || Failure::unavailable("the node is stopping", Duration::from_secs(1));
+            let load = move |this: &TenantConfigs| {
+                this.try_refresh_tenant_alertmanager_configs(None)?;
+                let tenant = &*String::from_utf8_lossy(&tenant);
+                let applied = this.applied.lock();
+                if applied.sources.contains_key(tenant)
+                    && !applied.tenants.configs.contains_key(tenant)
+                {
+                    return Err(Failure::invalid("failed to load it; see the node's log"));
+                }
+                Ok(Vec::new())
+            };
+            let configs = self.0.upgrade().ok_or_else(stopping)?;
+            configs.run_blocking(load).await?
         })
     }
 }
