@@ -184,7 +184,7 @@ fn every_successful_change_is_logged_at_any_level() -> Result<()> {
 
 #[test]
 fn grafana_and_terraform_find_mimirs_apis() -> Result<()> {
-    let (mut node, _dir) = start_node()?;
+    let (node, _dir) = start_node()?;
     let get = |node: &Node, path: &str, status| {
         expect_status(node, "owner", &format!("GET {path}"), "", status)
     };
@@ -202,10 +202,8 @@ fn grafana_and_terraform_find_mimirs_apis() -> Result<()> {
     // Grafana finds the state of a stored group by its namespace in `file`.
     let store = "POST /prometheus/config/v1/rules/shop%2Feu";
     expect_status(&node, "owner", store, RULE_GROUP, 202)?;
-    node.poll_until_some(Duration::from_secs(60), "the rule group", |node| {
-        let rules = get(node, "/prometheus/api/v1/rules", 200)?;
-        Ok(rules.contains(r#""file":"shop/eu""#).then_some(()))
-    })?;
+    let rules = get(&node, "/prometheus/api/v1/rules", 200)?;
+    ensure!(rules.contains(r#""file":"shop/eu""#), "{rules}");
 
     // Grafana's test of a Mimir data source fails if the first of these paths exists.
     get(&node, "/mimir/api/v2/status", 404)?;

@@ -19,12 +19,12 @@ use config::LoadedConfig;
 use config::flags::ServeFlags;
 use drift::ConfigSummary;
 use model::seam::{BoxFuture, Clock, SampleSink};
-use model::{Labels, TenantId};
+use model::{Failure, Labels, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
 use query::Frontend;
-use replication::coordination::Coordinator;
+use replication::coordination::{Coordinator, Responder};
 use ruler::identity::{RuleFile, RuleFileAliases};
 use ruler::notifier::Alertmanagers;
 use ruler::{Defaults, Group, OutgoingAlert, RuleScope, Settings, TemplateEnvironment};
@@ -43,6 +43,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of attempts to register rule files in the coordination store while other nodes do so
 /// concurrently, and the delay before a retry.
 const RECORD_TRIES: (usize, Duration) = (10, Duration::from_millis(100));
+/// How long a request of another node waits for the stored groups to be loaded.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The cluster services that rules and alerting depend on.
 pub(super) struct ClusterServices {
@@ -92,6 +94,8 @@ struct RunningGroups {
     summary: Mutex<ConfigSummary>,
     /// The active configuration; `None` until the first one is applied.
     config: tokio::sync::Mutex<Option<RuleConfig>>,
+    /// The version of the stored groups that the rule manager has.
+    loaded_version: watch::Sender<Option<u64>>,
 }
 
 /// The rule files and rule settings of a configuration.
@@ -120,7 +124,9 @@ impl RunningGroups {
         };
         let mut groups: Vec<Group> = config.groups.iter().map(with_identity).collect();
 
+        let version = self.stored.groups_version();
         let stored = self.stored.load_all_groups(config.defaults);
+        let version = version.filter(|_| stored.is_ok());
         let is_complete = stored.is_ok() && !*self.suspended.borrow();
         let stored = stored.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the rule groups stored through the API");
@@ -152,6 +158,7 @@ impl RunningGroups {
         self.manager
             .replace_running_rule_groups(groups, config.template_env.clone())
             .await;
+        self.loaded_version.send_replace(version);
     }
 
     /// Registers this node's rule files in the coordination store, and returns the cluster-wide
@@ -199,6 +206,29 @@ impl RunningGroups {
                 applied_version = version;
             }
         }
+    }
+}
+
+/// Responds once [`RunningGroups::reload_rule_groups_on_change`] has loaded the stored groups that
+/// are in this node's replica.
+struct LoadResponder(std::sync::Weak<RunningGroups>);
+
+impl Responder for LoadResponder {
+    fn respond(&self, _request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move {
+            let not_loaded =
+                || Failure::unavailable("the rule groups are not loaded", Duration::from_secs(1));
+            let running = self.0.upgrade().ok_or_else(not_loaded)?;
+            let wanted = running.stored.groups_version().ok_or_else(not_loaded)?;
+            let mut versions = running.loaded_version.subscribe();
+            drop(running);
+
+            let loaded = versions.wait_for(|version| *version >= Some(wanted));
+            match tokio::time::timeout(LOAD_TIMEOUT, loaded).await {
+                Ok(Ok(_)) => Ok(Vec::new()),
+                _ => Err(not_loaded()),
+            }
+        })
     }
 }
 
@@ -304,7 +334,10 @@ impl Rules {
             restore_guard,
             summary: Mutex::default(),
             config: tokio::sync::Mutex::default(),
+            loaded_version: watch::Sender::default(),
         });
+        let responder = Arc::new(LoadResponder(Arc::downgrade(&running)));
+        coordinator.register_peer_request_handler(stored::LOAD_REQUEST, responder);
 
         let global_groups = Arc::new(GlobalGroups::new(&running.manager));
         alerting.start_region_sync(federation, Arc::clone(&global_groups), registry);

@@ -18,7 +18,6 @@ use replication::coordination::Coordinator;
 const MAX_DASHBOARDS: usize = 500;
 const MAX_TOTAL_MIB: usize = 16;
 const CHANGE_TRIES: usize = 20;
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct SavedDashboards(pub(super) Coordinator);
 
@@ -47,34 +46,11 @@ impl SavedDashboards {
         }
         Ok(())
     }
-
-    /// Waits until this node's replica has applied a change, so that its next read sees it.
-    async fn wait_for_change(&self, key: &[u8], before: &Option<Vec<u8>>) -> Result<(), Failure> {
-        for _ in 0..CHANGE_TRIES {
-            if self.0.get(key)? != *before {
-                break;
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        Ok(())
-    }
 }
 
 impl DashboardStore for SavedDashboards {
     fn catch_up<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<(), Failure>> {
-        Box::pin(async move {
-            let key = version_key(tenant);
-            for _ in 0..CHANGE_TRIES {
-                // The leader checks the condition against the latest state.
-                let version = self.0.get(&key)?;
-                let is_latest = vec![(key.clone(), version.clone())];
-                if self.0.compare_and_set(is_latest, Vec::new()).await? {
-                    return Ok(());
-                }
-                self.wait_for_change(&key, &version).await?;
-            }
-            Err(concurrent_changes_error())
-        })
+        Box::pin(async move { self.0.catch_up_with_key(&version_key(tenant)).await })
     }
 
     fn list_records(&self, tenant: &TenantId) -> Result<Vec<(String, Vec<u8>)>, Failure> {
@@ -119,9 +95,9 @@ impl DashboardStore for SavedDashboards {
                     (key.clone(), record.clone()),
                     (version_key.clone(), Some(next_version)),
                 ];
-                let conditions = vec![(version_key.clone(), version.clone())];
+                let conditions = vec![(version_key.clone(), version)];
                 let is_committed = self.0.compare_and_set(conditions, writes).await?;
-                self.wait_for_change(&version_key, &version).await?;
+                self.0.catch_up_with_key(&version_key).await?;
                 if is_committed {
                     return Ok(true);
                 }

@@ -13,7 +13,7 @@ use crate::role::availability::Availability;
 use crate::role::records::ReplicatedRecords;
 
 /// The lease name under which nodes register to share the evaluation of rules.
-const LEASE_NAME: &str = "rules";
+pub(super) const LEASE_NAME: &str = "rules";
 /// The key prefix of the ruler's records in the coordination store.
 pub(in crate::role) const PREFIX: &str = "rules/";
 

@@ -17,9 +17,13 @@ use model::time::format_duration;
 use model::{Failure, LimitTable, TenantId};
 use parking_lot::Mutex;
 use promql::ParseOptions;
-use replication::coordination::{CoordinationWrite, Coordinator};
+use replication::coordination::{ActingNodes, CoordinationWrite, Coordinator};
 use ruler::{Defaults, Group, GroupSpec, RuleFile};
 
+use super::coordination::LEASE_NAME;
+
+/// The name of the request to load a change of the stored groups.
+pub(super) const LOAD_REQUEST: &str = "load-rule-groups";
 const KEY_PREFIX: &str = "rules/stored/";
 const VERSION_KEY: &[u8] = b"rules/version";
 /// The number of attempts to change the stored rule groups when concurrent changes conflict, and
@@ -90,9 +94,10 @@ impl StoredRuleGroups {
         }
     }
 
-    /// Returns a version that changes whenever the stored rule groups change.
-    pub(super) fn groups_version(&self) -> Option<Vec<u8>> {
-        self.coordinator.get(VERSION_KEY).ok().flatten()
+    /// Returns a version that increases whenever the stored rule groups change.
+    pub(super) fn groups_version(&self) -> Option<u64> {
+        let text = self.coordinator.get(VERSION_KEY).ok()??;
+        str::from_utf8(&text).ok()?.parse().ok()
     }
 
     /// Parses a stored rule group, and returns it with its namespace. Returns `None` if it is
@@ -201,6 +206,13 @@ impl StoredRuleGroups {
         )))
     }
 
+    async fn activate_change(&self) -> Result<(), Failure> {
+        let acting = ActingNodes::Participants(LEASE_NAME);
+        self.coordinator
+            .activate_change(VERSION_KEY, LOAD_REQUEST, &[], acting)
+            .await
+    }
+
     /// Commits the writes that `plan` returns, retrying on conflicts. Returns `false` if `plan`
     /// returns `None`.
     async fn commit_rule_group_change(
@@ -208,10 +220,18 @@ impl StoredRuleGroups {
         plan: impl Fn() -> Result<Option<Vec<CoordinationWrite>>, Failure>,
     ) -> Result<bool, Failure> {
         let (tries, retry_delay) = CHANGE_TRIES;
-        for _ in 0..tries {
+        // A stale replica must not be the reason for a rejection, or for "not found".
+        if !matches!(plan(), Ok(Some(_))) {
+            self.coordinator.catch_up_with_key(VERSION_KEY).await?;
+        }
+        for attempt in 0..tries {
             let before = self.coordinator.get(VERSION_KEY)?;
             let Some(mut writes) = plan()? else {
-                return Ok(false);
+                if attempt == 0 {
+                    return Ok(false);
+                }
+                // The previous attempt may have been committed, with only its response lost.
+                return self.activate_change().await.map(|()| true);
             };
             let count = before
                 .as_ref()
@@ -221,18 +241,10 @@ impl StoredRuleGroups {
 
             if self
                 .coordinator
-                .compare_and_set(vec![(VERSION_KEY.to_vec(), before.clone())], writes)
+                .compare_and_set(vec![(VERSION_KEY.to_vec(), before)], writes)
                 .await?
             {
-                // Wait until this node's replica of the coordination store has applied the change,
-                // so that the next read on this node sees it.
-                for _ in 0..tries {
-                    if self.coordinator.get(VERSION_KEY)? != before {
-                        break;
-                    }
-                    tokio::time::sleep(retry_delay).await;
-                }
-                return Ok(true);
+                return self.activate_change().await.map(|()| true);
             }
             tokio::time::sleep(retry_delay).await;
         }
