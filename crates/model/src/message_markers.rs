@@ -29,6 +29,10 @@ pub const WAS_SPLIT: &str = " has been split";
 /// The text that precedes the number of the data format, and a semicolon, when a cluster rejects a
 /// joining node that does not accept that format.
 pub const CLUSTER_USES_FORMAT: &str = "the cluster uses data format ";
+/// Marks the failure of a request for a lease that has no holder. It was not executed.
+pub const NO_LEASE_HOLDER: &str = "no node currently holds the lease";
+/// The failure of a forwarded alerting request on a node without the lease. It was not executed.
+pub const NOT_ALERTING_LEASE_HOLDER: &str = "this node no longer holds the alerting lease";
 
 #[cfg(test)]
 mod tests {
@@ -45,6 +49,11 @@ mod tests {
             "is not the frontend's default tenant"
         );
         assert_eq!(SAMPLE_LIMIT_EXCEEDED, "exceeded sample limit");
+        assert_eq!(
+            NOT_ALERTING_LEASE_HOLDER,
+            "this node no longer holds the alerting lease"
+        );
+        assert_eq!(NO_LEASE_HOLDER, "no node currently holds the lease");
         assert_eq!(CLUSTER_USES_FORMAT, "the cluster uses data format ");
         assert_eq!(WAS_SPLIT, " has been split");
         assert_eq!(FROM_COLD_STORAGE, " from cold storage: ");

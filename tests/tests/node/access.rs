@@ -36,11 +36,7 @@ fn start_node() -> Result<(Node, TempDir)> {
     let file = dir.path().join("web.yml");
     std::fs::write(&file, WEB_CONFIG)?;
     let flag = format!("--web.config.file={}", file.display());
-    let mut node = Node::start(&dir.path().join("data"), &[&flag, "--tenancy.enabled"])?;
-    node.poll_until_some(Duration::from_secs(60), "the alerting lease", |node| {
-        let (_, metrics) = send_as(node, "frontend", "GET /metrics", "")?;
-        Ok(metrics.contains("\nisobar_alerting_here 1").then_some(()))
-    })?;
+    let node = Node::start(&dir.path().join("data"), &[&flag, "--tenancy.enabled"])?;
     Ok((node, dir))
 }
 

@@ -6,6 +6,7 @@ use axum::Router;
 use axum::body::Body;
 use http::header;
 use http_body_util::BodyExt as _;
+use model::message_markers::NOT_ALERTING_LEASE_HOLDER;
 use model::{Code, Failure};
 use tower::ServiceExt as _;
 
@@ -65,10 +66,7 @@ impl ForwardedRequestHandler {
             .await
             .unwrap_or_else(|never| match never {});
         if response.extensions().get::<Forwarded>().is_some() {
-            return Err(Failure::unavailable(
-                "this node no longer holds the alerting lease",
-                RETRY_DELAY,
-            ));
+            return Err(Failure::unavailable(NOT_ALERTING_LEASE_HOLDER, RETRY_DELAY));
         }
 
         let media = response

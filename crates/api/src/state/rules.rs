@@ -80,6 +80,9 @@ pub trait AlertmanagerConfigStore: Send + Sync {
 
 /// A client for the node that holds the alerting lease.
 pub trait AlertingLeaseHolder: Send + Sync {
+    /// Returns whether this node sees the quorum that a lease needs.
+    fn has_quorum(&self) -> bool;
+
     /// Sends the lease holder a request encoded by
     /// [`encode_forwarded_alertmanager_request`](crate::encode_forwarded_alertmanager_request), and
     /// returns the encoded response.

@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::message_markers::NO_RESPONDER;
+use model::message_markers::{NO_LEASE_HOLDER, NO_RESPONDER};
 use model::seam::{BoxFuture, Clock as _};
 use model::{Failure, NodeId};
 use parking_lot::{Mutex, RwLock};
@@ -563,12 +563,7 @@ impl Coordinator {
         name: &str,
         request: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
-        let no_holder = || {
-            Failure::unavailable(
-                format!("no node currently holds the lease {name:?}"),
-                RETRY_AFTER,
-            )
-        };
+        let no_holder = || Failure::unavailable(format!("{NO_LEASE_HOLDER} {name:?}"), RETRY_AFTER);
         self.send_request_to_node(
             self.lease_holder(name).ok_or_else(no_holder)?,
             name,

@@ -99,12 +99,7 @@ impl Workload for Silences {
     }
 
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        // A node that has just been without a quorum briefly lists the silences of its own replica,
-        // which may lack the newest one. A lost silence never returns, so a retry hides no loss.
-        let silences = retry_until_ok("all silences are listed", || {
-            self.fetch_silences_acknowledged_before(api, as_of_ms)
-        })?;
-        for silence in silences {
+        for silence in self.fetch_silences_acknowledged_before(api, as_of_ms)? {
             ensure!(
                 silence["createdBy"] == PROXY_USER
                     && silence["annotations"]["on_behalf_of"] == CLAIMED_CREATOR

@@ -6,6 +6,7 @@ use alert::Alerting;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, Method, StatusCode, header};
+use model::message_markers::{NO_LEASE_HOLDER, NO_RESPONDER, NOT_ALERTING_LEASE_HOLDER};
 use model::{Code, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +15,7 @@ use crate::http::body::read_body_limited;
 use crate::params::alerting_tenant;
 use crate::state::{AlertingLeaseHolder, ApiState};
 
-/// How long an idempotent request is retried: long enough for another node to take over the
-/// alerting lease.
+/// How long a request is retried: long enough for another node to take over the alerting lease.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between two attempts to forward a request.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -98,7 +98,10 @@ pub(crate) fn can_serve_alerting_locally(state: &ApiState, method: &Method) -> b
         return true;
     };
     let is_read = method == Method::GET;
-    rules.alerting.holds_lease() || is_read && rules.alerting.is_serving_reads_from_replica()
+    // The state from the replica is dropped only a moment after the quorum has returned.
+    let uses_replica =
+        || rules.alerting.is_serving_reads_from_replica() && !rules.lease_holder.has_quorum();
+    rules.alerting.holds_lease() || is_read && uses_replica()
 }
 
 /// Forwards the request of a client to the lease holder, and returns its response.
@@ -155,6 +158,10 @@ pub(crate) async fn send_to_lease_holder(
     let (ForwardedResponseHead { status, media }, body) =
         decode_json_head_and_body(&response_frame)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+    if status.is_success() && rules.alerting.is_serving_reads_from_replica() {
+        // The lease holder is back, and the state from the replica lacks what it has confirmed.
+        rules.alerting.load_read_only_alerting_state(None).await;
+    }
     let mut response = (status, body.to_vec()).into_response();
     match HeaderValue::from_str(&media) {
         Ok(media) if !media.is_empty() => {
@@ -165,8 +172,15 @@ pub(crate) async fn send_to_lease_holder(
     Ok(response)
 }
 
-/// Sends `request` to the lease holder. An idempotent request is retried while the holder is
-/// unavailable.
+/// Whether a request has certainly not reached a lease holder, as just after the cluster's start.
+fn was_not_executed(failure: &Failure) -> bool {
+    [NO_LEASE_HOLDER, NOT_ALERTING_LEASE_HOLDER, NO_RESPONDER]
+        .iter()
+        .any(|marker| failure.message.contains(marker))
+}
+
+/// Sends `request` to the lease holder. It is retried while the holder is unavailable, unless that
+/// could execute a request twice that is not idempotent.
 async fn send_to_lease_holder_with_retry(
     alerting: &Alerting,
     holder: &dyn AlertingLeaseHolder,
@@ -175,17 +189,18 @@ async fn send_to_lease_holder_with_retry(
 ) -> Result<Vec<u8>, Failure> {
     let started = tokio::time::Instant::now();
     loop {
+        let held_lease = alerting.holds_lease();
         match holder.send_to_lease_holder(request.clone()).await {
             Err(failure)
                 if failure.code == Code::Unavailable
-                    && is_idempotent
+                    && (is_idempotent || was_not_executed(&failure))
                     && started.elapsed() < RETRY_TIMEOUT =>
             {
                 tokio::select! {
                     () = tokio::time::sleep(RETRY_DELAY) => {}
                     // If this node acquires the alerting lease, retry at once, since the next
                     // attempt is then served locally.
-                    () = alerting.wait_for_lease() => {}
+                    () = alerting.wait_for_lease(), if !held_lease => {}
                 }
             }
             result => return result,

@@ -19,6 +19,12 @@ use super::state_store::LEASE_NAME;
 pub(super) struct RemoteLeaseHolder(pub(super) Coordinator);
 
 impl AlertingLeaseHolder for RemoteLeaseHolder {
+    fn has_quorum(&self) -> bool {
+        self.0
+            .quorum_status()
+            .is_some_and(|quorum| quorum.has_meta_quorum)
+    }
+
     fn send_to_lease_holder(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(self.0.send_request_to_lease_holder(LEASE_NAME, request))
     }
