@@ -5,7 +5,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt as _;
 use model::Failure;
@@ -25,8 +24,6 @@ const CONCURRENT_SHARDS: usize = 4;
 const MOVES_PER_PASS: usize = 16;
 /// How long another node's upload may take before this node repeats it.
 const TAKEOVER_AFTER_MS: i64 = 600_000;
-const IDLE_INTERVAL: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Makes surveys report a file as needed, until it is dropped.
 struct Announcement<'a>(&'a ColdStorage, u128);
@@ -45,6 +42,7 @@ impl Drop for Announcement<'_> {
 }
 
 pub(crate) async fn move_files_periodically(cold: &Arc<ColdStorage>) -> Infallible {
+    let interval = cold.replication.maintenance_interval();
     let mut has_failed = false;
     loop {
         let moved = match cold.active_settings() {
@@ -66,9 +64,9 @@ pub(crate) async fn move_files_periodically(cold: &Arc<ColdStorage>) -> Infallib
             problem.map(|failure| format!("days cannot move: {}", failure.message)),
         );
         tokio::time::sleep(match moved {
-            Ok(0) => IDLE_INTERVAL,
+            Ok(0) => interval / 5,
             Ok(_) => CHECK_INTERVAL / 100,
-            Err(_) => RETRY_DELAY,
+            Err(_) => interval / 2,
         })
         .await;
     }

@@ -81,6 +81,14 @@ pub struct ServeFlags {
     /// on other nodes; 0 = never.
     #[arg(long = "storage.scrub-interval", value_name = "DURATION", default_value = "7d", value_parser = parse_duration_flag)]
     pub scrub_interval: Millis,
+    /// How long a past day must have received no samples before it is sealed into a day file; at
+    /// least 1s. Must be the same on all nodes.
+    #[arg(long = "storage.seal-delay", value_name = "DURATION", default_value = "10m", value_parser = parse_timer_flag)]
+    pub seal_delay: Millis,
+    /// Interval at which retention is applied, from 1s to 10s. The checks for days to seal or to
+    /// move to cold storage scale with it.
+    #[arg(long = "storage.maintenance-interval", value_name = "DURATION", default_value = "10s", value_parser = parse_maintenance_interval)]
+    pub maintenance_interval: Millis,
     /// Newest data format that this node agrees to. While any node has 2, an upgraded cluster can
     /// be rolled back.
     #[arg(long = "storage.format", value_name = "N", default_value = "5", value_parser = clap::value_parser!(u32).range(2..=5))]
@@ -235,6 +243,22 @@ fn parse_duration_flag(text: &str) -> Result<Millis, String> {
     model::time::parse_duration(text)
         .map(Millis)
         .map_err(|e| e.to_string())
+}
+
+/// Parses the period of background work, which would never pause at 0.
+fn parse_timer_flag(text: &str) -> Result<Millis, String> {
+    match parse_duration_flag(text)? {
+        Millis(..1000) => Err("must be at least 1s".to_owned()),
+        period => Ok(period),
+    }
+}
+
+/// Retention relies on frequent checks to notice a full disk or a jump of the clock.
+fn parse_maintenance_interval(text: &str) -> Result<Millis, String> {
+    match parse_timer_flag(text)? {
+        Millis(10_001..) => Err("must be at most 10s".to_owned()),
+        interval => Ok(interval),
+    }
 }
 
 /// Parses a size as Prometheus does (`512MiB`, `5GB`), or a plain number of bytes (`1024`).
@@ -404,5 +428,19 @@ mod tests {
         ] {
             assert!(parse_serve_flags(&[bad]).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn timer_flags_reject_values_out_of_range() {
+        for flag in [
+            "storage.seal-delay",
+            "storage.maintenance-interval",
+            "cluster.rebalance-after",
+        ] {
+            parse_serve_flags(&[&format!("--{flag}=1s")]).unwrap();
+            let error = parse_serve_flags(&[&format!("--{flag}=0s")]).unwrap_err();
+            assert!(error.contains("at least 1s"), "{error}");
+        }
+        assert!(parse_serve_flags(&["--storage.maintenance-interval=11s"]).is_err());
     }
 }

@@ -118,8 +118,8 @@ pub struct ReplicationConfig {
     /// `--cluster.repair-after`: how long a storage node may be unreachable before its replicas are
     /// rebuilt on other nodes. The value on the meta group's leader applies. Default 15 min.
     pub repair_after: Duration,
-    /// How long members and settings must be unchanged before replicas are rebalanced. Default 1
-    /// min.
+    /// `--cluster.rebalance-after`: how long members and settings must be unchanged before replicas
+    /// are rebalanced. Default 1 min.
     pub balance_after: Duration,
     /// The free disk space in bytes below which writes are rejected; `None` = min(5 %, 5 GiB).
     pub min_free_bytes: Option<u64>,
@@ -147,6 +147,9 @@ pub struct ReplicationConfig {
     /// `--storage.scrub-interval`: how often all stored data is read and compared with the other
     /// replicas; 0 = never. Default 7 days.
     pub scrub_every: Duration,
+    /// `--storage.maintenance-interval`: how often retention is applied. Idle compaction looks for
+    /// work twice as often. Default 10 s.
+    pub maintenance_interval: Duration,
     /// A shard with unflushed data is flushed at least this often. Default 5 min.
     pub flush_age: Duration,
     /// The unflushed bytes across all shards above which the largest shards are flushed. The
@@ -219,6 +222,7 @@ impl Default for ReplicationConfig {
             hibernate_after: Duration::from_secs(5),
             compare_every: Duration::from_secs(600),
             scrub_every: Duration::from_secs(7 * 86_400),
+            maintenance_interval: Duration::from_secs(10),
             flush_age: Duration::from_secs(300),
             flush_bytes: 64 << 20,
             log_bytes: 512 << 20,

@@ -54,6 +54,9 @@ pub struct StoreConfig {
     pub exports_tsdb_metrics: bool,
     /// How long after the end of a day its label index is sealed, in ms. Default 2 h.
     pub late_window_ms: i64,
+    /// `--storage.seal-delay`: how long a past day must have received no samples before it is
+    /// sealed, in ms. Default 10 min.
+    pub seal_delay_ms: i64,
     /// The maximum number of exemplars kept for queries, shared fairly among the node's shards.
     /// Default 100,000.
     pub max_exemplars: usize,
@@ -83,6 +86,7 @@ impl Default for StoreConfig {
             adds_zeros_at_start: false,
             exports_tsdb_metrics: false,
             late_window_ms: 2 * 3_600_000,
+            seal_delay_ms: crate::head::arrivals::QUIET_MS,
             max_exemplars: 100_000,
             log: None,
         }

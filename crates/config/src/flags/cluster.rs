@@ -85,6 +85,10 @@ pub struct ClusterFlags {
     /// = never. Must be the same on all nodes.
     #[arg(long = "cluster.repair-after", value_name = "DURATION", default_value = "15m", value_parser = super::parse_duration_flag)]
     pub repair_after: Millis,
+    /// How long nodes and settings must be unchanged before replicas are rebalanced, and the
+    /// interval of further checks; at least 1s. Must be the same on all nodes.
+    #[arg(long = "cluster.rebalance-after", value_name = "DURATION", default_value = "1m", value_parser = super::parse_timer_flag)]
+    pub rebalance_after: Millis,
     /// Bandwidth limit for snapshot transfers, in bytes per second; 0 = no limit.
     #[arg(long = "cluster.snapshot-rate", value_name = "SIZE", default_value = "64MiB", value_parser = parse_byte_size)]
     pub snapshot_rate: Bytes,
@@ -203,6 +207,10 @@ impl ClusterFlags {
             (
                 "cluster.repair-after",
                 model::time::format_duration(self.repair_after.0),
+            ),
+            (
+                "cluster.rebalance-after",
+                model::time::format_duration(self.rebalance_after.0),
             ),
             ("cluster.snapshot-rate", self.snapshot_rate.0.to_string()),
         ]

@@ -4,10 +4,12 @@ use super::ServeFlags;
 use crate::features::{features_without_effect_on_agents, parse_feature_flags};
 
 /// The prefixes of the flags for storage, queries and rules, none of which an agent has.
-const NOT_FOR_AGENTS: [&str; 7] = [
+const NOT_FOR_AGENTS: [&str; 9] = [
     "--storage.tsdb.",
     "--storage.remote.read-",
     "--storage.scrub-interval",
+    "--storage.seal-delay",
+    "--storage.maintenance-interval",
     "--storage.format",
     "--query.",
     "--rules.",

@@ -42,8 +42,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const INITIAL_RETENTION_INTERVAL: Duration = Duration::from_millis(100);
 /// How often deleted samples are removed from disk.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
-/// How often retention is applied.
-const RETENTION_INTERVAL: Duration = Duration::from_secs(10);
 /// How often idle series are evicted.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 /// How long after the node's start no series is evicted as idle, which leaves time to correct a
@@ -214,6 +212,8 @@ fn run_shard_flush_loop(local: &LocalShards, stop: &StopSignal, runtime: &Handle
 pub(crate) struct FlushScheduler {
     shards_dirty_since: HashMap<ShardId, Duration>,
     meta_dirty_since: Option<Duration>,
+    /// For each shard, [`storage::Shard::last_arrival_in_complete_days`] at the last check.
+    complete_days: HashMap<ShardId, i64>,
 }
 
 impl FlushScheduler {
@@ -252,7 +252,14 @@ impl FlushScheduler {
             let bytes = stats.sealed_bytes + stats.entry_bytes;
             total += bytes;
             series += stats.series;
-            if stats.is_urgent || now.saturating_sub(dirty_since) >= context.config.flush_age {
+            // Otherwise the flush interval would add to the seal delay of a shard with writes.
+            let completes_day = shard
+                .last_arrival_in_complete_days()
+                .is_some_and(|at| self.complete_days.insert(id, at) != Some(at));
+            if stats.is_urgent
+                || completes_day
+                || now.saturating_sub(dirty_since) >= context.config.flush_age
+            {
                 due.push((id, group));
             } else {
                 not_due.push((bytes, id, group));
@@ -438,7 +445,9 @@ fn run_retention_eviction_compaction_loop(
     let mut last_retention = None;
     let mut last_eviction = started;
     let mut last_cleanup = started;
-    let mut delay = CHECK_INTERVAL;
+    let interval = context.config.maintenance_interval;
+    let seal_delay = Duration::from_millis(context.config.store.seal_delay_ms.unsigned_abs());
+    let mut delay = CHECK_INTERVAL.min(interval / 2);
     while !stop.wait_for_stop(delay) {
         if context.fatal_storage_error().is_some() {
             // Skip all background work after a storage failure, which lasts until the process
@@ -453,12 +462,13 @@ fn run_retention_eviction_compaction_loop(
             last_cleanup = now;
         }
 
-        if last_retention.is_none_or(|at| now.saturating_sub(at) >= RETENTION_INTERVAL) {
+        if last_retention.is_none_or(|at| now.saturating_sub(at) >= interval) {
             last_retention = Some(now);
             stop.block_on_until_stopped(runtime, tracker.apply_retention(local));
-            if last_eviction == started {
+            if last_eviction == started || seal_delay < EVICTION_INTERVAL {
                 // If a day ended while the node was down, close its tiles (recent samples in the
-                // head) right away, instead of waiting for the first series eviction.
+                // head) right away, instead of waiting for the first series eviction. A short seal
+                // delay would likewise be lost in the time between evictions.
                 stop.block_on_until_stopped(
                     runtime,
                     remove_targets_without_series_from_head(local),
@@ -502,7 +512,7 @@ fn run_retention_eviction_compaction_loop(
         delay = if has_more {
             Duration::from_millis(20)
         } else {
-            CHECK_INTERVAL * 5
+            interval / 2
         };
     }
 }

@@ -530,6 +530,11 @@ impl Replication {
         *self.fragment_runner.write() = Some(runner);
     }
 
+    /// Returns the value of `--storage.maintenance-interval`.
+    pub fn maintenance_interval(&self) -> Duration {
+        self.parts.context.config.maintenance_interval
+    }
+
     /// Returns the coordinator for jobs that one node does on behalf of the cluster.
     pub fn coordinator(&self) -> coordination::Coordinator {
         coordination::Coordinator(Arc::downgrade(&self.parts.coordinator))

@@ -747,6 +747,8 @@ fn replication_config(
         round_trip: Duration::from_millis(flags.cluster.round_trip.0.unsigned_abs()),
         scrub_every: Duration::from_millis(flags.scrub_interval.0.unsigned_abs()),
         repair_after: Duration::from_millis(flags.cluster.repair_after.0.unsigned_abs()),
+        balance_after: Duration::from_millis(flags.cluster.rebalance_after.0.unsigned_abs()),
+        maintenance_interval: Duration::from_millis(flags.maintenance_interval.0.unsigned_abs()),
         settings: retention::requested_retention_settings(flags, loaded),
         retention_rules: retention::retention_rules_with_slo_minimum(loaded, default_tenant),
         format: flags.storage_format,
@@ -762,6 +764,7 @@ fn replication_config(
     config.store.max_exemplars = loaded.storage.max_exemplars;
     config.store.out_of_order_window_ms = loaded.storage.out_of_order_window_ms;
     config.store.exports_tsdb_metrics = roles.store;
+    config.store.seal_delay_ms = flags.seal_delay.0;
     config.store.lookback_ms = flags.lookback.0;
     config.store.cache_bytes = sizes.sample_cache as usize;
     config.store.index_cache_bytes = sizes.index_cache as usize;
@@ -859,6 +862,11 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ),
         ("storage.min-free", flags.min_free.0.to_string()),
         ("storage.scrub-interval", duration(flags.scrub_interval)),
+        ("storage.seal-delay", duration(flags.seal_delay)),
+        (
+            "storage.maintenance-interval",
+            duration(flags.maintenance_interval),
+        ),
         ("storage.format", flags.storage_format.to_string()),
         ("web.listen-address", listen),
         (

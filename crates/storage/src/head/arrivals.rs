@@ -8,11 +8,13 @@
 use std::collections::BTreeMap;
 
 use super::{Head, day_number_of_timestamp, is_far_future};
+use crate::StoreConfig;
 
 /// A sample that is older than this on arrival, in ms, counts as delayed. For other samples, the
 /// timestamp approximates the arrival time.
 const DELAYED_MS: i64 = 60_000;
 /// The time in ms without delayed samples after which a day is assumed to receive no more writes.
+/// For sealing, it is only the default of [`StoreConfig::seal_delay_ms`].
 pub(crate) const QUIET_MS: i64 = 600_000;
 
 /// For each day, the shard's clock when the last delayed sample with a timestamp in that day
@@ -43,17 +45,26 @@ impl Head {
         }
     }
 
-    /// Returns whether, at `clock`, `day` has been over for `window_ms` and has had no delayed
-    /// sample for [`QUIET_MS`].
+    /// Returns whether, at `clock`, `day` has been over for the late window and has had no delayed
+    /// sample for the seal delay.
     pub(crate) fn has_day_stopped_receiving_samples(
         &self,
         day: i64,
-        window_ms: i64,
+        config: &StoreConfig,
         clock: i64,
     ) -> bool {
         let arrived = self.day_arrivals.0.get(&day);
-        day < day_number_of_timestamp(clock.saturating_sub(window_ms))
-            && arrived.is_none_or(|at| clock.abs_diff(*at) >= QUIET_MS.unsigned_abs())
+        day < day_number_of_timestamp(clock.saturating_sub(config.late_window_ms))
+            && arrived.is_none_or(|at| clock.abs_diff(*at) >= config.seal_delay_ms.unsigned_abs())
+    }
+
+    /// Returns when the last delayed sample arrived for a day that has since stopped receiving any.
+    pub(crate) fn last_arrival_in_complete_days(&self, config: &StoreConfig) -> Option<i64> {
+        let arrivals = self.day_arrivals.0.iter();
+        arrivals
+            .filter(|(day, _)| self.has_day_stopped_receiving_samples(**day, config, self.clock))
+            .map(|(_, at)| *at)
+            .max()
     }
 
     /// Returns when a series was last written: the timestamp of its newest sample, or the arrival

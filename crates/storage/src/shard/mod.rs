@@ -584,6 +584,13 @@ impl Shard {
         }
     }
 
+    /// Returns a time that changes whenever the seal delay of a day ends. That day is sealed only
+    /// after the next flush.
+    pub fn last_arrival_in_complete_days(&self) -> Option<i64> {
+        let head = &self.state.read().head;
+        head.last_arrival_in_complete_days(&self.config)
+    }
+
     /// Makes everything applied so far durable in one atomic database batch, and returns the
     /// durable index. Concurrent flushes wait for each other; applies and reads continue meanwhile.
     /// A failed flush loses nothing and can be retried.

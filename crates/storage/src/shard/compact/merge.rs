@@ -198,7 +198,7 @@ impl Shard {
     /// Returns whether a day has ended and has stopped receiving samples, by the shard's clock.
     pub(super) fn is_day_complete(&self, day: i64) -> bool {
         let head = &self.state.read().head;
-        head.has_day_stopped_receiving_samples(day, self.config.late_window_ms, head.clock)
+        head.has_day_stopped_receiving_samples(day, &self.config, head.clock)
     }
 
     /// Drops the days that lie entirely before the retention floor.

@@ -4,7 +4,11 @@
 use model::seam::ShardBatch;
 use model::{STALE_NAN_BITS, TimeRange};
 
-use super::{HISTOGRAM, Node, START, all_series_matchers, build_shard_write_batch, series_labels};
+use super::{
+    HISTOGRAM, Node, START, all_series_matchers, build_shard_write_batch, memory_store,
+    series_labels,
+};
+use crate::StoreConfig;
 use crate::head::arrivals::QUIET_MS;
 use crate::head::{DAY_MS, day_number_of_timestamp};
 
@@ -179,4 +183,22 @@ fn future_arrival_times_delay_neither_sealing_nor_eviction() {
     node.now = START;
     assert!(is_day_sealed_after_maintenance(&mut node));
     assert_eq!(advance_clock_and_evict_series(&mut node, MINUTE), 0);
+}
+
+#[test]
+fn day_is_sealed_after_the_configured_delay() {
+    let (kv, store) = memory_store(StoreConfig {
+        seal_delay_ms: 3000,
+        ..StoreConfig::default()
+    });
+    let mut node = Node::with_store(&kv, &store, 3);
+    node.write_batch(build_shard_write_batch(&[(0, vec![(START, 7)])], None));
+    import_historical_sample(&mut node, 0, PAST, 7);
+
+    node.now += 2999;
+    assert!(!is_day_sealed_after_maintenance(&mut node));
+    assert_eq!(node.shard.last_arrival_in_complete_days(), None);
+    node.now += 1;
+    assert!(is_day_sealed_after_maintenance(&mut node));
+    assert!(node.shard.last_arrival_in_complete_days().is_some());
 }

@@ -89,9 +89,9 @@ impl Shard {
     pub fn build_retire_unused_targets_entry(&self, limit: usize, now_ms: i64) -> Vec<u8> {
         let mut planner = self.planner.lock();
         let head = &self.state.read().head;
-        let window = self.config.late_window_ms;
+        let config = &self.config;
         let clock = head.shard_time_after_log_entry(now_ms);
-        let is_complete = |day: i64| head.has_day_stopped_receiving_samples(day, window, clock);
+        let is_complete = |day: i64| head.has_day_stopped_receiving_samples(day, config, clock);
 
         let oldest_days = head.sources.iter_with_ids().filter_map(|(id, source)| {
             Some((
@@ -111,7 +111,7 @@ impl Shard {
             .into_iter()
             .chain(head.day_arrivals.days_with_delayed_samples());
         let completes_day = days.any(|day| {
-            is_complete(day) && !head.has_day_stopped_receiving_samples(day, window, head.clock)
+            is_complete(day) && !head.has_day_stopped_receiving_samples(day, config, head.clock)
         });
         let sources = planner.choose_empty_scrape_sources_to_remove(head, limit);
 
