@@ -37,7 +37,7 @@ pub use actions::{ACTIONS, Action};
 use client::Api;
 use config::Config;
 use size_limit::SizeLimit;
-use wait::{POLL_INTERVAL, now_ms, retry_until_ok};
+use wait::{now_ms, retry_until_ok};
 use workloads::Workload;
 
 const NODES: usize = 6;
@@ -45,9 +45,8 @@ const ZONES: usize = 3;
 /// The initial number of shards. It gives each node three replicas, one more than can be transferred to a
 /// node at once.
 const SHARDS: u32 = 6;
-/// How long to wait for past days to be sealed into day files. It is longer than a restarted node
-/// takes for that.
-const SEALING_GRACE_MS: i64 = 10_000;
+/// Makes all nodes, including restored ones, apply retention and seal days promptly.
+const MAINTENANCE_FLAG: &str = "--storage.maintenance-interval=2s";
 /// The feature flags of all nodes, including restored ones.
 const FEATURES_FLAG: &str = "--enable-feature=created-timestamp-zero-ingestion";
 
@@ -139,6 +138,8 @@ impl Production {
             flags: [
                 "--cluster.repair-after=10s",
                 "--cluster.round-trip=500ms",
+                "--storage.seal-delay=10s",
+                MAINTENANCE_FLAG,
                 FEATURES_FLAG,
             ]
             .map(str::to_owned)
@@ -166,8 +167,7 @@ impl Production {
         for workload in &mut self.workloads {
             workload.start_sending_workload(&self.cluster)?;
         }
-        // Restart the nodes first. Otherwise, past days are sealed into day files only after ten
-        // minutes without writes.
+        // Every run has one rolling restart. As the first action, it overlaps the seal delay.
         self.run_action_and_verify_recovery(actions::ROLLING_RESTART)?;
 
         let mut remaining = Vec::new();
@@ -196,7 +196,9 @@ impl Production {
 
     fn verify_cluster_recovered(&mut self) -> Result<()> {
         placement::rebalance_cluster_and_wait(&self.random_node_api())?;
-        self.ensure_past_days_in_day_files()?;
+        retry_until_ok("the history is sealed", || {
+            workloads::history::check_days_are_sealed(&self.cluster, self.start_day)
+        })?;
         if self.has_cold_storage {
             retry_until_ok("the old days are cold", || {
                 workloads::history::check_old_days_are_cold(&self.cluster, self.start_day)
@@ -207,26 +209,6 @@ impl Production {
 
         self.await_progress_and_verify_workloads()?;
         backups::check_newest_backup_is_restorable(&self.config)
-    }
-
-    /// Waits until all replicas have sealed the past days into day files, and restarts the nodes if
-    /// needed. A new replica that replays the Raft log, instead of fetching a snapshot, seals its
-    /// days only after ten minutes or a restart.
-    fn ensure_past_days_in_day_files(&mut self) -> Result<()> {
-        let deadline_ms = now_ms() + SEALING_GRACE_MS;
-        while now_ms() < deadline_ms {
-            if workloads::history::check_days_are_sealed(&self.cluster, self.start_day).is_ok() {
-                return Ok(());
-            }
-            std::thread::park_timeout(POLL_INTERVAL);
-        }
-
-        self.print_progress("restarting the nodes to seal the history of new replicas");
-        (actions::ROLLING_RESTART.run)(self)?;
-        placement::rebalance_cluster_and_wait(&self.random_node_api())?;
-        retry_until_ok("the history is sealed", || {
-            workloads::history::check_days_are_sealed(&self.cluster, self.start_day)
-        })
     }
 
     /// Checks that all workloads make progress and that their results are correct. The scenario's

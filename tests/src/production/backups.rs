@@ -15,7 +15,7 @@ use super::client::Api;
 use super::config::{Config, merge_json};
 use super::size_limit::{RETENTION_INTERVAL_MS, list_files};
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
-use super::{FEATURES_FLAG, Production};
+use super::{FEATURES_FLAG, MAINTENANCE_FLAG, Production};
 use crate::node::{Node, binary_path};
 
 const REPOSITORY: &str = "backup";
@@ -171,7 +171,7 @@ impl RestoredNode {
         );
 
         let mut flags = production.security.node_flags();
-        flags.extend(["--cluster.name=eu", FEATURES_FLAG].map(str::to_owned));
+        flags.extend(["--cluster.name=eu", FEATURES_FLAG, MAINTENANCE_FLAG].map(str::to_owned));
         flags.push(format!(
             "--config.file={}",
             config.write_file("restored.yml", &document)?.display()

@@ -11,8 +11,9 @@ use super::client::Api;
 use super::wait::{now_ms, retry_until_ok};
 use crate::cluster::Cluster;
 
-/// Slightly more than the interval at which nodes apply the retention settings.
-pub(super) const RETENTION_INTERVAL_MS: i64 = 11_000;
+/// Slightly more than the interval at which nodes apply the retention settings; see
+/// [`super::MAINTENANCE_FLAG`].
+pub(super) const RETENTION_INTERVAL_MS: i64 = 3_000;
 const HEADROOM_PERCENT: u64 = 30;
 
 #[derive(Default)]

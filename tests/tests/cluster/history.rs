@@ -87,7 +87,7 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
             dir.path(),
             name,
             Some(&address),
-            &[TWO_SHARDS],
+            &[TWO_SHARDS, QUICK_SEALING, QUICK_MAINTENANCE],
         )?;
         node.wait_until_ready()?;
         node.poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
@@ -109,7 +109,7 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
         dir.path(),
         "c",
         Some(&address),
-        &[TWO_SHARDS],
+        &[TWO_SHARDS, QUICK_SEALING, QUICK_MAINTENANCE],
     )?
     .0;
     node.wait_until_ready()?;

@@ -176,6 +176,7 @@ fn replica_that_missed_a_reverted_retention_change_has_the_same_samples() -> Res
         &write_retention_rule(dir.path(), "temperature", "2y")?,
         ADMIN,
         TWO_SHARDS,
+        QUICK_MAINTENANCE,
     ];
     let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &flags)?;
     history.write_samples(&nodes[0])?;

@@ -15,6 +15,9 @@ pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";
 pub(crate) const ADMIN: &str = "--web.enable-admin-api";
 pub(crate) const TWO_SHARDS: &str = "--cluster.shards=2";
 pub(crate) const OLD_FORMAT: &str = "--storage.format=2";
+/// Much longer than the gap between two writes of a [`History`], so that no day is sealed halfway.
+pub(crate) const QUICK_SEALING: &str = "--storage.seal-delay=3s";
+pub(crate) const QUICK_MAINTENANCE: &str = "--storage.maintenance-interval=1s";
 pub(crate) const DAY_MS: i64 = 86_400_000;
 
 /// Range queries, each with its step in seconds.
@@ -110,12 +113,8 @@ impl History {
     /// Starts a node, writes the history and waits until it is sealed into day files. `flags` must
     /// select two shards.
     pub(crate) fn start_node_with_day_files(&self, data: &Path, flags: &[&str]) -> Result<Node> {
-        let node = Node::start(data, flags)?;
+        let mut node = Node::start(data, &[flags, &[QUICK_SEALING, QUICK_MAINTENANCE]].concat())?;
         self.write_samples(&node)?;
-        // Restart the node, so that it writes the past days to day files at once instead of waiting
-        // for further delayed samples.
-        node.stop()?;
-        let mut node = Node::start(data, flags)?;
         wait_for_day_file_count(&mut node, data, 2 * self.days as usize)?;
         Ok(node)
     }

@@ -100,7 +100,6 @@ fn writes_deletions_imports_and_retention_rules_change_cold_days_like_local_ones
         &format!("http://{}/api/v1/read", plain.node().address),
     ])?;
     let results = verify_change(&cold, &plain)?;
-    cold.restart()?;
     wait_for_rewrites(&mut cold, &bucket, &original, &dates)?;
     cold.verify_results_from_bucket(&history, &results)?;
 

@@ -132,6 +132,7 @@ impl Deployment {
         }
         let mut flags = Vec::from_iter(flags.iter().map(String::as_str));
         flags.extend([ADMIN, TWO_SHARDS, "--web.enable-lifecycle"]);
+        flags.extend([QUICK_SEALING, QUICK_MAINTENANCE]);
         flags.extend(extra_flags);
         let options = LaunchOptions {
             environment: self.environment.clone(),
@@ -168,9 +169,6 @@ impl Deployment {
     /// Stops the running nodes, empties their caches, and returns their names.
     pub(crate) fn stop(&mut self) -> Result<Vec<&'static str>> {
         let names = Vec::from_iter(self.nodes.keys().copied());
-        // A query makes each replica apply its log. One that applied old samples only after the
-        // restart would wait ten minutes for further ones before it seals their days.
-        (self.nodes.values()).try_for_each(|node| node.query_value("none", None).map(drop))?;
         (self.nodes.values()).try_for_each(|node| node.send_signal("TERM"))?;
         for (name, mut node) in std::mem::take(&mut self.nodes) {
             let (status, log) = node.wait_for_exit()?;
@@ -183,8 +181,7 @@ impl Deployment {
         Ok(names)
     }
 
-    /// Restarts the running nodes with empty caches. They then seal past days at once, instead of
-    /// waiting for further delayed samples.
+    /// Restarts the running nodes with empty caches.
     pub(crate) fn restart(&mut self) -> Result<()> {
         let names = self.stop()?;
         self.start(&names)
@@ -194,7 +191,6 @@ impl Deployment {
     pub(crate) fn start_with_history(&mut self, history: &History) -> Result<Vec<Value>> {
         self.start(&NAMES[..self.peers.len().clamp(1, 3)])?;
         history.write_samples(self.node())?;
-        self.restart()?;
         self.wait_until_sealed()?;
         history.run_range_queries(self.node())
     }

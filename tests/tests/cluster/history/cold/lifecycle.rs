@@ -75,10 +75,10 @@ impl Scenario {
     }
 
     fn move_days_once_all_members_accept_the_format(&mut self) -> Result<()> {
+        self.cluster.wait_until_sealed()?;
         self.cluster.stop()?;
         self.cluster.spawn("c", &["--storage.format=3"])?;
         self.cluster.start(&["a", "b"])?;
-        self.cluster.wait_until_sealed()?;
 
         // The boundary is at noon of the last day, so that midnight does not move it.
         let after = SystemClock::new().now_ms() - self.history.start - 5 * DAY_MS / 2;

@@ -17,9 +17,8 @@ fn a_truncated_object_is_reported_stops_no_write_and_is_repaired_from_a_backup()
     let mut node = Deployment::single_node(dir.path(), &directory_config(&bucket))?;
     let expected = node.start_with_cold_history(&history)?;
     let late = || Series::from_labels(&[("__name__", "late")]);
-    remote_write_series_to_node(node.node(), &[late().with_float(history.start, 1.0)])?;
     let before = day_objects_in_directory(&bucket)?;
-    node.restart()?;
+    remote_write_series_to_node(node.node(), &[late().with_float(history.start, 1.0)])?;
     node.wait_until("the day is rewritten", |_| {
         let objects = day_objects_in_directory(&bucket)?;
         Ok(objects.len() == FILES && objects != before)
