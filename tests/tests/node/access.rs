@@ -34,11 +34,7 @@ fn start_node() -> Result<(Node, TempDir)> {
     let file = dir.path().join("web.yml");
     std::fs::write(&file, WEB_CONFIG)?;
     let flag = format!("--web.config.file={}", file.display());
-    let mut node = Node::start(&dir.path().join("data"), &[&flag, "--tenancy.enabled"])?;
-    node.eventually("the alerting lease", |node| {
-        let (_, metrics) = send_as(node, "frontend", "GET /metrics", "")?;
-        Ok(metrics.contains("\nisobar_alerting_here 1").then_some(()))
-    })?;
+    let node = Node::start(&dir.path().join("data"), &[&flag, "--tenancy.enabled"])?;
     Ok((node, dir))
 }
 
@@ -185,7 +181,7 @@ fn every_successful_change_is_logged_at_any_level() -> Result<()> {
 
 #[test]
 fn grafana_and_terraform_find_mimirs_apis() -> Result<()> {
-    let (mut node, _dir) = start_node()?;
+    let (node, _dir) = start_node()?;
     let get = |node: &Node, path: &str, status| {
         expect_status(node, "owner", &format!("GET {path}"), "", status)
     };
@@ -203,10 +199,8 @@ fn grafana_and_terraform_find_mimirs_apis() -> Result<()> {
     // Grafana finds the state of a stored group by its namespace in `file`.
     let store = "POST /prometheus/config/v1/rules/shop%2Feu";
     expect_status(&node, "owner", store, RULE_GROUP, 202)?;
-    node.eventually("the rule group", |node| {
-        let rules = get(node, "/prometheus/api/v1/rules", 200)?;
-        Ok(rules.contains(r#""file":"shop/eu""#).then_some(()))
-    })?;
+    let rules = get(&node, "/prometheus/api/v1/rules", 200)?;
+    ensure!(rules.contains(r#""file":"shop/eu""#), "{rules}");
 
     // Grafana's test of a Mimir data source fails if the first of these paths exists.
     get(&node, "/mimir/api/v2/status", 404)?;
@@ -255,9 +249,14 @@ fn the_routing_tree_is_the_one_that_applies_to_the_tenant() -> Result<()> {
     node.eventually("hidden routes", |node| {
         Ok((tree(node, "owner")? == json!(["", true])).then_some(()))
     })?;
-    node.eventually("the tenant's routes", |node| {
-        send_as(node, "owner", "POST /api/v1/alerts", ALERTMANAGER_CONFIG)?;
-        let own = json!(["nobody", false]);
-        Ok((tree(node, "owner")? == own && tree(node, "frontend")? == own).then_some(()))
-    })
+    expect_status(
+        &node,
+        "owner",
+        "POST /api/v1/alerts",
+        ALERTMANAGER_CONFIG,
+        201,
+    )?;
+    let own = json!(["nobody", false]);
+    ensure!(tree(&node, "owner")? == own && tree(&node, "frontend")? == own);
+    Ok(())
 }

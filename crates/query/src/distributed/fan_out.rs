@@ -19,7 +19,7 @@ use engine::{EvalContext, EvalResult, StepCounts};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{QueryBudget, ReadLevel, SelectRequest, ShardReader};
-use model::{Epoch, Failure, Matcher, NodeId, ShardId, StepGrid, TenantId, TimeRange};
+use model::{Backoff, Epoch, Failure, Matcher, NodeId, ShardId, StepGrid, TenantId, TimeRange};
 use parking_lot::Mutex;
 use promql::ast::Expr;
 use tokio::time::Instant;
@@ -45,7 +45,7 @@ pub(crate) type NodeShards = (Option<NodeId>, Vec<ShardId>);
 pub(crate) struct FanOut<'f> {
     pub(crate) reader: &'f dyn ShardReader,
     /// Concurrency permits for evaluating the part of the query that reads this node's shards.
-    pub(crate) leaf_pool: &'f PermitPool,
+    pub(crate) fragment_pool: &'f PermitPool,
     /// Permits for merging the partial results and evaluating the rest of the query on this node.
     pub(crate) root_pool: &'f PermitPool,
     pub(crate) metrics: &'f Metrics,
@@ -299,7 +299,7 @@ impl FanOut<'_> {
         let retry_deadline = self
             .deadline
             .min(Instant::now() + self.reader.retry_timeout());
-        let mut backoff = Duration::from_millis(20);
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
         // How the samples of regions that replicate each other are merged depends on the range.
         if groups
@@ -355,7 +355,7 @@ impl FanOut<'_> {
                     return Ok(None);
                 }
                 RequestOutcome::Retry { shards, reason }
-                    if Instant::now() + backoff >= retry_deadline =>
+                    if Instant::now() + backoff.delay() >= retry_deadline =>
                 {
                     let missing = snapshot::shards_unavailable_error(self.reader, &shards, &reason);
                     match self.missing_regions.filter(|missing_regions| {
@@ -379,11 +379,11 @@ impl FanOut<'_> {
                     // overlap.
                     let groups = self.reader.group_shards_by_node(&shards);
                     pending.extend(
-                        groups
-                            .into_iter()
-                            .map(|group| self.send_request_to_node(request, group, backoff)),
+                        groups.into_iter().map(|group| {
+                            self.send_request_to_node(request, group, backoff.delay())
+                        }),
                     );
-                    backoff = (backoff * 2).min(Duration::from_millis(500));
+                    backoff.advance();
                 }
             }
         }
@@ -505,7 +505,7 @@ impl FanOut<'_> {
         shards: &[ShardId],
     ) -> Result<RequestOutcome, QueryError> {
         let permit = self
-            .leaf_pool
+            .fragment_pool
             .acquire_permit(self.tenant, self.deadline)
             .await?;
         let snapshots = match snapshot::take_shard_read_snapshots_without_retry(
@@ -568,7 +568,7 @@ impl FanOut<'_> {
         };
 
         let result = self
-            .leaf_pool
+            .fragment_pool
             .run_on_compute_thread(permit, self.deadline, self.budget, work)
             .await;
         if failed_due_to_shard_move(self.reader, shards, &result) {

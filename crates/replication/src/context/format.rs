@@ -7,7 +7,7 @@ use model::Failure;
 use storage::MetaWrite;
 
 use super::Context;
-use crate::config::DATA_FORMAT;
+use crate::config::DAY_FILE_DATA_FORMAT;
 use crate::error::RETRY_AFTER;
 use crate::meta::members::node_accepts_data_format;
 use crate::raft::command::Command;
@@ -24,7 +24,7 @@ impl Context {
     }
 
     /// Returns whether the cluster writes day files, according to the local meta state.
-    pub(crate) fn uses_newest_data_format(&self) -> bool {
+    pub(crate) fn uses_day_files(&self) -> bool {
         self.recorded_data_format().is_some()
     }
 
@@ -41,7 +41,7 @@ impl Context {
             .collect()
     }
 
-    /// Commits the upgrade to the newest data format if this node leads the meta group and all
+    /// Commits the upgrade to the format of day files if this node leads the meta group and all
     /// members accept that format. Once the upgrade is committed, switches the local storage to it.
     /// The node must belong to a cluster.
     pub(crate) async fn upgrade_data_format_if_all_members_support_it(
@@ -50,16 +50,15 @@ impl Context {
         // Check the local configuration too, because this node's member record may date from its
         // previous run.
         let is_agreed = || {
-            self.config.format >= DATA_FORMAT
-                && self.members_rejecting_data_format(DATA_FORMAT).is_empty()
+            self.config.format >= DAY_FILE_DATA_FORMAT
+                && self
+                    .members_rejecting_data_format(DAY_FILE_DATA_FORMAT)
+                    .is_empty()
         };
-        if !self.uses_newest_data_format()
-            && self.meta_group()?.leader_term().is_some()
-            && is_agreed()
-        {
+        if !self.uses_day_files() && self.meta_group()?.leader_term().is_some() && is_agreed() {
             let writes = vec![MetaWrite::Put {
                 key: FORMAT_KEY.to_vec(),
-                value: DATA_FORMAT.to_string().into_bytes(),
+                value: DAY_FILE_DATA_FORMAT.to_string().into_bytes(),
             }];
             if self
                 .commit_meta_command(&Command {
@@ -69,8 +68,8 @@ impl Context {
                 .await?
             {
                 tracing::info!(
-                    format = DATA_FORMAT,
-                    "all nodes support the newest data format; using it"
+                    format = DAY_FILE_DATA_FORMAT,
+                    "all nodes accept the data format of day files; using it"
                 );
             }
         }

@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::message_markers::NO_RESPONDER;
+use model::message_markers::{NO_LEASE_HOLDER, NO_RESPONDER};
 use model::seam::{BoxFuture, Clock as _};
 use model::{Failure, NodeId};
 use parking_lot::{Mutex, RwLock};
@@ -37,10 +37,12 @@ use state::{CoordinationState, LeaseHolder, NodePresence, lease_key, node_presen
 
 const DATA_PREFIX: &[u8] = b"duty/data/";
 
+mod activation;
 mod keys;
 mod quorum;
 mod state;
 
+pub use activation::ActingNodes;
 pub use quorum::Quorum;
 
 /// The interval between checks of which nodes are reachable.
@@ -561,12 +563,7 @@ impl Coordinator {
         name: &str,
         request: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
-        let no_holder = || {
-            Failure::unavailable(
-                format!("no node currently holds the lease {name:?}"),
-                RETRY_AFTER,
-            )
-        };
+        let no_holder = || Failure::unavailable(format!("{NO_LEASE_HOLDER} {name:?}"), RETRY_AFTER);
         self.send_request_to_node(
             self.lease_holder(name).ok_or_else(no_holder)?,
             name,
@@ -615,6 +612,9 @@ async fn dispatch_request_to_named_handler(
     name: &str,
     request: Vec<u8>,
 ) -> Result<Vec<u8>, Failure> {
+    if name == activation::REQUEST_NAME {
+        return activation::handle_request(state, &request).await;
+    }
     let handler = state.handlers.read().get(name).cloned();
     let no_handler = || {
         Failure::unavailable(

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use engine::Series;
 use model::seam::{BoxFuture, RejectReason, WriteBatch, WriteOrigin};
-use model::{Failure, Matcher, StepGrid, TimeRange};
+use model::{Backoff, Failure, Matcher, StepGrid, TimeRange};
 
 use super::recompute::{Change, Store, Update, UpdateOutcome};
 use super::{DAY, History};
@@ -143,7 +143,7 @@ impl<'g> ClusterStore<'g> {
             history.period.to_duration_string()
         )
         .into_bytes();
-        let mut state = coordination.get(&key)?;
+        let mut state = coordination.records().get(&key)?;
         if state.as_ref() == Some(&done_state) {
             return Ok(true);
         }
@@ -166,6 +166,7 @@ impl<'g> ClusterStore<'g> {
             // replacing only the event counts, the next node can tell from nothing else that the
             // series derived from those counts must be replaced too.
             if !coordination
+                .records()
                 .compare_and_set(key.clone(), state, Some(REPLACING.to_vec()))
                 .await?
             {
@@ -194,6 +195,7 @@ impl<'g> ClusterStore<'g> {
             return Ok(true);
         }
         coordination
+            .records()
             .compare_and_set(key, state, Some(done_state))
             .await
     }
@@ -310,7 +312,7 @@ impl<'g> ClusterStore<'g> {
         let shared = &self.running.shared;
         let step = update.step_ms();
         let mut steps = DAY / step;
-        let mut backoff = BACKOFF.0;
+        let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
         let mut total = UpdateOutcome::default();
 
         while end - start >= step && total.errors_lost_until.is_none() {
@@ -327,14 +329,13 @@ impl<'g> ClusterStore<'g> {
                 Ok(updated) => {
                     total.merge_backfill_outcome(updated);
                     end = grid.start;
-                    backoff = BACKOFF.0;
+                    backoff.reset();
                 }
                 Err(error) => {
                     shared.metrics.backfill_failures.inc();
                     tracing::warn!(slo = self.history.id, %error, "failed to backfill an SLO; retrying with a shorter range");
-                    tokio::time::sleep(backoff).await;
+                    tokio::time::sleep(backoff.advance()).await;
                     steps = (steps / 2).max(12);
-                    backoff = (backoff * 2).min(BACKOFF.1);
                 }
             }
         }
@@ -384,7 +385,8 @@ impl RunningGroup {
         let key = self.slo_backfill_state_key();
         let deleted = async {
             coordination
-                .compare_and_set(key.clone(), coordination.get(&key)?, None)
+                .records()
+                .compare_and_set(key.clone(), coordination.records().get(&key)?, None)
                 .await
         };
         if let Err(error) = deleted.await {
