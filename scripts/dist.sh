@@ -27,7 +27,7 @@ write_tarball() {
     install -D -m 755 "$binary" "$tree/isobar"
     # Function names stay, for backtraces.
     strip --strip-debug "$tree/isobar"
-    cp "$root"/{LICENSE,CHANGELOG.md} "$root"/deploy/package/{prometheus.yml,isobar.service,isobar.bash} "$tree"
+    cp "$root"/{LICENSE,NOTICE,CHANGELOG.md} "$root"/deploy/package/{prometheus.yml,isobar.service,isobar.bash} "$tree"
     "$root/scripts/licences.sh" >"$tree/THIRD-PARTY-LICENCES"
     "$root/scripts/manual.sh" "$binary" >"$tree/isobar.1"
     pack_directory "$name" "$name.tar.gz"

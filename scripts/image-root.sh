@@ -24,6 +24,7 @@ printf '%s\n' root:x:0: isobar:x:65532: nobody:x:65534: nogroup:x:65534: >"$tree
 echo "hosts: files dns" >"$tree/etc/nsswitch.conf"
 
 install -D -m 644 "$root/LICENSE" "$tree/usr/share/doc/isobar/copyright"
+install -m 644 "$root/NOTICE" "$tree/usr/share/doc/isobar/NOTICE"
 "$root/scripts/licences.sh" >"$tree/usr/share/doc/isobar/licences"
 for package in libc6 libgcc-s1 libstdc++6 ca-certificates; do
     install -D -m 644 "/usr/share/doc/$package/copyright" "$tree/usr/share/doc/$package/copyright"

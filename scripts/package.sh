@@ -26,6 +26,7 @@ place 644 "$from/prometheus.yml" etc/isobar/prometheus.yml
 place 644 "$from/isobar.default" etc/default/isobar
 place 644 "$from/isobar.bash" usr/share/bash-completion/completions/isobar
 place 644 "$root/LICENSE" usr/share/doc/isobar/copyright
+place 644 "$root/NOTICE" usr/share/doc/isobar/NOTICE
 place 644 "$root/CHANGELOG.md" usr/share/doc/isobar/changelog
 "$root/scripts/licences.sh" >"$tree/usr/share/doc/isobar/licences"
 gzip -9n "$tree/usr/share/doc/isobar/"{changelog,licences}
