@@ -3,7 +3,6 @@
 Usage: run.py [SUITE...]
 """
 
-import json
 import os
 import shutil
 import subprocess
@@ -19,7 +18,7 @@ import web
 from kube import ROOT, eventually, query, sh
 from writer import Writer
 
-KUBE_PROMETHEUS = "github.com/prometheus-operator/kube-prometheus@v0.18.0"
+CLONE = "git clone --depth 1 --branch v0.18.0 https://github.com/prometheus-operator/kube-prometheus"
 SUITES: dict[str, list[Callable[[], None]]] = {
     "guide": [
         chart.install,
@@ -88,14 +87,6 @@ def run_on_node(suite: str) -> None:
         print(f"ok ({time.monotonic() - started:.0f} s{result})", flush=True)
 
 
-def find_kube_prometheus() -> Path | None:
-    directory = os.environ.get("KUBE_PROMETHEUS_DIR")
-    if not directory and shutil.which("go"):
-        download = subprocess.run(["go", "mod", "download", "-json", KUBE_PROMETHEUS], cwd="/", stdout=subprocess.PIPE)
-        directory = json.loads(download.stdout or "{}").get("Dir")
-    return Path(directory) if directory else None
-
-
 def run_suite(suite: str) -> str:
     directory = ROOT / "target/kubernetes" / suite
     cluster = [str(ROOT / "scripts/kubernetes.sh"), str(directory)]
@@ -107,10 +98,10 @@ def run_suite(suite: str) -> str:
     shutil.copytree(ROOT / "deploy/helm", directory / "deploy/helm")
     (directory / "target/image").symlink_to(ROOT / "target/image")
     if suite == "kube-prometheus":
-        if not (source := find_kube_prometheus()):
-            print(f"{suite}: skipped: tier upstream: failed to download {KUBE_PROMETHEUS}; set KUBE_PROMETHEUS_DIR")
+        if not (source := os.environ.get("KUBE_PROMETHEUS_DIR")):
+            print(f"{suite}: skipped: tier upstream: set KUBE_PROMETHEUS_DIR to the directory of `{CLONE}`")
             return "FAILED" if {"upstream", "all"} & set(os.environ.get("REQUIRE_TIERS", "").split(",")) else "SKIPPED"
-        shutil.copytree(source / "manifests", directory / "kube-prometheus/manifests")
+        shutil.copytree(Path(source, "manifests"), directory / "kube-prometheus/manifests")
     try:
         subprocess.run([*cluster, "up"], check=True, env=os.environ | {"FAMILY": "6" if suite == "ipv6" else "4"})
         done = subprocess.run([*cluster, "run", sys.executable, "-B", __file__, "--on-node", suite], cwd=directory)
