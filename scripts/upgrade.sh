@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Three nodes of an earlier version under load are upgraded to this one node by node, rolled back, and upgraded again.
+# Three storage nodes and a stateless node of an earlier version under load are upgraded to this one, rolled back, and
+# upgraded again. The steps and the flag are those of docs/operate/upgrades.md.
 # A frontend of each version queries them as a region. The exit code is 1 if a query fails, a sample is lost, or nodes
 # of different versions report drift although they have the same configuration. In the last upgrade, the new nodes have
 # cold storage, which must write nothing until the last old node is gone.
@@ -7,27 +8,47 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-released=${RELEASED:-7f01253}
+released=${RELEASED:-ef6622e}
 target=${CARGO_TARGET_DIR:-target}/quick
 new=${ISOBAR_BIN:-$target/isobar}
 old=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/isobar-$released
 . scripts/background.sh
 trap 'exit 1' INT TERM
 
+includes() { git merge-base --is-ancestor "$1" "$released"; } # includes COMMIT: whether the earlier version does
+
+# The table in step 1 of the manual has the newest version first.
+manual=docs/operate/upgrades.md
+rollback_flag=
+while read -r version flag; do
+    if [ -z "$rollback_flag" ] && includes "$version"; then rollback_flag=$flag; fi
+done < <(sed -nE 's/^ *\| ([0-9a-f]{7,}|v[0-9.]+) \| .(--storage\.format=[0-9]+).*/\1 \2/p' "$manual")
+[ -n "$rollback_flag" ] || { echo "$manual names no flag for an upgrade from $released"; exit 1; }
+old_format=${rollback_flag#*=}
+echo "upgrading from $released with $rollback_flag"
+
 if [ ! -x "$old" ]; then
     echo "building $released, once"
     mkdir -p "$folder/source" "$(dirname "$old")"
     git archive "$released" | tar --extract --directory "$folder/source"
-    # With the libraries that are compiled already, and without optimisation.
-    cargo build --manifest-path "$folder/source/Cargo.toml" --target-dir "$folder/target" --bin isobar \
-        --config "patch.crates-io.librocksdb-sys.path='$PWD/native/rocksdb'" \
-        --config "patch.crates-io.tikv-jemalloc-sys.path='$PWD/native/jemalloc'" \
+    # A version with native/ needs its own. An older one borrows ours, to link the libraries that are compiled already.
+    patches=()
+    [ -d "$folder/source/native" ] || patches=(
+        --config "patch.crates-io.librocksdb-sys.path='$PWD/native/rocksdb'"
+        --config "patch.crates-io.tikv-jemalloc-sys.path='$PWD/native/jemalloc'"
+    )
+    cargo build --manifest-path "$folder/source/Cargo.toml" --target-dir "$folder/target" --bin isobar "${patches[@]}" \
         --config profile.dev.opt-level=0 --config profile.dev.debug=false --config 'profile.dev.package."*".opt-level=0'
     mv "$folder/target/debug/isobar" "$old"
 fi
 [ -n "${LOAD_BIN:-}" ] || cargo build --profile quick --locked --quiet -p benches --bin cluster-load
 
 declare -A web=([a]=9490 [b]=9491 [c]=9492)
+stateless=
+if includes c8debd3; then
+    stateless=s
+    web[s]=9484
+fi
 cat >"$folder/prometheus.yml" <<EOF
 global: {external_labels: {cluster: upgrade}}
 rule_files: [rules.yml]
@@ -49,10 +70,8 @@ groups:
 EOF
 echo "{route: {receiver: none}, receivers: [{name: none}]}" >"$folder/alertmanager.yml"
 
-# Versions before data format 3 lack these settings, and can be returned to only before the format switch.
-first_flags=(--storage.format=2)
-if git merge-base --is-ancestor 7f01253 "$released"; then
-    first_flags=()
+# Earlier versions lack these settings.
+if includes 7f01253; then
     cat >>"$folder/prometheus.yml" <<EOF
 isobar:
   alertmanager_file: alertmanager.yml
@@ -64,7 +83,7 @@ isobar:
 EOF
 fi
 
-# An old node would reject this section, so only new nodes get it.
+# Versions before data format 4 reject this section.
 config=prometheus.yml
 echo "{type: FILESYSTEM, config: {directory: '$folder/bucket'}}" >"$folder/bucket.yml"
 {
@@ -74,7 +93,9 @@ echo "{type: FILESYSTEM, config: {directory: '$folder/bucket'}}" >"$folder/bucke
 } >"$folder/cold.yml"
 
 node() { # node NAME BINARY FLAGS...: in the background, its log in a file
-    "${@:2}" --config.file="$folder/$config" --storage.tsdb.path="$folder/$1" --node.name="$1" --cluster.bootstrap-expect=3 \
+    local role=(--cluster.bootstrap-expect=3 --web.enable-admin-api)
+    [ "$1" != "$stateless" ] || role=("--role=scrape,rule,alert")
+    "${@:2}" --config.file="$folder/$config" --storage.tsdb.path="$folder/$1" --node.name="$1" "${role[@]}" \
         --cluster.join=127.0.0.1:9495,127.0.0.1:9496,127.0.0.1:9497 \
         --cluster.listen-address="127.0.0.1:$((web[$1] + 5))" --web.listen-address="127.0.0.1:${web[$1]}" >>"$folder/$1.log" 2>&1 &
     pids[$1]=$!
@@ -105,21 +126,26 @@ use_format() { # use_format NUMBER: whether all nodes do
 has_cold_files() { # has_cold_files NAME
     curl -fsS "http://127.0.0.1:${web[$1]}/metrics" | grep '^isobar_cold_storage_files [1-9]' >/dev/null
 }
-roll() { # roll NAMES WHAT BINARY FLAGS...
+is_healthy() {
+    "$new" cluster status --server=http://127.0.0.1:9490 | grep -F '(healthy)' >/dev/null
+}
+roll() { # roll NAMES WHAT BINARY FLAGS...: steps 2 to 5 of the upgrade, and all steps of the rollback
     for name in $1; do
+        await "the cluster is healthy" is_healthy
         restart "$name" "${@:3}"
         sleep 5
         differences=$(drift)
         [ -z "$differences" ] || { echo "$differences"; "$new" cluster status --server=http://127.0.0.1:9490; exit 1; }
         echo "node $name is $2 and ready, no drift"
+        "$new" query instant --server="http://127.0.0.1:${web[$name]}" up | grep 'job="a"' >/dev/null
         for port in 9493 9494; do
             "$new" query instant --server="http://127.0.0.1:$port" 'count by (__region__) (up)' | grep '__region__="eu"' >/dev/null
         done
     done
 }
 
-for name in a b c; do node "$name" "$old"; done
-for name in a b c; do ready "$name" "${web[$name]}"; done
+for name in a b c $stateless; do node "$name" "$old"; done
+for name in a b c $stateless; do ready "$name" "${web[$name]}"; done
 # This sample makes a day file that is due for cold storage.
 old_time=$(($(date +%s) - 3 * 86400))
 point='{"timeUnixNano": "'$old_time'000000000", "asDouble": 42}'
@@ -133,18 +159,25 @@ pids[new]=$!
 pids[old]=$!
 ready new 9493
 ready old 9494
-"${LOAD_BIN:-$target/cluster-load}" 140 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
+"${LOAD_BIN:-$target/cluster-load}" 200 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
 pids[load]=$!
 sleep 5
-roll "a b c" new "$new" "${first_flags[@]}"
+
+# Step 1.
+curl -fsS -o /dev/null -X POST http://127.0.0.1:9490/api/v1/admin/tsdb/snapshot
+"$new" check config "$folder/$config" >/dev/null
+roll "a b c $stateless" new "$new" "$rollback_flag"
 # Gives time to the features that start once all nodes support them.
 sleep 15
-roll "a b c" "$released again" "$old"
+roll "a b c $stateless" "$released again" "$old"
 
+# Without the flag, as after step 6. Cold storage is configured too early on purpose: node c must hold it back, by its
+# version or, if that has cold storage, by its flag.
 config=cold.yml
-roll "a b" new "$new"
+[ "$old_format" -lt 4 ] || roll c "held at format 3" "$old" --storage.format=3
+roll "$stateless a b" new "$new"
 # Without day files, which came with format 3, no day is due yet.
-if [ ${#first_flags[@]} = 0 ]; then
+if [ "$old_format" -ge 3 ]; then
     await "cold storage waits for node c" grep -q 'must first run this version without --storage.format: c"' "$folder/b.log"
 fi
 if grep -x 'isobar-data 4' "$folder"/{a,b,c}/NODE || find "$folder/bucket" -type f | grep .; then
