@@ -35,7 +35,9 @@ def targets_and_alerts() -> None:
     def all_are_up() -> bool:
         targets = api("targets")["activeTargets"]
         assert not (down := [(t["scrapeUrl"], t["lastError"]) for t in targets if t["health"] != "up"]), down
-        return {t["labels"]["job"] for t in targets} == {"isobar", "apiserver", "kubelet", *(c[0] for c in CONTROL_PLANE)}
+        jobs = {t["labels"]["job"] for t in targets}
+        assert jobs == {"isobar", "apiserver", "kubelet", *(c[0] for c in CONTROL_PLANE)}, jobs
+        return True
 
     eventually("all targets are up", all_are_up)
     kubelet = query(
@@ -45,7 +47,7 @@ def targets_and_alerts() -> None:
     eventually(
         "cAdvisor sees the pods", lambda: len(query("container_memory_rss{container='isobar', pod=~'isobar-.'}")) == 3
     )
-    assert "job_name: serviceMonitor/monitoring/kubelet/1" in api("status/config")["yaml"]
+    assert "job_name: serviceMonitor/monitoring/kubelet/1" in (config := api("status/config")["yaml"]), config
     # Until every rule is evaluated on enough samples for rates. Pending alerts count, as most take 15 minutes to fire.
     time.sleep(120)
     rules = [rule for group in api("rules")["groups"] for rule in group["rules"]]
@@ -58,16 +60,14 @@ def targets_and_alerts() -> None:
 def dashboards() -> None:
     found = [one for one in api("dashboards") if one["source"].startswith("ConfigMap monitoring/")]
     assert len(found) > 20, found
-    assert api(f"dashboards?uid={found[0]['uid']}")["panels"]
+    assert (dashboard := api(f"dashboards?uid={found[0]['uid']}"))["panels"], dashboard
 
 
 def network_policies() -> None:
     """Nothing enforces them here: checks that the chart's policy opens whatever kube-prometheus's open to Prometheus."""
     own = get("networkpolicy isobar-monitoring-target-0")["spec"]
-    assert (
-        own["ingress"][0]["from"][0]["podSelector"]["matchLabels"].items()
-        <= get("pod isobar-0")["metadata"]["labels"].items()
-    )
+    pod_labels = get("pod isobar-0")["metadata"]["labels"]
+    assert own["ingress"][0]["from"][0]["podSelector"]["matchLabels"].items() <= pod_labels.items(), (own, pod_labels)
     names = []
     for policy in get("networkpolicies --selector app.kubernetes.io/part-of=kube-prometheus")["items"]:
         labels = policy["spec"]["podSelector"]["matchLabels"]
@@ -88,8 +88,13 @@ def secrets_and_events() -> None:
     endpoint = {"port": "web", "authorization": {"credentials": {"name": "login", "key": "token"}}}
     monitor = {"metadata": {"namespace": "shop", "name": "cart"}, "spec": {"selector": {}, "endpoints": [endpoint]}}
     apply({"apiVersion": "monitoring.coreos.com/v1", "kind": "ServiceMonitor", **monitor})
-    eventually("the object has an event", lambda: "403" in kubectl("describe servicemonitor cart --namespace shop"))
-    assert sh(guide("Find rejected objects", PAGE)).count("InvalidConfiguration") == 1 and readable() == []
+    # A bare "403" can also occur in the object's UID or resource version, before there is an event.
+    describe = "describe servicemonitor cart --namespace shop"
+    eventually("the object has an event", lambda: "HTTP status 403" in kubectl(describe))
+    events = sh(guide("Find rejected objects", PAGE))
+    assert events.count("InvalidConfiguration") == 1, events
+    assert (namespaces := readable()) == [], namespaces
     sh(f"{UPGRADE} --set 'operatorObjects.secretNamespaces={{shop}}'")
     eventually("the object is accepted", lambda: "serviceMonitor/shop/cart/0" in api("status/config")["yaml"])
-    assert readable() == ["shop"] and "hidden-token" not in api("status/config")["yaml"]
+    assert (namespaces := readable()) == ["shop"], namespaces
+    assert "hidden-token" not in (config := api("status/config")["yaml"]), config
