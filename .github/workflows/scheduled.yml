@@ -42,5 +42,5 @@ jobs:
         with:
           persist-credentials: false
       - name: Clone kube-prometheus
-        run: CLONE
+        run: git clone --depth 1 --branch v0.18.0 https://github.com/prometheus-operator/kube-prometheus "$RUNNER_TEMP/kube-prometheus"
       - run: KUBE_PROMETHEUS_DIR=$RUNNER_TEMP/kube-prometheus REQUIRE_TIERS=all make test-kubernetes

@@ -24,7 +24,7 @@ use report::Report;
 const DAY_S: i64 = 86_400;
 /// The length of history for which the limits of disk space are defined.
 const FULL_DAYS: i64 = 400;
-/// The values of `after` in days, each with the aim for disk space and moves in percent.
+/// The values of `after` in days, each with the target for disk space and moves in percent.
 const SETTINGS: [(i64, Option<f64>); 2] = [(35, None), (7, Some(5.0))];
 const MAX_PERCENT: f64 = 15.0;
 const BUCKET_DELAY: Duration = Duration::from_millis(30);
@@ -142,11 +142,11 @@ fn report_timed_queries(
     report.add(name, most as f64, Some(2.0), Some(1.0));
 
     let names = [("100 series", Some(2.0)), ("one metric", None)];
-    for (((name, aim), [local, local_again]), [cold, cold_again]) in
+    for (((name, target), [local, local_again]), [cold, cold_again]) in
         names.into_iter().zip(local).zip(cold)
     {
         let name = format!("{name} over {days} days");
-        report.add(&format!("{name}, cold, s"), cold.seconds, None, aim);
+        report.add(&format!("{name}, cold, s"), cold.seconds, None, target);
         for (case, value) in [
             ("cold, requests", cold.requests.len() as f64),
             ("cold, MB fetched", cold.fetched_megabytes()),
@@ -181,7 +181,7 @@ fn measure(cluster: &mut Cluster, shape: &WorkloadShape, queries: &Queries) -> R
     }
 
     let mut differences = 0;
-    for (after_days, aim) in SETTINGS {
+    for (after_days, target) in SETTINGS {
         println!("measuring with after={after_days}d");
         cluster.move_days_to_bucket(after_days)?;
         let moved = cluster.replace_last_node()?;
@@ -194,7 +194,7 @@ fn measure(cluster: &mut Cluster, shape: &WorkloadShape, queries: &Queries) -> R
                 &format!("after={after_days}d, {name}, %"),
                 100.0 * bytes / before,
                 is_limited.then_some(MAX_PERCENT),
-                aim.filter(|_| is_limited),
+                target.filter(|_| is_limited),
             );
         }
         differences += count_differences(&expected, &send_queries(cluster, &compared)?);

@@ -1,4 +1,4 @@
-//! The table of results, each beside its limit and its aim.
+//! The table of results, each beside its limit and its target.
 
 use std::path::Path;
 
@@ -8,21 +8,21 @@ use serde_json::json;
 struct Row {
     name: String,
     value: f64,
-    must: Option<f64>,
-    aim: Option<f64>,
+    limit: Option<f64>,
+    target: Option<f64>,
 }
 
 #[derive(Default)]
 pub(crate) struct Report(Vec<Row>);
 
 impl Report {
-    /// Adds a result that must be at most `must`, and should be at most `aim`.
-    pub(crate) fn add(&mut self, name: &str, value: f64, must: Option<f64>, aim: Option<f64>) {
+    /// Adds a result that must be at most `limit`, and should be at most `target`.
+    pub(crate) fn add(&mut self, name: &str, value: f64, limit: Option<f64>, target: Option<f64>) {
         self.0.push(Row {
             name: name.to_owned(),
             value,
-            must,
-            aim,
+            limit,
+            target,
         });
     }
 
@@ -31,9 +31,9 @@ impl Report {
         self.add(name, value, None, None);
     }
 
-    /// Prints the table and writes it to `out` as JSON. Fails if a result exceeds its `must`.
+    /// Prints the table and writes it to `out` as JSON. Fails if a result exceeds its `limit`.
     pub(crate) fn print_and_check(&self, out: &Path) -> Result<()> {
-        println!("\n| | result | must | aim |\n|---|---:|---:|---:|");
+        println!("\n| | result | limit | target |\n|---|---:|---:|---:|");
         let (mut rows, mut missed) = (Vec::new(), Vec::new());
         for row in &self.0 {
             let is_missed = |limit: f64| row.value > limit || row.value.is_nan();
@@ -45,11 +45,13 @@ impl Report {
             let (name, value) = (&row.name, (row.value * 1000.0).round() / 1000.0);
             println!(
                 "| {name} | {value} | {} | {} |",
-                cell(row.must),
-                cell(row.aim)
+                cell(row.limit),
+                cell(row.target)
             );
-            rows.push(json!({"name": name, "value": row.value, "must": row.must, "aim": row.aim}));
-            missed.extend(row.must.is_some_and(is_missed).then_some(name.as_str()));
+            rows.push(
+                json!({"name": name, "value": row.value, "limit": row.limit, "target": row.target}),
+            );
+            missed.extend(row.limit.is_some_and(is_missed).then_some(name.as_str()));
         }
         std::fs::write(out, serde_json::to_string_pretty(&rows)?)?;
         ensure!(missed.is_empty(), "missed: {}", missed.join("; "));
