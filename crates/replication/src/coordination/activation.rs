@@ -21,8 +21,8 @@ use crate::raft::command::Command;
 /// The name of the request. Its body is the log index (8 bytes, little-endian), the length of a
 /// handler's name (1 byte), that name, and the request for the handler.
 pub(super) const REQUEST_NAME: &str = "activate";
-/// Stands for the cluster settings, which need no registered handler.
-const SETTINGS_HANDLER: &str = "settings";
+/// Stands for the cluster settings, which need no handler. No component registers this name.
+const SETTINGS_HANDLER: &str = "";
 /// Long enough for an election, or for the leases of a failed node to move.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one node may take, in addition to the round trip.

@@ -389,7 +389,7 @@ fn simulated_clusters_keep_their_promises() {
         .collect();
     for (seed, outcome) in &failed {
         println!(
-            "seed {seed}: {}\n    {:?}\n    trace in {}; to reproduce: ISOBAR_SIM_SEED={seed} cargo test --workspace --lib -- sim::",
+            "seed {seed}: {}\n    {:?}\n    trace in {}; to reproduce: ISOBAR_SIM_SEED={seed} cargo test -p replication simulated_clusters",
             outcome.failure.as_deref().unwrap_or_default(),
             RunOptions::from_seed(**seed),
             failed_simulation_trace_dir(**seed).display()
