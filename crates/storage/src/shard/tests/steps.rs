@@ -11,6 +11,7 @@ use testkit::Random;
 
 use super::*;
 use crate::CleanupStats;
+use crate::head::source::NO_SERIES;
 use crate::kv::Faults;
 
 /// A naive model of the data that the shard should hold.
@@ -246,6 +247,16 @@ fn assert_newest_sample_reads_and_label_summary(
     );
 }
 
+fn unevicted_series(node: &Node) -> BTreeSet<Labels> {
+    let head = &node.shard.state.read().head;
+    head.sources
+        .iter_with_ids()
+        .flat_map(|(_, source)| source.slots.iter().map(|slot| slot.series))
+        .filter(|sid| *sid != NO_SERIES && !head.series.is_evicted(*sid))
+        .map(|sid| head.series_labels(sid))
+        .collect()
+}
+
 fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
     let mut node = Node::new();
     // Start the clock late enough that no sample is ahead of it. A separate test covers samples
@@ -368,8 +379,12 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
                 if !entry.is_empty() {
                     node.append_and_apply_log_entry(entry);
                     has_evicted = true;
+                    // The leader spares idle series whose samples arrived recently, which
+                    // `arrivals.rs` tests. The model follows its choice.
+                    let kept = unevicted_series(&node);
                     for (i, (t, _)) in expected.newest.clone() {
-                        if t < before {
+                        if !kept.contains(&series_labels(i)) {
+                            assert!(t < before, "series {i} was evicted while active");
                             expected.owner.remove(&i);
                             expected.newest.remove(&i);
                         }
@@ -460,6 +475,19 @@ fn series_dropped_by_its_target_without_a_staleness_marker_stays_dropped_after_a
         Step::Scrape(1, START + 1_000, BTreeMap::new()),
         Step::Flush,
         Step::Crash,
+    ]);
+}
+
+/// A restart forgets when the sample of series 9 arrived, so only that series is evicted.
+#[test]
+fn series_spared_by_an_eviction_still_gets_its_staleness_marker() {
+    run_operations_on_shard_and_reference_model(vec![
+        Step::Write(vec![(9, vec![(START, 0)])]),
+        Step::Flush,
+        Step::Crash,
+        Step::Scrape(2, START, BTreeMap::from([(0, 0)])),
+        Step::Evict(START + 1_000),
+        Step::Scrape(2, START + 1_000, BTreeMap::new()),
     ]);
 }
 
