@@ -12,7 +12,6 @@ use model::{Histogram, StepGrid, TenantId};
 use promql::ast::{At, Expr, ExprKind};
 use promql::series::SeriesValue;
 use promql::{ParseOptions, parse};
-use regex::Regex;
 
 use super::compare;
 use super::query_result::{QueryResult, SampleValue, Value};
@@ -321,9 +320,10 @@ fn check_instant_query(
     else {
         return Ok(());
     };
-    let range_dependent_call =
-        Regex::new(r"(start|end|range|step)\(\)").map_err(|e| e.to_string())?;
-    if eval.only_instant || range_dependent_call.is_match(text) {
+    let depends_on_range = ["start()", "end()", "range()", "step()"]
+        .iter()
+        .any(|call| text.contains(call));
+    if eval.only_instant || depends_on_range {
         return Ok(());
     }
 

@@ -1,5 +1,7 @@
 //! Parses the text of a PromQL test script into commands.
 
+use std::sync::LazyLock;
+
 use model::time::parse_duration;
 use model::{Histogram, Labels};
 use promql::series::{SeriesValue, parse_start_timestamps};
@@ -207,13 +209,16 @@ fn parse_promqltest_eval_command(
     body: &[&str],
     line_number: usize,
 ) -> Result<(Eval, usize), String> {
-    let instant =
+    static INSTANT: LazyLock<Regex> = LazyLock::new(|| {
         Regex::new(r"^eval(?:_(fail|warn|ordered|info))?\s+instant\s+(?:at\s+(.+?))?\s+(.+)$")
-            .map_err(|e| e.to_string())?;
-    let range = Regex::new(
-        r"^eval(?:_(fail|warn|info))?\s+range\s+from\s+(.+)\s+to\s+(.+)\s+step\s+(.+?)\s+(.+)$",
-    )
-    .map_err(|e| e.to_string())?;
+            .expect("a valid pattern")
+    });
+    static RANGE: LazyLock<Regex> = LazyLock::new(|| {
+        Regex::new(
+            r"^eval(?:_(fail|warn|info))?\s+range\s+from\s+(.+)\s+to\s+(.+)\s+step\s+(.+?)\s+(.+)$",
+        )
+        .expect("a valid pattern")
+    });
     let parse_time = |text: &str| parse_duration(text).map_err(|e| e.to_string());
 
     let mut eval = Eval {
@@ -239,12 +244,12 @@ fn parse_promqltest_eval_command(
     };
 
     let suffix;
-    if let Some(parts) = instant.captures(line) {
+    if let Some(parts) = INSTANT.captures(line) {
         suffix = parts.get(1).map(|m| m.as_str().to_owned());
         eval.eval_time = parse_time(parts.get(2).map_or("", |m| m.as_str()))?;
         eval.expr = parts[3].to_owned();
         (eval.start, eval.end) = (eval.eval_time, eval.eval_time);
-    } else if let Some(parts) = range.captures(line) {
+    } else if let Some(parts) = RANGE.captures(line) {
         suffix = parts.get(1).map(|m| m.as_str().to_owned());
         eval.is_range = true;
         (eval.start, eval.end, eval.step) = (
