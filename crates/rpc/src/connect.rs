@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use tonic::body::Body;
 
 use crate::error::PeerError;
-use crate::handshake::{self, HandshakeError};
+use crate::handshake::{self, HandshakeError, with_connect_timeout};
 use crate::identity::{Identity, Lane, NodeNames, WIRE_VERSION};
 use crate::io::{CountingStream, Stream};
 use crate::metrics::{Metrics, PeerLane};
@@ -82,6 +82,8 @@ pub(crate) struct DialOptions<'a> {
     /// The node that must be at the other end. `None` accepts any node.
     pub(crate) expected_node: Option<NodeId>,
     pub(crate) address: &'a str,
+    /// The timeout of each round trip. One timeout for all four would keep a lane closed on a slow
+    /// link over which the open lanes still work, so that the peer would go on leading its shards.
     pub(crate) timeout: Duration,
     pub(crate) names: &'a NodeNames,
     pub(crate) metrics: &'a Metrics,
@@ -95,15 +97,10 @@ impl DialOptions<'_> {
         }
     }
 
-    /// Connects to the peer on the current Tokio runtime, within the timeout. Returns the gRPC
-    /// client and the peer's identity.
+    /// Connects to the peer on the current Tokio runtime. Returns the gRPC client and the peer's
+    /// identity.
     pub(crate) async fn connect_to_peer(&self) -> Result<(Client, Identity), PeerError> {
-        let result = match tokio::time::timeout(self.timeout, self.establish_connection()).await {
-            Ok(result) => result,
-            Err(_) => {
-                Err(self.unreachable_error(&format!("no connection within {:?}", self.timeout)))
-            }
-        };
+        let result = self.establish_connection().await;
         if let Some(node) = self.expected_node {
             let labels = PeerLane::new(node, self.lane);
             match result {
@@ -122,16 +119,27 @@ impl DialOptions<'_> {
     }
 
     async fn establish_connection(&self) -> Result<(Client, Identity), PeerError> {
-        let stream = self
-            .connect_tcp()
+        let stream = with_connect_timeout(self.timeout, self.connect_tcp())
             .await
             .map_err(|error| self.unreachable_error(&error))?;
-        reload_peer_certificates_and_secret(self.security, self.metrics).await;
+        let reload = async {
+            reload_peer_certificates_and_secret(self.security, self.metrics).await;
+            io::Result::Ok(())
+        };
+        with_connect_timeout(self.timeout, reload)
+            .await
+            .map_err(|error| {
+                self.unreachable_error(&format!("reading the credentials: {error}"))
+            })?;
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
             Some(tls) => {
                 let connector = TlsConnector::from(Arc::clone(&tls.current_tls_configs().client));
-                let stream = connector.connect(tls.server_name(), stream).await;
+                let stream = with_connect_timeout(
+                    self.timeout,
+                    connector.connect(tls.server_name(), stream),
+                )
+                .await;
                 Box::new(stream.map_err(|error| self.unreachable_error(&format!("TLS: {error}")))?)
             }
         };
@@ -142,6 +150,7 @@ impl DialOptions<'_> {
             &self.security.secret,
             self.lane,
             WIRE_VERSION,
+            self.timeout,
         )
         .await;
         let peer = handshake_result.map_err(|error| match error {

@@ -29,12 +29,19 @@ pub fn fuzz_handshake(data: &[u8]) {
     }
 
     let mut stream = tokio::io::join(data, tokio::io::sink());
+    // The client's timeouts need a timer, although the stream is always ready.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .expect("a runtime without threads or I/O starts");
+    let _timer = runtime.enter();
     match pin!(client_handshake(
         &mut stream,
         &identity,
         &secret,
         Lane::Control,
-        WIRE_VERSION
+        WIRE_VERSION,
+        std::time::Duration::MAX
     ))
     .poll(&mut context)
     {

@@ -19,6 +19,7 @@
 //! version field and the format of a rejection are the same in all versions.
 
 use std::io;
+use std::time::Duration;
 
 use aws_lc_rs::{hmac, rand};
 use model::NodeId;
@@ -58,11 +59,13 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     secret: &Secret,
     lane: Lane,
     version: u16,
+    response_timeout: Duration,
 ) -> Result<Identity, HandshakeError> {
     let hello = build_handshake_hello(local, lane, version)?;
     send_handshake_message(stream, &hello).await?;
 
-    let challenge = receive_handshake_response(stream).await?;
+    let challenge =
+        with_connect_timeout(response_timeout, receive_handshake_response(stream)).await?;
     let (peer_version, peer) = parse_handshake_challenge(&challenge)
         .ok_or_else(|| handshake_rejection_error("failed to decode its challenge"))?;
     check_peer_protocol_version_and_cluster(local, peer_version, &peer)?;
@@ -78,7 +81,8 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
         .collect();
     send_handshake_message(stream, &proofs).await?;
 
-    let welcome = receive_handshake_response(stream).await?;
+    let welcome =
+        with_connect_timeout(response_timeout, receive_handshake_response(stream)).await?;
     if find_secret_that_verifies_handshake_hmac(&keys, b"answerer", &hello, &challenge, &welcome)
         .is_none()
     {
@@ -87,6 +91,19 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
         ));
     }
     Ok(peer)
+}
+
+/// Runs one step of connecting to a peer, and fails after `timeout`.
+pub(crate) async fn with_connect_timeout<T, E: From<io::Error>>(
+    timeout: Duration,
+    step: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    tokio::time::timeout(timeout, step).await.map_err(|_| {
+        io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("no connection within {timeout:?}"),
+        )
+    })?
 }
 
 /// A client that has completed the handshake: its node identity, the class of traffic (lane) that
@@ -360,6 +377,8 @@ async fn receive_handshake_response<S: AsyncRead + Unpin>(
 mod tests {
     use super::*;
 
+    const TIMEOUT: Duration = testkit::HANG_TIMEOUT;
+
     fn test_node_identity(cluster: &str, cluster_id: u64, node: u64) -> Identity {
         Identity {
             cluster_name: cluster.into(),
@@ -384,7 +403,8 @@ mod tests {
         };
 
         let client_side = async {
-            let result = client_handshake(&mut a, client.0, client.1, Lane::Data, client.2).await;
+            let result =
+                client_handshake(&mut a, client.0, client.1, Lane::Data, client.2, TIMEOUT).await;
             drop(a);
             result.map_err(error_text)
         };
@@ -397,6 +417,48 @@ mod tests {
         };
 
         tokio::join!(client_side, server_side)
+    }
+
+    /// Runs the client's handshake over a link on which each response takes `round_trip`.
+    async fn run_delayed_handshake(round_trip: Duration) -> Result<Identity, HandshakeError> {
+        let a = test_node_identity("eu", 7, 1);
+        let b = test_node_identity("eu", 7, 2);
+        let secret = test_cluster_secret("a secret of 16+ bytes");
+        let (mut client, mut to_client) = tokio::io::duplex(4096);
+        let (mut server, mut to_server) = tokio::io::duplex(4096);
+        let link = async {
+            for _ in 0..2 {
+                let request = receive_handshake_message(&mut to_client).await.unwrap();
+                send_handshake_message(&mut to_server, &request)
+                    .await
+                    .unwrap();
+                let response = receive_handshake_message(&mut to_server).await.unwrap();
+                tokio::time::sleep(round_trip).await;
+                send_handshake_message(&mut to_client, &response)
+                    .await
+                    .unwrap();
+            }
+            std::future::pending::<()>().await;
+        };
+        let other_side = async { tokio::join!(link, server_handshake(&mut server, &b, &secret)) };
+        let connecting =
+            client_handshake(&mut client, &a, &secret, Lane::Data, WIRE_VERSION, TIMEOUT);
+        tokio::select! {
+            result = connecting => result,
+            _ = other_side => unreachable!("the link stays open"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_timeout_applies_to_each_round_trip_of_the_handshake() {
+        let peer = run_delayed_handshake(TIMEOUT * 9 / 10).await.unwrap();
+        assert_eq!(peer.node, NodeId(2));
+
+        let error = run_delayed_handshake(TIMEOUT * 11 / 10).await.unwrap_err();
+        assert!(
+            matches!(&error, HandshakeError::Io(error) if error.kind() == io::ErrorKind::TimedOut),
+            "{error:?}"
+        );
     }
 
     #[tokio::test]
@@ -518,8 +580,14 @@ mod tests {
         };
 
         let secret = test_cluster_secret("a secret of 16+ bytes");
-        let client_result =
-            client_handshake(&mut client_stream, &a, &secret, Lane::Control, WIRE_VERSION);
+        let client_result = client_handshake(
+            &mut client_stream,
+            &a,
+            &secret,
+            Lane::Control,
+            WIRE_VERSION,
+            TIMEOUT,
+        );
         let (client_result, ()) = tokio::join!(client_result, rogue);
         assert!(
             matches!(client_result, Err(HandshakeError::Rejected(reason)) if reason.contains("does not know"))

@@ -28,8 +28,8 @@ use crate::wire;
 /// The configuration of the peer clients.
 #[derive(Clone, Debug)]
 pub struct PeersConfig {
-    /// The timeout for connecting to a peer, covering name resolution, TCP, TLS and the peer
-    /// handshake. Default 1 s.
+    /// The timeout for each step of connecting to a peer: name resolution with TCP, TLS, and each
+    /// round trip of the peer handshake. Default 1 s.
     pub connect_timeout: Duration,
     /// The maximum bytes of in-flight calls to one peer on the control lane. Default 8 MiB.
     pub control_bytes: usize,
