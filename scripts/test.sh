@@ -25,7 +25,8 @@ report=target/nextest/$tier/junit.xml
 
 packages=(--workspace)
 if [ -n "${CRATE:-}" ]; then
-    packages=(--package "$CRATE" --config "profile.dev.package.$CRATE.incremental=true")
+    # Only the crate being edited is compiled incrementally, which costs more the first time.
+    packages=(--package "$CRATE" --config=profile.dev.package."$CRATE".{incremental=true,codegen-units=256})
 fi
 
 install_nextest() {
