@@ -521,7 +521,7 @@ impl Cluster {
                 .get(index)
                 .unwrap_or(&node.address)
                 .clone();
-            node.eventually("the node is ready", |_| {
+            node.wait_for_some("the node is ready", |_| {
                 let (code, _) =
                     Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[])?;
                 Ok((code == 200).then_some(()))
@@ -662,7 +662,7 @@ impl Cluster {
             else {
                 continue;
             };
-            node.eventually_within(remaining, "the cluster is healthy", |_| {
+            node.wait_for_some_within(remaining, "the cluster is healthy", |_| {
                 let mut client = Client::new(&address).with_read_timeout(STATUS_TIMEOUT);
                 let response: Value =
                     serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;

@@ -49,6 +49,6 @@ pub fn start_cluster(dir: &Path, flags: &[&str]) -> Result<(Vec<Node>, String)> 
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
+    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
     Ok((nodes, address))
 }

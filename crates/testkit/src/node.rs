@@ -186,17 +186,17 @@ impl Node {
     /// Repeats `attempt` until it returns `Some`, like [`crate::eventually`]. Fails at once if the
     /// process ends, and adds the log to the error.
     #[track_caller]
-    pub fn eventually<T>(
+    pub fn wait_for_some<T>(
         &mut self,
         description: &str,
         attempt: impl FnMut(&Self) -> Result<Option<T>>,
     ) -> Result<T> {
-        self.eventually_within(HANG_TIMEOUT, description, attempt)
+        self.wait_for_some_within(HANG_TIMEOUT, description, attempt)
     }
 
-    /// Like [`Node::eventually`], with the timeout of [`Wait::within`].
+    /// Like [`Node::wait_for_some`], with the timeout of [`Wait::within`].
     #[track_caller]
-    pub fn eventually_within<T>(
+    pub fn wait_for_some_within<T>(
         &mut self,
         timeout: Duration,
         description: &str,

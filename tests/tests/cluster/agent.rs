@@ -75,7 +75,7 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     let data = dir.path().join("none");
 
     let mut agent = Node::start(&data, &flags)?;
-    agent.eventually("samples arrive", |_| {
+    agent.wait_for_some("samples arrive", |_| {
         Ok((sequence_numbers_of_forwarded_scrapes(&sink, "b").len() > 5).then_some(()))
     })?;
     ensure!(!data.try_exists()?, "an agent has no store");
@@ -89,7 +89,7 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     sink.set_response_status(503);
     let scrapes_before = stubs.recorded_scrapes().len();
     let rejected_before = sink.recorded_requests().rejected;
-    agent.eventually("more scrapes and rejected requests", |_| {
+    agent.wait_for_some("more scrapes and rejected requests", |_| {
         Ok((stubs.recorded_scrapes().len() > scrapes_before + 30
             && sink.recorded_requests().rejected > rejected_before + 3)
             .then_some(()))
@@ -98,13 +98,13 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     agent.kill()?;
     let scrapes_at_kill = stubs.recorded_scrapes().len() as i64;
     let mut agent = Node::start(&data, &flags)?;
-    agent.eventually("scrapes after the restart", |_| {
+    agent.wait_for_some("scrapes after the restart", |_| {
         Ok((stubs.recorded_scrapes().len() as i64 > scrapes_at_kill + 10).then_some(()))
     })?;
 
     sink.set_response_status(204);
     let scrape_count = stubs.recorded_scrapes().len() as i64;
-    agent.eventually("everything arrives", |_| {
+    agent.wait_for_some("everything arrives", |_| {
         let has_caught_up = |path| {
             sequence_numbers_of_forwarded_scrapes(&sink, path)
                 .last()
@@ -175,7 +175,7 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     let url = format!("http://{proxy_address}/api/v1/write");
     let config = write_scrape_and_forward_config(dir.path(), &stubs, &["a", "b"], &url)?;
     let mut node = Node::start(&dir.path().join("data"), &[&config])?;
-    node.eventually("samples arrive", |_| {
+    node.wait_for_some("samples arrive", |_| {
         Ok(
             query_prometheus_value(&prometheus_address, "count(up{site=\"north\"} == 1)")?
                 .filter(|count| *count == 2.0),
@@ -188,14 +188,14 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
         &LinkCondition::fully_blocked(),
     );
     let before = stubs.recorded_scrapes().len();
-    node.eventually("scrapes during the outage", |_| {
+    node.wait_for_some("scrapes during the outage", |_| {
         Ok((stubs.recorded_scrapes().len() > before + 20).then_some(()))
     })?;
 
     proxy.heal_links();
     let scrape_count = stubs.recorded_scrapes().len() as f64;
     let newest = format!("min({METRIC})");
-    node.eventually("samples from the outage arrive", |_| {
+    node.wait_for_some("samples from the outage arrive", |_| {
         Ok(query_prometheus_value(&prometheus_address, &newest)?
             .filter(|number| *number >= scrape_count))
     })?;
@@ -220,7 +220,7 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     let url = format!("http://{proxy_address}/api/v1/write");
     write_scrape_and_forward_config(dir.path(), &stubs, &["b"], &url)?;
     node.send_signal("HUP")?;
-    node.eventually(
+    node.wait_for_some(
         "the series of a removed target become stale in Prometheus",
         |_| {
             Ok(query_prometheus_value(&prometheus_address, "count(up)")?
@@ -305,7 +305,7 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
 
     let mut agent = Node::start(&dir.path().join("none"), &flags)?;
     sink.set_response_status(204);
-    agent.eventually("everything arrives", |_| {
+    agent.wait_for_some("everything arrives", |_| {
         let mut arrived: Vec<i64> = sink
             .accepted_samples("taken", &[("site", "north")])
             .into_iter()

@@ -112,20 +112,20 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     // As in Prometheus, a new rule group lists its alerts in the API two evaluations before it
     // writes their `ALERTS_FOR_STATE` series. Wait for those, because only stored alert state
     // survives a node failure.
-    nodes[0].eventually("all alerts are stored", |node| {
+    nodes[0].wait_for_some("all alerts are stored", |node| {
         let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 1", None)?;
         Ok(stored
             .as_array()
             .filter(|all| all.len() == GROUPS)
             .map(drop))
     })?;
-    let active_at = nodes[0].eventually("all alerts are pending", alert_active_times)?;
+    let active_at = nodes[0].wait_for_some("all alerts are pending", alert_active_times)?;
 
     // While the alerts are pending, kill the node that holds the alerting lease, which also
     // evaluates some of the rules.
     let mut names = vec!["a", "b", "c"];
     let (first, others) = nodes.split_first_mut().context("a node")?;
-    let holder = first.eventually("a node holds the alerting lease", |first| {
+    let holder = first.wait_for_some("a node holds the alerting lease", |first| {
         let holds_lease = [first]
             .into_iter()
             .chain(&*others)
@@ -136,7 +136,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     let killed = names.remove(holder);
     nodes.remove(holder).kill()?;
 
-    nodes[0].eventually("all firing notifications arrive", |_| {
+    nodes[0].wait_for_some("all firing notifications arrive", |_| {
         Ok((notification_idempotency_keys(&receivers, "firing").len() == GROUPS).then_some(()))
     })?;
     for request in receivers.notifications_at("/team") {
@@ -174,7 +174,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
         node.wait_until_ready()?;
     }
 
-    nodes[0].eventually("all alerts keep firing", |node| {
+    nodes[0].wait_for_some("all alerts keep firing", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
         Ok(
@@ -187,7 +187,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     for node in &nodes {
         node.send_signal("HUP")?;
     }
-    nodes[0].eventually("all resolved notifications arrive", |node| {
+    nodes[0].wait_for_some("all resolved notifications arrive", |node| {
         let resolved = notification_idempotency_keys(&receivers, "resolved");
         ensure!(
             resolved.len() == GROUPS,
@@ -272,11 +272,11 @@ receivers:
         Ok(())
     };
 
-    node.eventually("the node holds the alerting lease", |node| {
+    node.wait_for_some("the node holds the alerting lease", |node| {
         Ok(holds_alerting_lease(node)?.then_some(()))
     })?;
     post_alert(&node, "First", "1")?;
-    node.eventually("the fallback receiver is notified", |_| {
+    node.wait_for_some("the fallback receiver is notified", |_| {
         Ok(receivers.notifications_at("/mail").pop())
     })?;
     ensure!(
@@ -290,14 +290,14 @@ receivers:
     // pager) gets the first alert only when its alert group changes.
     let before = receivers.notifications_at("/pager").len();
     post_alert(&node, "Second", "1")?;
-    node.eventually("the pager", |_| {
+    node.wait_for_some("the pager", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
             body["groupLabels"]["alertname"] == "Second"
         }))
     })?;
 
     post_alert(&node, "First", "2")?;
-    node.eventually("an update of the first group", |_| {
+    node.wait_for_some("an update of the first group", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
             body["alerts"]
                 .as_array()
@@ -413,7 +413,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
 
     nodes[0]
         .1
-        .eventually("all alerts fire and are stored", |node| {
+        .wait_for_some("all alerts fire and are stored", |node| {
             let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 2", None)?;
             Ok((stored.as_array().map(Vec::len) == Some(GROUPS)
                 && notification_idempotency_keys(&receivers, "firing").len() == GROUPS)
@@ -428,7 +428,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     nodes.into_iter().try_for_each(|(_, node, _)| node.kill())?;
     let before = receivers.notifications_at(EXTERNAL_ALERTS_PATH).len();
 
-    let notification = survivor.eventually("the built-in alert", |_| {
+    let notification = survivor.wait_for_some("the built-in alert", |_| {
         Ok(receivers.find_notification_body("/team", |body| {
             body["groupLabels"]["alertname"] == QUORUM_LOST
         }))
@@ -451,7 +451,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
         "{:?}",
         fetch_alert_names(&survivor)?
     );
-    survivor.eventually(
+    survivor.wait_for_some(
         "all alerts are renewed in the external Alertmanager",
         |_| Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(())),
     )?;
@@ -467,10 +467,10 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
             .0)
         };
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
-    survivor.eventually("the built-in alert is resolved", |_| {
+    survivor.wait_for_some("the built-in alert is resolved", |_| {
         Ok(notification_idempotency_keys(&receivers, "resolved").remove(QUORUM_LOST))
     })?;
-    survivor.eventually("the rules' alerts are listed", |node| {
+    survivor.wait_for_some("the rules' alerts are listed", |node| {
         Ok((fetch_alert_names(node)?.len() == GROUPS).then_some(()))
     })?;
 
@@ -522,7 +522,7 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     ];
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
 
-    nodes[0].eventually("all other alerts arrive", |_| {
+    nodes[0].wait_for_some("all other alerts arrive", |_| {
         let accepted_externally = externally_accepted_alerts(&receivers, 0)
             .iter()
             .filter(|name| name.starts_with("Good"))
@@ -572,7 +572,7 @@ fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
     // The timeout is doubled, because a restarted node waits a minute for the other nodes before it
     // reports the lost quorum.
     let notification =
-        node.eventually_within(2 * testkit::HANG_TIMEOUT, "the built-in alert", |_| {
+        node.wait_for_some_within(2 * testkit::HANG_TIMEOUT, "the built-in alert", |_| {
             Ok(receivers.find_notification_body("/team", |_| true))
         })?;
     let summary = notification["commonAnnotations"]["summary"].to_string();

@@ -145,8 +145,8 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     let (mut restarted, _) =
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&peer), FLAGS)?;
     restarted.wait_until_ready()?;
-    nodes[0].eventually("the cluster is healthy again", poll_healthy)?;
-    restarted.eventually("the restarted node sees a healthy cluster", |node| {
+    nodes[0].wait_for_some("the cluster is healthy again", poll_healthy)?;
+    restarted.wait_for_some("the restarted node sees a healthy cluster", |node| {
         Ok(run_cluster_command(node, &["status"])?
             .contains("(healthy): 3 nodes")
             .then_some(()))
@@ -177,7 +177,7 @@ fn first_node_reports_that_bootstrap_waits_for_the_other_two() -> Result<()> {
     let (mut node, _) =
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, FLAGS)?;
     node.wait_for_http()?;
-    node.eventually("the status reports the missing nodes", |node| {
+    node.wait_for_some("the status reports the missing nodes", |node| {
         let status = fetch_status(node)?;
         Ok(status["waitsFor"]
             .as_str()

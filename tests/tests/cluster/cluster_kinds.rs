@@ -419,7 +419,7 @@ fn every_sample_type_reads_back_identically_from_every_node() -> Result<()> {
 
     let mut nodes = nodes;
     for node in &mut nodes {
-        node.eventually("no shard without leader", |n| {
+        node.wait_for_some("no shard without leader", |n| {
             Ok(
                 (n.get_api_data("/api/v1/cluster/status")?["shardsWithoutLeader"] == 0)
                     .then_some(()),

@@ -286,7 +286,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
+    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
 
     // Write incompressible values, so that the snapshot has enough data to fetch from other nodes.
     let mut random = Random::new(7);
@@ -327,7 +327,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     });
     let is_fetching =
         |name: &str| std::fs::read_dir(data.join("snapshots").join(name).join("incoming")).is_ok();
-    nodes[0].eventually("a snapshot is in progress", |_| {
+    nodes[0].wait_for_some("a snapshot is in progress", |_| {
         Ok(snapshot_names(&data)
             .iter()
             .any(|name| name.ends_with(".part") && is_fetching(name))
@@ -371,7 +371,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
         snapshot_names(&data)
     );
     let count_query = percent_encode("count(count_over_time(later[1h]))");
-    restarted.eventually("all series are readable", |node| {
+    restarted.wait_for_some("all series are readable", |node| {
         let (code, text) = node.http_get(&format!(
             "/api/v1/query?query={count_query}&time={}",
             now / 1000

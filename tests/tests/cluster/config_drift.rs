@@ -48,7 +48,7 @@ fn node_metrics_contain_line(node: &Node, line: &str) -> Result<bool> {
 }
 
 fn wait_for_ui_banner(node: &mut Node, text: &str) -> Result<()> {
-    node.eventually(text, |node| {
+    node.wait_for_some(text, |node| {
         Ok(node
             .get_api_data("/api/v1/notifications")?
             .to_string()
@@ -75,7 +75,7 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
     let plain = "rule_files: [r.yml]\n";
 
     let mut nodes = start_nodes_with_configs(root.path(), &files, [plain; 3])?;
-    nodes[0].eventually("a node has the lease", |node| {
+    nodes[0].wait_for_some("a node has the lease", |node| {
         Ok((node.http_get("/api/v2/silences")?.0 == 200).then_some(()))
     })?;
     let holds_lease = |node: &Node| node_metrics_contain_line(node, "isobar_alerting_here 1");
@@ -93,10 +93,10 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
         config,
     )?;
     nodes[other].send_signal("HUP")?;
-    nodes[other].eventually("the node with the file gets the lease", |node| {
+    nodes[other].wait_for_some("the node with the file gets the lease", |node| {
         Ok(holds_lease(node)?.then_some(()))
     })?;
-    nodes[other].eventually("the new lease holder notifies", |_| {
+    nodes[other].wait_for_some("the new lease holder notifies", |_| {
         Ok(receivers.find_notification_body("/r", |body| body["status"] == "firing"))
     })?;
 
@@ -116,7 +116,7 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
         !status.contains("rule-files"),
         "the same file in another directory is drift: {status}"
     );
-    nodes[other].eventually("the drift metric counts both settings", |node| {
+    nodes[other].wait_for_some("the drift metric counts both settings", |node| {
         Ok(node_metrics_contain_line(node, "isobar_cluster_settings_drift 2")?.then_some(()))
     })
 }
@@ -152,14 +152,14 @@ fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Resul
             .contains("DRIFT: c has default-tenant=team-b, the cluster house")
     );
 
-    nodes[2].eventually("a named tenant is served", |node| {
+    nodes[2].wait_for_some("a named tenant is served", |node| {
         Ok(
             (send_write_request(&mut node.client(), Version::V1, Some("house"), &body)?.status
                 == 204)
                 .then_some(()),
         )
     })?;
-    nodes[0].eventually("the other nodes scrape all targets", |node| {
+    nodes[0].wait_for_some("the other nodes scrape all targets", |node| {
         Ok(node
             .query_value("count(count_over_time(up[1m]) > 3)", None)?
             .filter(|count| *count == 20.0))
@@ -209,7 +209,7 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
             format!("--cluster.join={address}"),
         ])
         .spawn_member()?;
-    store.eventually("the banner is gone", |node| {
+    store.wait_for_some("the banner is gone", |node| {
         Ok(node
             .get_api_data("/api/v1/notifications")?
             .as_array()
@@ -253,14 +253,14 @@ fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Resu
             .contains("Incident")
             .then_some(()))
     };
-    store.eventually("the alert fires", fires)?;
+    store.wait_for_some("the alert fires", fires)?;
 
     ruler.kill()?;
     wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
     // Wait until the alert would have expired without the node that evaluates its rule: its
     // validity of 8 s plus a margin of 5 s.
     let clock = SystemClock::new();
-    store.eventually("the alert would have expired", |_| {
+    store.wait_for_some("the alert would have expired", |_| {
         Ok((clock.monotonic_time() > Duration::from_secs(15)).then_some(()))
     })?;
     fires(&store)?.context("the alert was resolved")
@@ -289,7 +289,7 @@ fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_
         )
     };
 
-    let samples = nodes[0].eventually("the group is evaluated", |node| {
+    let samples = nodes[0].wait_for_some("the group is evaluated", |node| {
         Ok(node.instant_query("of_file[1m]", None)?[0]["values"]
             .as_array()
             .filter(|all| all.len() >= 6)
@@ -332,7 +332,7 @@ fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_
             .0
             == 202
     );
-    node.eventually("both groups run", |node| {
+    node.wait_for_some("both groups run", |node| {
         Ok((count_groups(node)? == 2)
             .then_some(())
             .and(node.query_value("of_api + of_file", None)?))
@@ -344,7 +344,7 @@ fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_
             .0
             == 202
     );
-    node.eventually("only the group from the file is left", |node| {
+    node.wait_for_some("only the group from the file is left", |node| {
         Ok((count_groups(node)? == 1 && node.query_value("of_api", None)?.is_none()).then_some(()))
     })?;
     ensure!(node.get_api_data("/api/v1/rules")?["groups"][0]["rules"][0]["name"] == "of_file");
@@ -362,20 +362,20 @@ fn a_frozen_node_skips_missed_evaluations() -> Result<()> {
             .0
             == 202
     );
-    node.eventually("the rule is evaluated", |node| node.query_value("r", None))?;
+    node.wait_for_some("the rule is evaluated", |node| node.query_value("r", None))?;
 
     let clock = SystemClock::new();
     node.send_signal("STOP")?;
     let frozen_at = clock.now_ms() as f64 / 1e3;
     // Let 9 s pass while the node is frozen. Only the clock is polled, because a frozen node logs
     // nothing.
-    node.eventually("the node has been frozen for a while", |_| {
+    node.wait_for_some("the node has been frozen for a while", |_| {
         Ok((clock.monotonic_time() > Duration::from_secs(9)).then_some(()))
     })?;
     let resumed_at = clock.now_ms() as f64 / 1e3;
     node.send_signal("CONT")?;
 
-    node.eventually("evaluation resumes", |node| {
+    node.wait_for_some("evaluation resumes", |node| {
         node.query_value(&format!("r > {resumed_at}"), None)
     })?;
     let backfilled = node.query_value("count_over_time(r[6s])", Some(frozen_at + 7.0))?;
@@ -405,7 +405,7 @@ fn all_nodes_exit_cleanly_when_they_get_sigterm_at_once() -> Result<()> {
     let config = "rule_files: [r.yml]\nglobal: {scrape_interval: 1s}\nscrape_configs: [{job_name: j, static_configs: [{targets: ['127.0.0.1:1']}]}]";
 
     let mut nodes = start_nodes_with_configs(root.path(), &[("r.yml", &rules)], [config; 3])?;
-    nodes[0].eventually("all alerts fire", |node| {
+    nodes[0].wait_for_some("all alerts fire", |node| {
         Ok(node
             .query_value("count(ALERTS)", None)?
             .filter(|n| *n == 40.0))

@@ -107,7 +107,7 @@ fn query_fragments_run_on_the_nodes_that_hold_the_series() -> Result<()> {
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), FLAGS)?;
     nodes.push(restarted);
     nodes[2].wait_until_ready()?;
-    nodes[0].eventually("all shards respond again", |node| {
+    nodes[0].wait_for_some("all shards respond again", |node| {
         let (code, body) = node.http_get(&instant_query_path(&writer, "count(oracle)"))?;
         Ok((code == 200 && body.contains(&format!("\"{SERIES}\""))).then_some(()))
     })?;

@@ -90,7 +90,7 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
             &[TWO_SHARDS, QUICK_SEALING, QUICK_MAINTENANCE],
         )?;
         node.wait_until_ready()?;
-        node.eventually("the cluster is healthy", poll_healthy)?;
+        node.wait_for_some("the cluster is healthy", poll_healthy)?;
         nodes.insert(0, node);
         address = peer_address;
     }
@@ -113,10 +113,10 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
     )?
     .0;
     node.wait_until_ready()?;
-    node.eventually("the file is back", |_| {
+    node.wait_for_some("the file is back", |_| {
         Ok((day_file_names(&data[2]) == files).then_some(()))
     })?;
-    node.eventually("the results are the same", |node| {
+    node.wait_for_some("the results are the same", |node| {
         history
             .verify_query_results_unchanged(node, &before)
             .map(Some)
@@ -190,7 +190,7 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
     ensure!(old_series(&node)? == Some(12.0));
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
-    node.eventually("the gauges have expired", |node| {
+    node.wait_for_some("the gauges have expired", |node| {
         Ok(old_series(node)?.filter(|count| *count == 6.0))
     })?;
     let removed = |node: &Node| {
@@ -200,5 +200,5 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
                 .then_some(()),
         )
     };
-    node.eventually("the expired samples are removed from disk", removed)
+    node.wait_for_some("the expired samples are removed from disk", removed)
 }

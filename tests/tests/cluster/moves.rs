@@ -141,7 +141,7 @@ fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
     run_cluster_command(&nodes[0], &["remove", "b"])?;
     let mut remaining = nodes;
     remaining.remove(1).kill()?;
-    remaining[0].eventually("three healthy nodes remain", |node| {
+    remaining[0].wait_for_some("three healthy nodes remain", |node| {
         Ok(is_healthy_status(&fetch_status(node)?, 3).then_some(()))
     })?;
 
@@ -166,7 +166,7 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
     let (repair_time, pause) = run_during_continuous_writes(&mut writer, &address, || {
         dead.kill()?;
         let clock = SystemClock::new();
-        nodes[1].eventually("all shards have three replicas again", |node| {
+        nodes[1].wait_for_some("all shards have three replicas again", |node| {
             let status = fetch_status(node)?;
             let is_repaired = status["underReplicatedShards"] == 0
                 && count_replicas_on_node(&status, "b") == Some(0);
@@ -196,7 +196,7 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
     rejoined.wait_until_ready()?;
 
     run_cluster_command(&nodes[0], &["rebalance"])?;
-    rejoined.eventually("the rejoined node has replicas", |node| {
+    rejoined.wait_for_some("the rejoined node has replicas", |node| {
         Ok(count_replicas_on_node(&fetch_status(node)?, "b")
             .filter(|count| *count > 0)
             .map(drop))

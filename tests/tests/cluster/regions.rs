@@ -447,7 +447,7 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
         .zip(REGIONS)
     {
         let body = build_remote_write_body_for_region(region, false, now, 1.0);
-        reference.eventually("the store accepts samples", |_| {
+        reference.wait_for_some("the store accepts samples", |_| {
             send_remote_write_to_address(store, &body).map(Some)
         })?;
         send_remote_write_to_node(
@@ -468,7 +468,7 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
     )?;
     let mut frontend = Node::start(&dir.path().join("frontend"), &[&config])?;
     let count_path = format!("/api/v1/query?query=count(mem)&time={}", now / 1_000);
-    frontend.eventually("the samples are visible in VictoriaMetrics", |frontend| {
+    frontend.wait_for_some("the samples are visible in VictoriaMetrics", |frontend| {
         Ok((frontend.get_api_data(&count_path)?["result"][0]["value"][1] == "60").then_some(()))
     })?;
     ensure_frontend_results_match_reference(&reference, &frontend, now)?;

@@ -66,7 +66,7 @@ fn start_cluster(sites: &[NodeSite], extra_flags: &[&str]) -> Result<Vec<Node>> 
         .map(|site| site.spawn_node(extra_flags))
         .collect::<Result<Vec<_>>>()?;
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
+    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
     Ok(nodes)
 }
 
@@ -95,14 +95,14 @@ fn write_until_requests_acknowledged(
 }
 
 fn wait_for_not_ready_reason(node: &mut Node, text: &str) -> Result<()> {
-    node.eventually(&format!("the status contains {text:?}"), |node| {
+    node.wait_for_some(&format!("the status contains {text:?}"), |node| {
         let status = fetch_status(node)?;
         Ok(status["waitsFor"]
             .as_str()
             .is_some_and(|reason| reason.contains(text))
             .then_some(()))
     })?;
-    node.eventually(
+    node.wait_for_some(
         &format!("the readiness response contains {text:?}"),
         |node| {
             let (ready, reason) = node.http_get("/-/ready")?;
@@ -149,7 +149,7 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     for node in [&mut a, &mut b, &mut c] {
         node.wait_until_ready()?;
     }
-    a.eventually("the cluster is healthy again", poll_healthy)?;
+    a.wait_for_some("the cluster is healthy again", poll_healthy)?;
     for node in [&a, &b, &c] {
         writer.check_stored_samples(node)?;
     }
@@ -184,7 +184,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     wait_for_not_ready_reason(&mut b, "a node named \"b\" already exists")?;
     run_cluster_command(&nodes[0], &["replace", "b"])?;
     b.wait_until_ready()?;
-    nodes[0].eventually("the cluster is healthy again", poll_healthy)?;
+    nodes[0].wait_for_some("the cluster is healthy again", poll_healthy)?;
     writer.check_stored_samples(&b)?;
     b.kill()?;
 
@@ -193,7 +193,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     std::fs::remove_dir_all(&sites[1].data)?;
     let mut b = sites[1].spawn_node(&["--cluster.replace"])?;
     b.wait_until_ready()?;
-    nodes[0].eventually("the cluster is healthy again", poll_healthy)?;
+    nodes[0].wait_for_some("the cluster is healthy again", poll_healthy)?;
 
     let old_node = NodeSite {
         name: "b",

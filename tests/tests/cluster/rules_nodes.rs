@@ -108,7 +108,7 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     // briefly not evaluated.
     let clock = SystemClock::new();
     let mut last_change = (Duration::ZERO, Vec::new());
-    let groups_by_node = first[0].eventually("the assignment of groups is stable", |node| {
+    let groups_by_node = first[0].wait_for_some("the assignment of groups is stable", |node| {
         let shares: Vec<Vec<String>> = std::iter::once(node)
             .chain(&*others)
             .map(rule_groups_evaluated_by_node)
@@ -125,13 +125,13 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     })?;
 
     // Every node returns the same alerts and rules, regardless of which node evaluates them.
-    nodes[0].eventually("alerts are pending", |node| {
+    nodes[0].wait_for_some("alerts are pending", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         Ok((alerts["alerts"].as_array().context("alerts")?.len() == GROUPS).then_some(()))
     })?;
     // Wait for `ALERTS_FOR_STATE`, from which a node that takes over a rule group restores its
     // alerts. After a cluster's first start, rules write it only from their third evaluation.
-    nodes[0].eventually("the activation times of the alerts are stored", |node| {
+    nodes[0].wait_for_some("the activation times of the alerts are stored", |node| {
         Ok(node
             .query_value("count(ALERTS_FOR_STATE)", None)?
             .filter(|count| *count == GROUPS as f64))
@@ -160,7 +160,7 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     // Kill one node while the alerts of its rule groups are still pending.
     let killed_at = clock.now_ms() as f64 / 1e3;
     nodes.remove(2).kill()?;
-    nodes[0].eventually("all alerts fire", |node| {
+    nodes[0].wait_for_some("all alerts fire", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
         Ok(
@@ -180,7 +180,7 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
 
     for group in &groups_by_node[2] {
         let series = format!("r{}", &group[1..]);
-        nodes[1].eventually("evaluation catches up with the clock", |node| {
+        nodes[1].wait_for_some("evaluation catches up with the clock", |node| {
             let recent = sample_timestamps(node, &series, 20)?;
             ensure!(recent.len() >= 15, "{series}: {recent:?}");
             Ok(Some(()))
@@ -188,7 +188,7 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
 
         // No rule evaluation is missing around the time of the kill, regardless of how long ago
         // that was.
-        let mut timestamps = nodes[1].eventually("ten evaluations follow the kill", |node| {
+        let mut timestamps = nodes[1].wait_for_some("ten evaluations follow the kill", |node| {
             Ok(Some(sample_timestamps(node, &series, 600)?)
                 .filter(|timestamps| timestamps.last() > Some(&(killed_at + 10.0))))
         })?;
@@ -205,7 +205,7 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     }
 
     // Every alert is sent to the external Alertmanager, in the same form as Prometheus sends it.
-    let sent_alerts = nodes[0].eventually("the Alertmanager receives all alerts", |_| {
+    let sent_alerts = nodes[0].wait_for_some("the Alertmanager receives all alerts", |_| {
         let bodies = external.notifications_at("/outside/api/v2/alerts");
         let alerts: Vec<Value> = bodies
             .iter()
@@ -273,13 +273,13 @@ fn rule_groups_stored_through_the_config_api_reach_all_nodes() -> Result<()> {
 
     let listed = "team/a:\n  - name: api\n    interval: 1s\n    rules:\n      - record: stored\n        expr: \"vector(5)\"\n";
     for node in &mut nodes {
-        node.eventually("the group is listed", |node| {
+        node.wait_for_some("the group is listed", |node| {
             let (_, body) = request(node, "GET", "/config/v1/rules", "")?;
             ensure!(body == listed || body == "{}\n", "{body}");
             Ok((body == listed).then_some(()))
         })?;
     }
-    nodes[2].eventually("the group is evaluated", |node| {
+    nodes[2].wait_for_some("the group is evaluated", |node| {
         Ok(node
             .query_value("stored", None)?
             .filter(|value| *value == 5.0))
@@ -302,7 +302,7 @@ fn rule_groups_stored_through_the_config_api_reach_all_nodes() -> Result<()> {
     let (status, body) = request(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?;
     ensure!(status == 202, "{status} {body}");
     ensure!(request(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?.0 == 404);
-    nodes[2].eventually("the series of the group end", |node| {
+    nodes[2].wait_for_some("the series of the group end", |node| {
         Ok(node.query_value("stored", None)?.is_none().then_some(()))
     })?;
     Ok(())

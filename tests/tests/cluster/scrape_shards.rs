@@ -92,7 +92,7 @@ fn wait_for_balanced_targets(
     nodes: &[&str],
     count: usize,
 ) -> Result<BTreeMap<String, usize>> {
-    node.eventually(&format!("{nodes:?} share {count} targets"), |node| {
+    node.wait_for_some(&format!("{nodes:?} share {count} targets"), |node| {
         let Some(shares) = fetch_scrape_target_counts_per_node(node, count)? else {
             return Ok(None);
         };
@@ -208,7 +208,7 @@ fn wait_until_all_targets_scraped(
     since: i64,
 ) -> Result<()> {
     let processes: Vec<u32> = nodes.iter().map(Node::pid).collect();
-    nodes[0].eventually("the nodes scrape all targets", |_| {
+    nodes[0].wait_for_some("the nodes scrape all targets", |_| {
         let scrapes = stubs.recorded_scrapes().into_iter();
         let recent_scrapes =
             scrapes.filter(|scrape| scrape.at_ms > since && processes.contains(&scrape.pid));
@@ -221,7 +221,7 @@ fn wait_until_all_targets_scraped(
 /// Waits until `target_count` targets have stored samples, because a scrape is stored with a short
 /// delay.
 fn wait_for_stored_targets(node: &mut Node, target_count: usize) -> Result<()> {
-    node.eventually("the scraped samples are stored", |node| {
+    node.wait_for_some("the scraped samples are stored", |node| {
         Ok((stored_samples_by_target(node)?.len() >= target_count).then_some(()))
     })
 }
@@ -242,7 +242,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     for node in &mut nodes {
         // Poll, because a scrape may fail on a busy machine, and its target is then down until the
         // next scrape.
-        node.eventually("every node shows all targets", |node| {
+        node.wait_for_some("every node shows all targets", |node| {
             let text = run_cluster_command(node, &["targets"])?;
             ensure!(
                 text.contains("60 targets, 60 up; by node: a ") && !text.contains("NOTE"),
@@ -281,7 +281,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     dying.kill()?;
     std::fs::write(dir.path().join("targets.yml"), "[]")?;
     wait_until_all_targets_scraped(&mut nodes, &stubs, STATIC_TARGETS, killed_at)?;
-    nodes[0].eventually("the series of the removed targets are stale", |node| {
+    nodes[0].wait_for_some("the series of the removed targets are stale", |node| {
         Ok(node
             .instant_query(&format!("{METRIC}{{job='file'}}"), None)?
             .as_array()
@@ -417,7 +417,7 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     );
 
     // A scraper serves queries over the data of the storage nodes.
-    first.eventually("a query on a scraper sees all targets", |node| {
+    first.wait_for_some("a query on a scraper sees all targets", |node| {
         Ok(
             (node.query_value(&format!("count({METRIC})"), None)? == Some(total_targets as f64))
                 .then_some(()),
@@ -484,7 +484,7 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
         "{first_pids:?} have queried the API server"
     );
     for node in &mut nodes {
-        node.eventually("every node shows all targets", |node| {
+        node.wait_for_some("every node shows all targets", |node| {
             fetch_scrape_target_counts_per_node(node, PODS)
         })?;
         let targets = node.get_api_data("/api/v1/targets")?;
@@ -506,7 +506,7 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
     let killed_at = clock.now_ms();
     dying.kill()?;
     wait_until_all_targets_scraped(&mut nodes, &stubs, PODS, killed_at)?;
-    nodes[0].eventually("another node queries the API server", |_| {
+    nodes[0].wait_for_some("another node queries the API server", |_| {
         Ok((!discovering_pids(killed_at).is_empty()).then_some(()))
     })?;
     let next = api

@@ -92,7 +92,7 @@ fn write_slo_config_and_reload_node(
 
 fn wait_for_error_budget(node: &mut Node, matchers: &str, [good, errors]: [f64; 2]) -> Result<()> {
     let expected = 1.0 - errors / (good + errors) / 0.001;
-    node.eventually_within(
+    node.wait_for_some_within(
         TIMEOUT,
         &format!("the budget of {matchers} is {expected}"),
         |node| {
@@ -126,7 +126,7 @@ fn backfilled_error_budget_matches_event_counts_under_uneven_traffic() -> Result
     wait_for_error_budget(&mut node, "sloth_slo='uneven'", sums)?;
     wait_for_error_budget(&mut node, "sloth_slo='flawless'", flawless)?;
 
-    node.eventually_within(TIMEOUT, "the last rule is backfilled", |node| {
+    node.wait_for_some_within(TIMEOUT, "the last rule is backfilled", |node| {
         node.query_value("sloth_slo_info offset 2d", None)
     })?;
     for name in [BUDGET_REMAINING, "slo:current_burn_rate:ratio"] {
@@ -161,7 +161,7 @@ fn default_slo_period_applies_only_to_slos_that_set_no_period() -> Result<()> {
     )?;
     for (name, days) in [("default", 28), ("own", 7)] {
         let expr = format!("slo:time_period:days{{sloth_slo='{name}'}} == {days}");
-        node.eventually_within(TIMEOUT, &expr, |node| node.query_value(&expr, None))?;
+        node.wait_for_some_within(TIMEOUT, &expr, |node| node.query_value(&expr, None))?;
     }
 
     std::fs::write(dir.path().join("other.yml"), "isobar: {slo_period: 14d}")?;
@@ -194,13 +194,13 @@ fn correcting_an_slo_query_recomputes_its_history_and_slo_series_outlive_retenti
     write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml]", &mistaken)?;
     wait_for_error_budget(&mut node, "", [errors, good])?;
     let earlier = format!("{BUDGET_REMAINING} offset 2h");
-    node.eventually_within(TIMEOUT, "the past is recorded", |node| {
+    node.wait_for_some_within(TIMEOUT, "the past is recorded", |node| {
         node.query_value(&earlier, None)
     })?;
 
     write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
     wait_for_error_budget(&mut node, "", [good, errors])?;
-    node.eventually_within(TIMEOUT, "the past is corrected", |node| {
+    node.wait_for_some_within(TIMEOUT, "the past is corrected", |node| {
         node.query_value(&format!("{earlier} > 0.49 < 0.51"), None)
     })?;
 
@@ -217,7 +217,7 @@ fn correcting_an_slo_query_recomputes_its_history_and_slo_series_outlive_retenti
             .status,
         )
     };
-    node.eventually_within(
+    node.wait_for_some_within(
         TIMEOUT,
         "only the series of SLOs are kept for a month",
         |node| {
@@ -314,7 +314,7 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
 
     for (path, severity, other) in [("/pager", "page", "ticket"), ("/slack", "ticket", "page")] {
         let body = node
-            .eventually_within(TIMEOUT, path, |_| {
+            .wait_for_some_within(TIMEOUT, path, |_| {
                 Ok(receivers.find_notification_body(path, |_| true))
             })?
             .to_string();
@@ -355,7 +355,7 @@ fn slo_alert_is_a_page_for_fast_burn_a_ticket_for_slow_burn_and_absent_for_a_sho
         &build_slo_file_for_jobs(&["fast", "slow", "blip"]),
     )?;
 
-    node.eventually_within(TIMEOUT, "all rules are evaluated", |node| {
+    node.wait_for_some_within(TIMEOUT, "all rules are evaluated", |node| {
         let healthy = node
             .get_api_data("/api/v1/rules?type=alert")?
             .to_string()
@@ -462,7 +462,7 @@ fn kubernetes_slos_become_rules_without_duplicates_and_config_maps_provide_dashb
     std::fs::write(dir.path().join("prometheus.yml"), config.to_string())?;
     let mut node = Node::start(&dir.path().join("data"), &["--config.file=prometheus.yml"])?;
 
-    node.eventually_within(TIMEOUT, "each SLO has one group", |node| {
+    node.wait_for_some_within(TIMEOUT, "each SLO has one group", |node| {
         let rules = node.get_api_data("/api/v1/rules")?;
         let files: Value = rules["groups"]
             .as_array()

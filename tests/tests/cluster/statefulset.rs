@@ -117,7 +117,7 @@ impl StatefulSet {
         description: &str,
         predicate: impl Fn(&Value) -> bool,
     ) -> Result<()> {
-        self.pod_node(ordinal).eventually(description, |node| {
+        self.pod_node(ordinal).wait_for_some(description, |node| {
             Ok(predicate(&fetch_status(node)?).then_some(()))
         })
     }
@@ -140,7 +140,7 @@ impl StatefulSet {
     }
 
     fn write_sample_round(&mut self, writer: &mut Writer) -> Result<()> {
-        self.pod_node(0).eventually("a write succeeds", |node| {
+        self.pod_node(0).wait_for_some("a write succeeds", |node| {
             Ok((writer.retry_or_send_next_write(&node.address)?.status < 300).then_some(()))
         })
     }
@@ -183,7 +183,7 @@ fn deleted_pods_keep_the_quorum_and_a_lost_volume_is_replaced() -> Result<()> {
     set.wait_for_exit(2)?;
     set.write_sample_round(&mut writer)?;
     set.pod_node(1)
-        .eventually("the new volume has every sample", |node| {
+        .wait_for_some("the new volume has every sample", |node| {
             writer.check_stored_samples(node).map(Some)
         })?;
 

@@ -37,7 +37,7 @@ fn cpu_limit_throttles_long_queries_without_changing_their_results() -> Result<(
 
     ensure!(run_long_query(&node)? == 0.0);
     group.set_cpu_limit(10)?;
-    node.eventually("queries are throttled", |node| {
+    node.wait_for_some("queries are throttled", |node| {
         Ok((run_long_query(node)? > 0.0).then_some(()))
     })?;
 

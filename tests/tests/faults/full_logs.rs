@@ -73,7 +73,7 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
+    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
     let initial_bytes = testkit::disk_usage_bytes(&disks[0].mount_point())?;
     ensure!(
         initial_bytes < 56 << 20,

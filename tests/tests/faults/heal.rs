@@ -157,7 +157,7 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
             victim.wait_for_log("moved to `damaged/`")?;
         }
         victim.wait_until_ready()?;
-        victim.eventually(
+        victim.wait_for_some(
             "the node's replicas are rebuilt and the cluster is healthy",
             |node| {
                 Ok((repaired_corruption_count(node)? > 0

@@ -185,7 +185,7 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
         "no pressure: {yields} yields, {peak_query_bytes} bytes"
     );
     drop((clients, responding));
-    node.eventually_within(TIMEOUT, "the memory is released", |node| {
+    node.wait_for_some_within(TIMEOUT, "the memory is released", |node| {
         Ok((sum_metrics_with_prefix(node, "isobar_query_memory_bytes")? == 0.0).then_some(()))
     })
 }

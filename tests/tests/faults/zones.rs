@@ -101,7 +101,7 @@ impl ZonedCluster {
         });
         let body = encode_remote_write_v2(&series.collect::<Vec<_>>());
 
-        self.any_node().eventually("the write succeeds", |node| {
+        self.any_node().wait_for_some("the write succeeds", |node| {
             Ok(
                 (send_write_request(&mut node.client(), Version::V2, None, &body)?.status == 204)
                     .then_some(()),
@@ -112,14 +112,14 @@ impl ZonedCluster {
     fn wait_until_healthy(&mut self) -> Result<()> {
         let count = self.nodes.len();
         self.any_node()
-            .eventually("all shards have all replicas", |node| {
+            .wait_for_some("all shards have all replicas", |node| {
                 Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()))
             })
     }
 
     fn wait_for_samples(&mut self) -> Result<()> {
         for node in self.nodes.values_mut() {
-            let count = node.eventually("the query succeeds", |node| {
+            let count = node.wait_for_some("the query succeeds", |node| {
                 node.query_value(
                     "sum(count_over_time(m[10d]) + 0 * sum_over_time(m[10d]))",
                     None,
@@ -155,7 +155,7 @@ impl ZonedCluster {
     fn expect_cluster_command_rejection(&mut self, args: &[&str], text: &str) -> Result<()> {
         let accepted =
             self.any_node()
-                .eventually(text, |node| match run_cluster_command(node, args) {
+                .wait_for_some(text, |node| match run_cluster_command(node, args) {
                     Err(error) if !error.to_string().contains(text) => Err(error),
                     result => Ok(Some(result.ok())),
                 })?;
@@ -239,7 +239,7 @@ fn a_shard_without_surviving_replicas_is_recovered_empty_only_on_request() -> Re
     zones.wait_until_healthy()?;
     let remaining_series = zones
         .any_node()
-        .eventually("other shards keep their series", |node| {
+        .wait_for_some("other shards keep their series", |node| {
             node.query_value("count(last_over_time(m[1d]))", None)
         })?;
     ensure!(remaining_series < SERIES as f64);
@@ -264,7 +264,7 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
     zones.stop_all_nodes()?;
     zones.start_all_nodes()?;
     for (number, node) in &mut zones.nodes {
-        node.eventually("the days are sealed", |_| {
+        node.wait_for_some("the days are sealed", |_| {
             Ok(
                 (day_files(*number)?.len() == DAYS as usize * cluster::SHARDS as usize)
                     .then_some(()),
@@ -307,7 +307,7 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
         );
     }
     for node in zones.nodes.values_mut() {
-        node.eventually("no corruption is reported", |node| {
+        node.wait_for_some("no corruption is reported", |node| {
             Ok((!fetch_status(node)?["notes"].to_string().contains("corrupt")).then_some(()))
         })?;
         ensure!(

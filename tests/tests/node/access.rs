@@ -165,7 +165,7 @@ fn every_successful_change_is_logged_at_any_level() -> Result<()> {
         .launch(&options)
         .spawn()?;
     node.address = address;
-    node.eventually("readiness", |node| {
+    node.wait_for_some("readiness", |node| {
         Ok(matches!(node.http_get("/-/ready"), Ok((200, _))).then_some(()))
     })?;
 
@@ -246,7 +246,7 @@ fn the_routing_tree_is_the_one_that_applies_to_the_tenant() -> Result<()> {
         Ok(json!([tree["receiver"], tree["isHidden"]]))
     };
 
-    node.eventually("hidden routes", |node| {
+    node.wait_for_some("hidden routes", |node| {
         Ok((tree(node, "owner")? == json!(["", true])).then_some(()))
     })?;
     expect_status(

@@ -56,7 +56,7 @@ receivers:
         &alertmanager,
     )?;
 
-    let hook = node.eventually("the webhook", |_| {
+    let hook = node.wait_for_some("the webhook", |_| {
         Ok(receivers.find_notification_body("/hook", |body| body["status"] == "firing"))
     })?;
     let alert = &hook["alerts"][0];
@@ -78,7 +78,7 @@ receivers:
         "{hook}"
     );
 
-    let slack = node.eventually("slack", |_| {
+    let slack = node.wait_for_some("slack", |_| {
         Ok(receivers.find_notification_body("/slack/canary", |_| true))
     })?;
     // Text from an alert is escaped, so it cannot mention a Slack channel.
@@ -88,7 +88,7 @@ receivers:
         "{slack}"
     );
 
-    node.eventually("ALERTS", |node| {
+    node.wait_for_some("ALERTS", |node| {
         Ok(node
             .query_value(
                 "ALERTS{alertname=\"High\", alertstate=\"firing\", job=\"deep\"}",
@@ -102,10 +102,10 @@ receivers:
         rule_file_with_threshold_alert(50),
     )?;
     node.send_signal("HUP")?;
-    node.eventually("the resolved notification", |_| {
+    node.wait_for_some("the resolved notification", |_| {
         Ok(receivers.find_notification_body("/hook", |body| body["status"] == "resolved"))
     })?;
-    node.eventually("no ALERTS", |node| {
+    node.wait_for_some("no ALERTS", |node| {
         Ok(node.query_value("ALERTS", None)?.is_none().then_some(()))
     })?;
 
@@ -148,13 +148,13 @@ receivers:
         &rule_file_with_threshold_alert(41),
         &alertmanager,
     )?;
-    node.eventually("the webhook", |_| {
+    node.wait_for_some("the webhook", |_| {
         Ok(receivers.find_notification_body("/hook", |_| true))
     })?;
 
     // The webhook that never responds and the one whose response never ends are both retried.
     let attempts = |path: &str| receivers.notifications_at(path).len();
-    node.eventually("retries", |_| {
+    node.wait_for_some("retries", |_| {
         Ok((attempts("/hang/canary") > 1 && attempts("/endless/canary") > 1).then_some(()))
     })?;
     ensure!(
@@ -227,7 +227,7 @@ fn a_malformed_alert_does_not_block_valid_ones() -> Result<()> {
         NO_RULES,
         "route: {receiver: a}\nreceivers: [{name: a}]",
     )?;
-    node.eventually("the node accepts alerts", |node| {
+    node.wait_for_some("the node accepts alerts", |node| {
         post_json(node, "/api/v2/alerts", &json!([])).map(Some)
     })?;
 
@@ -265,7 +265,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     };
 
     post_json(&node, "/api/v2/alerts", &build_alert("Known", json!({}))?)?;
-    node.eventually("the first alert", |_| {
+    node.wait_for_some("the first alert", |_| {
         Ok(receivers.notifications_at("/pager").pop())
     })?;
 
@@ -279,7 +279,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         .to_owned();
 
     // The notification log entry is written only after the delivery has finished.
-    node.eventually("the notification log entry", |node| {
+    node.wait_for_some("the notification log entry", |node| {
         Ok(node
             .get_api_data("/api/v1/notification_log")?
             .as_array()
@@ -289,7 +289,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     node.kill()?;
 
     let mut restarted = start_node_with_alerting_config(dir.path(), NO_RULES, &alertmanager)?;
-    let restored_alert = restarted.eventually("the alert", |node| {
+    let restored_alert = restarted.wait_for_some("the alert", |node| {
         let (status, body) = node.http_get("/api/v2/alerts")?;
         ensure!(status == 200, "{body}");
         Ok(serde_json::from_str::<Value>(&body)?
@@ -312,7 +312,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         "/api/v2/alerts",
         &build_alert("New", json!({}))?,
     )?;
-    restarted.eventually("the new alert", |_| {
+    restarted.wait_for_some("the new alert", |_| {
         Ok(receivers
             .find_notification_body("/pager", |body| body["groupLabels"]["alertname"] == "New"))
     })?;
@@ -332,7 +332,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
             json!({"endsAt": "2020-01-01T00:00:00Z", "startsAt": "2020-01-01T00:00:00Z"}),
         )?,
     )?;
-    restarted.eventually("the first alert is resolved", |_| {
+    restarted.wait_for_some("the first alert is resolved", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
             body["status"] == "resolved" && body["groupLabels"]["alertname"] == "Known"
         }))
@@ -442,7 +442,7 @@ fn amtool_works_unchanged() -> Result<()> {
         run_alert_cli(Command::new(&amtool), &address, &["cluster", "show"])?;
     }
 
-    node.eventually("the alert", |_| {
+    node.wait_for_some("the alert", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
             body["commonAnnotations"]["summary"] == "it is full"
         }))
@@ -469,7 +469,7 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     };
 
     run_and_verify_amtool_commands(isobar)?;
-    node.eventually("the notification log entry", |_| {
+    node.wait_for_some("the notification log entry", |_| {
         Ok(isobar(&["log", "pager"])?.contains("Full").then_some(()))
     })?;
     ensure!(!isobar(&["log", "--failed"])?.contains("Full"));

@@ -165,7 +165,7 @@ receivers:
         file("client-key.pem")
     ))?;
     node.send_signal("HUP")?;
-    let mail = node.eventually("a mail", |_| Ok(mails.lock().first().cloned()))?;
+    let mail = node.wait_for_some("a mail", |_| Ok(mails.lock().first().cloned()))?;
     ensure!(
         mail.contains("To: ops@example.org") && mail.contains("answer of deep is 42"),
         "{mail}"

@@ -350,7 +350,7 @@ fn auto_reload_loads_a_changed_file() -> Result<()> {
     };
 
     std::fs::write(&file, "scrape_configs: [{job_name: better}]\n")?;
-    node.eventually("the new file", |n| config_contains(n, "job_name: better"))?;
+    node.wait_for_some("the new file", |n| config_contains(n, "job_name: better"))?;
 
     std::fs::write(&file, "scrape_configs: [{job_nam: worse}]\n")?;
     node.wait_for_log("did you mean job_name")?;

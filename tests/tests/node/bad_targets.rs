@@ -215,7 +215,7 @@ fn hostile_targets_fail_only_their_own_scrapes() -> Result<()> {
         "count(count_over_time(up[1m]) >= 5) == {}",
         hostile.len() + 1
     );
-    node.eventually("five scrapes of each", |n| {
+    node.wait_for_some("five scrapes of each", |n| {
         n.query_value(&all_scraped_query, None)
     })?;
     let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(before);
@@ -317,7 +317,7 @@ fn common_quirks_of_targets_do_not_fail_scrapes() -> Result<()> {
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
 
     let scraped = "count_over_time(up{job=\"good\"}[1m]) >= 5";
-    node.eventually("five scrapes", |n| n.query_value(scraped, None))?;
+    node.wait_for_some("five scrapes", |n| n.query_value(scraped, None))?;
     ensure!(
         node.query_value("min_over_time(up{job=\"good\"}[1m])", None)? == Some(1.0),
         "each scrape succeeds"

@@ -444,7 +444,7 @@ fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
     let start = end - 590;
     let stop = end - 120;
     let isobar_result = fetch_range_query_result(&node.address, "seen", start, stop)?;
-    let prometheus_result = node.eventually("remote read", |_| {
+    let prometheus_result = node.wait_for_some("remote read", |_| {
         let found = fetch_range_query_result(&address, "seen", start, stop)?;
         Ok((found.as_array().map(Vec::len) == Some(2)).then_some(found))
     })?;
@@ -465,7 +465,7 @@ fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
 
     // Prometheus scrapes the federation endpoint successfully, and its series have the external
     // label.
-    node.eventually("federation", |_| {
+    node.wait_for_some("federation", |_| {
         let path = format!(
             "/api/v1/query?query={}",
             percent_encode("up{job=\"federate\"} == 1")
@@ -497,7 +497,7 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
 
     node.instant_query("sum(seen)", Some(end as f64))?;
     let file = dir.path().join("queries.log");
-    let line = node.eventually("a line in the query log", |_| {
+    let line = node.wait_for_some("a line in the query log", |_| {
         let text = std::fs::read_to_string(&file)?;
         Ok(text.lines().next().map(str::to_owned))
     })?;
@@ -543,7 +543,7 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
     };
 
     let request = spawn_slow_query(&node);
-    let id = node.eventually("the slow query is running", running_query_id)?;
+    let id = node.wait_for_some("the slow query is running", running_query_id)?;
     let (status, _) = node.client().fetch_status_and_body(
         "DELETE",
         &format!("/api/v1/status/active_queries/{id}"),
@@ -564,7 +564,7 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
     );
 
     let request = spawn_slow_query(&node);
-    node.eventually("the slow query is running again", running_query_id)?;
+    node.wait_for_some("the slow query is running again", running_query_id)?;
     node.kill()?;
     let _ = request.join();
 
@@ -612,7 +612,7 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
         &dir.path().join("data"),
         &[&flag, "--log.level=debug", "--web.enable-lifecycle"],
     )?;
-    node.eventually("every job has been scraped", |n| {
+    node.wait_for_some("every job has been scraped", |n| {
         Ok(n.query_value("count(up == 0)", None)?
             .filter(|count| *count == jobs.len() as f64))
     })?;

@@ -166,7 +166,7 @@ fn a_node_logs_its_settings_and_takes_flags_from_the_configuration_file() -> Res
     std::fs::write(&file, "isobar: {cluster: {shards: 4}}")?;
     node.send_signal("HUP")?;
     node.wait_for_log("take effect only after a restart")?;
-    node.eventually("the change is listed as not active", |node| {
+    node.wait_for_some("the change is listed as not active", |node| {
         Ok(node
             .http_get("/api/v1/status/not_active")?
             .1

@@ -352,7 +352,7 @@ fn a_database_that_detects_corruption_rejects_writes_and_reports_it() -> Result<
     // Keep writing new SST files until a compaction includes the corrupt file.
     let mut node = Node::start(&data, &[NO_CONFIG, &["--web.enable-admin-api"]].concat())?;
     let mut rounds = 0;
-    let reason = node.eventually("the node is not ready", |node| {
+    let reason = node.wait_for_some("the node is not ready", |node| {
         rounds += 1;
         let body = incompressible_write_request(&format!("m{rounds}"), now);
         let write_status = send_write_request(&mut node.client(), Version::V2, None, &body)?.status;

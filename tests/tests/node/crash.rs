@@ -188,7 +188,7 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
         "the disk was not full before"
     );
     let address = node.address.clone();
-    let rejection = node.eventually("a write is rejected", |_| {
+    let rejection = node.wait_for_some("a write is rejected", |_| {
         let reply = writer.send_next_write(&address)?;
         Ok((reply.status == 503).then_some(reply))
     })?;
@@ -204,7 +204,7 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
     assert_eq!(writer.send_next_write(&address)?.status, 503);
 
     disk.remove_filler_file()?;
-    node.eventually("writes work again", |_| {
+    node.wait_for_some("writes work again", |_| {
         Ok((writer.send_next_write(&address)?.status < 300).then_some(()))
     })?;
     writer.retry_unacknowledged_writes(&address)?;
@@ -231,7 +231,7 @@ fn a_failed_fsync_stops_acknowledgements_until_a_restart() -> Result<()> {
 
     let injector = SyscallInjector::attach_strace_to_process(node.pid(), "fdatasync:error=EIO")?;
     let address = node.address.clone();
-    let rejection = node.eventually("a write is rejected", |_| {
+    let rejection = node.wait_for_some("a write is rejected", |_| {
         let reply = writer.send_next_write(&address)?;
         Ok((reply.status >= 500).then_some(reply))
     })?;

@@ -85,7 +85,7 @@ fn check_scrapes_with_features(features: &str, queries: &[&str]) -> Result<()> {
     }
 
     for (name, address, _) in &servers {
-        node.eventually(name, |_| {
+        node.wait_for_some(name, |_| {
             Ok(has_result(address, "sum_over_time(up[5m]) >= 3")?.then_some(()))
         })?;
         for query in queries {
@@ -160,7 +160,7 @@ fn a_counter_is_not_stale_while_its_start_timestamp_is_synthesized_again() -> Re
     write_scrape_config(dir.path())?;
     let mut node = Node::start(&dir.path().join("data"), &["--enable-feature=st-synthesis"])?;
     let wait_for_result = |node: &mut Node, query: &str| {
-        node.eventually(query, |node| {
+        node.wait_for_some(query, |node| {
             Ok(has_result(&node.address, query)?.then_some(()))
         })
     };

@@ -60,7 +60,7 @@ fn flags_features_and_keys_without_effect_are_logged_and_listed() -> Result<()> 
         "oauth2.audience",
         "tracing",
     ];
-    let listed = node.eventually("the list", |node| {
+    let listed = node.wait_for_some("the list", |node| {
         let listed = node.get_api_data("/api/v1/status/not_active")?;
         let count = listed.as_array().map(Vec::len);
         ensure!(count == Some(expected.len()), "{listed:#}");

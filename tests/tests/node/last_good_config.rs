@@ -67,7 +67,7 @@ fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
             "{name}"
         );
         for path in ["/api/v1/scrape_pools", "/api/v1/rules", "/api/v2/receivers"] {
-            node.eventually(path, |node| {
+            node.wait_for_some(path, |node| {
                 Ok(node.http_get(path)?.1.contains("kept").then_some(()))
             })?;
         }
@@ -75,7 +75,7 @@ fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
         // Replace the file atomically, or the empty file could become the last good configuration.
         write_file(("next", good.1))?;
         std::fs::rename(dir.path().join("next"), dir.path().join(name))?;
-        node.eventually("the fixed file is loaded", |node| {
+        node.wait_for_some("the fixed file is loaded", |node| {
             Ok(is_config_loaded(node)?.then_some(()))
         })?;
         node.kill()?;

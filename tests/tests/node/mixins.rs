@@ -65,7 +65,7 @@ fn reload(node: &Node, dir: &Path, sections: &str, jobs: &str) -> Result<()> {
 }
 
 fn wait_for_series(node: &mut Node, query: &str) -> Result<()> {
-    node.eventually(query, |node| {
+    node.wait_for_some(query, |node| {
         node.query_value(&format!("count({query})"), None)
     })?;
     Ok(())

@@ -92,7 +92,7 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
         &[&format!("--config.file={}", file.display())],
     )?;
 
-    node.eventually("the pod is scraped with the secret's password", |node| {
+    node.wait_for_some("the pod is scraped with the secret's password", |node| {
         let targets = node.get_api_data("/api/v1/targets?state=active")?;
         let target = &targets["activeTargets"][0];
         Ok((target["health"] == "up" && target["labels"]["job"] == "shop/cart").then_some(()))
@@ -103,7 +103,7 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
         scrape_pool_names(&node)?
     );
 
-    node.eventually("the alert reaches the receiver of its namespace", |node| {
+    node.wait_for_some("the alert reaches the receiver of its namespace", |node| {
         let alerts: Value = serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?;
         let receivers = alerts[0]["receivers"].as_array().context("an alert")?;
         // The rule sets no `namespace` label; the alert inherits it from the target.
@@ -122,7 +122,7 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
         log.contains("Probe shop/broken") && log.contains("neither staticConfig nor ingress"),
         "{log}"
     );
-    let event = node.eventually("the probe has an event", |_| {
+    let event = node.wait_for_some("the probe has an event", |_| {
         Ok(api.objects_of_kind("v1/events").pop())
     })?;
     ensure!(
@@ -149,14 +149,14 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
     std::fs::write(&file, "typo: 1")?;
     // The node applies updates and deletions of Prometheus Operator objects.
     api.put_object(&monitors, monitor("2s"));
-    node.eventually("the new interval is in effect", |node| {
+    node.wait_for_some("the new interval is in effect", |node| {
         let targets = node.get_api_data("/api/v1/targets?state=active")?;
         Ok((targets["activeTargets"][0]["scrapeInterval"] == "2s").then_some(()))
     })?;
 
     api.delete_object(&monitors, "shop", "cart");
     api.delete_object(&rules, "shop", "cart");
-    node.eventually("jobs and rules are removed with their objects", |node| {
+    node.wait_for_some("jobs and rules are removed with their objects", |node| {
         let groups = node.get_api_data("/api/v1/rules")?;
         Ok((scrape_pool_names(node)? == ["fixed"] && groups["groups"] == json!([])).then_some(()))
     })?;
@@ -164,12 +164,12 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
     // Removing the `prometheus_operator` section from the configuration removes everything derived
     // from Prometheus Operator objects.
     api.put_object(&monitors, monitor("1s"));
-    node.eventually("the job is back", |node| {
+    node.wait_for_some("the job is back", |node| {
         Ok((scrape_pool_names(node)?.len() == 2).then_some(()))
     })?;
     std::fs::write(&file, "scrape_configs:\n- job_name: fixed\n")?;
     node.send_signal("HUP")?;
-    node.eventually("only the job of the file remains", |node| {
+    node.wait_for_some("only the job of the file remains", |node| {
         Ok((scrape_pool_names(node)? == ["fixed"]).then_some(()))
     })
 }
@@ -222,7 +222,7 @@ fn kubelet_targets_come_from_kubernetes_nodes_instead_of_stale_service_endpoints
     let kubelet = json!({
         "endpoint": "https-metrics", "instance": "127.0.0.3:9", "job": "kubelet", "namespace": "kube-system", "node": "n1", "service": "kubelet",
     });
-    node.eventually("the node is a target with the operator's labels", |node| {
+    node.wait_for_some("the node is a target with the operator's labels", |node| {
         let targets = node.get_api_data("/api/v1/targets?state=active")?;
         let labels: Vec<_> = targets["activeTargets"]
             .as_array()

@@ -129,7 +129,7 @@ fn send_otlp_delta_metrics(node: &mut Node, timestamp: i64) -> Result<()> {
     ]}]}]});
 
     let headers = [("Content-Type", "application/json")];
-    let response = node.eventually("the delta is stored", |node| {
+    let response = node.wait_for_some("the delta is stored", |node| {
         let response = node.client().fetch_status_and_body(
             "POST",
             "/v1/metrics",
@@ -173,7 +173,7 @@ fn otlp_deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<
     }
 
     let leader = nodes[0]
-        .eventually("the shard has a leader", shard_leaders)?
+        .wait_for_some("the shard has a leader", shard_leaders)?
         .remove(0);
     let is_leader = |node: &Node| fetch_status(node).is_ok_and(|status| status["node"] == leader);
     nodes
@@ -190,7 +190,7 @@ fn otlp_deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<
 
     for node in nodes.iter_mut().chain([&mut endpoint]) {
         for total in ["orders_total", "histogram_count(sizes)"] {
-            node.eventually(total, |node| {
+            node.wait_for_some(total, |node| {
                 Ok(node
                     .query_value(total, None)?
                     .filter(|total| *total == 60.0))

@@ -855,7 +855,7 @@ fn native_histograms_sent_by_prometheus_are_stored() -> Result<()> {
         .flag("--enable-feature=native-histograms,exemplar-storage")
         .spawn()?;
 
-    node.eventually("histograms arrive and grow", |n| {
+    node.wait_for_some("histograms arrive and grow", |n| {
         n.query_value("histogram_count(native_seconds) > 15", None)
     })?;
     let ratio = "histogram_sum(native_seconds) / histogram_count(native_seconds)";
@@ -908,7 +908,7 @@ fn remote_write_rejects_unsupported_content_types_and_encodings() -> Result<()> 
         );
     }
 
-    node.eventually("the valid sample is stored", |n| {
+    node.wait_for_some("the valid sample is stored", |n| {
         Ok(n.query_value("x", Some(now as f64 / 1e3))?
             .filter(|v| *v == 1.0))
     })?;

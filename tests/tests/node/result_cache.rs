@@ -242,7 +242,7 @@ fn expire_first_day(node: &mut Node, midnight_ms: i64) -> Result<()> {
         "query?query={query}&time={}&nocache=1",
         midnight_ms / 1000 - 1
     );
-    node.eventually("the first day expires", |node| {
+    node.wait_for_some("the first day expires", |node| {
         Ok((send_query(node, "a", &path)?.0["data"]["result"] == json!([])).then_some(()))
     })
 }

@@ -174,7 +174,7 @@ fn restarting_without_the_flag_keeps_the_retention_and_shortening_it_is_delayed(
 
     // Shorten the retention again, now with a delay of one second so that the deletion takes place.
     run_cluster_command(&node, &["settings", "retention=35d", "retention-delay=1s"])?;
-    node.eventually("data older than 35 days is deleted", |node| {
+    node.wait_for_some("data older than 35 days is deleted", |node| {
         Ok((count_samples_in_last_days(node, 400)? == Some(4.0)).then_some(()))
     })?;
     ensure!(node.get_api_data("/api/v1/status/runtimeinfo")?["storageRetention"] == "5w");
@@ -198,7 +198,7 @@ fn the_oldest_days_are_deleted_when_retention_size_is_exceeded() -> Result<()> {
     }
     flush_to_disk(&node)?;
 
-    node.eventually("the oldest days are deleted", |node| {
+    node.wait_for_some("the oldest days are deleted", |node| {
         Ok(count_samples_in_last_days(node, 10)?
             .is_some_and(|left| left < 4.0 * 100_000.0)
             .then_some(()))
@@ -265,7 +265,7 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     }
     // Poll the status, because the other nodes learn a replica's log position only when they query
     // it.
-    nodes[0].eventually("no follower lags", |node| {
+    nodes[0].wait_for_some("no follower lags", |node| {
         Ok(
             replica_lags_from_cluster_status(&fetch_status(node)?, "follower")
                 .iter()
@@ -275,7 +275,7 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     })?;
 
     nodes.pop().map_or(Ok(()), Node::kill)?;
-    nodes[0].eventually(
+    nodes[0].wait_for_some(
         "the dead member's lag counts missing entries, not the whole log",
         |node| {
             if write_incompressible_samples(node, 6, &[now_ms()])?.status != 204 {
@@ -295,7 +295,7 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     let log_line = nodes[0].wait_for_log("retention=5w instead of 1y deletes")?;
     ensure!(log_line.contains("days of samples"), "{log_line}");
     run_cluster_command(&nodes[1], &["settings", "retention-delay=1s"])?;
-    nodes[0].eventually("data older than 35 days is deleted", |node| {
+    nodes[0].wait_for_some("data older than 35 days is deleted", |node| {
         Ok(node
             .query_value(
                 &format!(
@@ -309,7 +309,7 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     })?;
 
     // The other surviving node learns of the new retention one heartbeat later.
-    nodes[1].eventually("the other node shows the new retention", |node| {
+    nodes[1].wait_for_some("the other node shows the new retention", |node| {
         let retention = &node.get_api_data("/api/v1/status/runtimeinfo")?["storageRetention"];
         ensure!(*retention == "5w or 10GiB", "{retention}");
         Ok(Some(()))

@@ -170,7 +170,7 @@ fn past_days_are_converted_to_day_files_in_the_background() -> Result<()> {
     ensure!(!nodes.is_empty(), "no version needs a conversion");
 
     for (node, results, _) in &mut nodes {
-        node.eventually("all samples are in day files", |node| {
+        node.wait_for_some("all samples are in day files", |node| {
             let (_, metrics) = node.http_get("/metrics")?;
             Ok((metrics.contains("isobar_storage_days_in_pages 0")
                 && !metrics.contains("isobar_storage_day_file_bytes 0"))
@@ -284,7 +284,7 @@ fn cluster_data_directories_of_earlier_versions_open_without_loss() -> Result<()
         for node in &mut nodes {
             node.wait_until_ready()?;
         }
-        nodes[0].eventually("the cluster is healthy", poll_healthy)?;
+        nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
         for (index, node) in nodes.iter().enumerate() {
             check_queries_match_recorded_results(node, &results)
                 .with_context(|| format!("node n{index}"))?;

@@ -191,7 +191,7 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
         ensure!(text.contains(value), "{tenant}: {text}");
     }
     // Scraped series belong to the default tenant, which needs no header.
-    node.eventually("the default tenant's scrape", |n| {
+    node.wait_for_some("the default tenant's scrape", |n| {
         Ok(query_as_tenant(n, None, "up")?
             .contains("house_job")
             .then_some(()))

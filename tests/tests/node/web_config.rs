@@ -63,7 +63,7 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     ensure!(status == 401, "{status}");
     ensure!(query_status(&node, FIRST_AUTH)? == 200 && query_status(&node, SECOND_AUTH)? == 401);
 
-    node.eventually("the node's scrape of itself", |n| {
+    node.wait_for_some("the node's scrape of itself", |n| {
         let headers = [("Authorization", FIRST_AUTH)];
         let (_, body) = n.client().fetch_status_and_body(
             "GET",
@@ -78,7 +78,7 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     })?;
 
     write_web_config(dir.path(), "second")?;
-    node.eventually("the new password", |n| {
+    node.wait_for_some("the new password", |n| {
         Ok((query_status(n, SECOND_AUTH)? == 200).then_some(()))
     })?;
     ensure!(query_status(&node, FIRST_AUTH)? == 401);
@@ -104,7 +104,7 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     write_web_config(dir.path(), "third")?;
     ensure!(check_config(&file)?.status.success());
     let third_auth = [("Authorization", "Basic YWxpY2U6dGhpcmQ=")];
-    node.eventually("the third password", |n| {
+    node.wait_for_some("the third password", |n| {
         Ok((query_status(n, third_auth[0].1)? == 200).then_some(()))
     })?;
 
@@ -286,7 +286,7 @@ fn tls_settings_and_users_are_enforced_and_reloaded_while_serving() -> Result<()
     ensure!(plain.is_err() || plain.is_ok_and(|(status, _)| status != 200));
 
     // The node still scrapes itself, and its targets API shows the `https` scheme.
-    let value = node.eventually("the node's scrape of itself", |n| {
+    let value = node.wait_for_some("the node's scrape of itself", |n| {
         let (_, body) = get_over_tls(
             n,
             &first_ca,
@@ -319,7 +319,7 @@ fn tls_settings_and_users_are_enforced_and_reloaded_while_serving() -> Result<()
 
     // Replace the server certificate and the users while the node is serving.
     install_server_cert(&second_ca)?;
-    node.eventually("the new certificate", |n| {
+    node.wait_for_some("the new certificate", |n| {
         Ok(
             get_over_tls(n, &second_ca, Some(&trusted), FIRST_AUTH, path)
                 .is_ok_and(|(code, _)| code == 200)
@@ -335,7 +335,7 @@ fn tls_settings_and_users_are_enforced_and_reloaded_while_serving() -> Result<()
         "web.yml",
         &format!("{tls}{}", basic_auth_users_section("second")),
     )?;
-    node.eventually("the new password", |n| {
+    node.wait_for_some("the new password", |n| {
         Ok(
             (get_over_tls(n, &second_ca, Some(&trusted), SECOND_AUTH, path)?.0 == 200)
                 .then_some(()),

@@ -268,7 +268,7 @@ fn alerting_pages_work() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (_receivers, addresses, output_lines) = start_mock_receivers()?;
     let mut node = start_alerting_node(dir.path(), &addresses)?;
-    node.eventually("both alerts fire", |node| {
+    node.wait_for_some("both alerts fire", |node| {
         let alerts: Vec<Value> = serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?;
         Ok((alerts.len() == 2).then_some(()))
     })?;

@@ -403,7 +403,7 @@ fn dashboards_and_slos_show_the_stored_values() -> Result<()> {
     std::fs::write(dir.path().join("slo.yml"), SLO)?;
     node.send_signal("HUP")?;
     let recorded = "slo:period_error_budget_remaining:ratio > 0.4999 < 0.5001 and on () slo:objective:ratio and on () sloth_slo_info offset 10m";
-    node.eventually("the SLO is backfilled", |node| {
+    node.wait_for_some("the SLO is backfilled", |node| {
         node.query_value(recorded, None)
     })?;
 

@@ -198,7 +198,7 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
     )?;
 
     let wait_for_body = |node: &mut Node, path: &str, text: &str| {
-        node.eventually(text, |node| {
+        node.wait_for_some(text, |node| {
             Ok(node.http_get(path)?.1.contains(text).then_some(()))
         })
     };

@@ -41,7 +41,7 @@ fn expect_tiles(browser: &mut Browser, tiles: &[(&str, &str)]) -> Result<()> {
 }
 
 fn wait_for_sample(node: &mut Node, query: &str) -> Result<()> {
-    node.eventually(query, |node| node.query_value(query, None))
+    node.wait_for_some(query, |node| node.query_value(query, None))
         .map(drop)
 }
 

@@ -161,7 +161,7 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
 
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&flag])?;
     // Every node scrapes a target with a loopback address itself, as a separate target.
-    nodes[0].eventually("each node has scraped its own target", |node| {
+    nodes[0].wait_for_some("each node has scraped its own target", |node| {
         let names = node.instant_query("count by (instance) (up == 0)", None)?;
         let mut names: Vec<String> = names
             .as_array()
@@ -270,7 +270,7 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
 
     // Kill one node, and check that the cluster page reports it as unreachable.
     nodes.pop().context("three nodes")?.kill()?;
-    nodes[0].eventually("the third node is reported as unreachable", |node| {
+    nodes[0].wait_for_some("the third node is reported as unreachable", |node| {
         let status = node.get_api_data("/api/v1/cluster/status")?;
         let members = status["members"].as_array().context("members")?;
         Ok(members
@@ -762,7 +762,7 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
         .status
             == 204
     );
-    node.eventually("both targets were scraped", |node| {
+    node.wait_for_some("both targets were scraped", |node| {
         Ok((node.query_value("count(up)", None)? == Some(2.0)
             && node.query_value("sum(up)", None)? == Some(1.0))
         .then_some(()))

@@ -189,7 +189,7 @@ fn timed_preview_has_the_times_at_which_the_stored_rule_fires() -> Result<()> {
     assert_eq!(status, 202);
 
     let end = start + 20_000;
-    node.eventually("the samples end", |_| {
+    node.wait_for_some("the samples end", |_| {
         Ok((SystemClock::new().now_ms() > end).then_some(()))
     })?;
     let firing = node.instant_query("ALERTS{alertstate='firing'}[1m]", None)?;

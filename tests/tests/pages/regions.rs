@@ -36,7 +36,7 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
         ),
     )?;
     let mut frontend = Node::start(&dir.path().join("unused"), &[&flag, "--role=query"])?;
-    frontend.eventually("both alerts fire", |node| {
+    frontend.wait_for_some("both alerts fire", |node| {
         Ok((node.http_get("/api/v2/alerts")?.1.matches("Down").count() == 2).then_some(()))
     })?;
 
@@ -121,7 +121,7 @@ fn own_restricts_queries_to_the_series_that_local_rules_read() -> Result<()> {
         format!("series?match[]={selector}"),
         "label/__name__/values?".to_owned(),
     ] {
-        eu.eventually(&path, |node| {
+        eu.wait_for_some(&path, |node| {
             let all = node.http_get(&format!("/api/v1/{path}"))?.1;
             let own = node.http_get(&format!("/api/v1/{path}&own=true"))?.1;
             let is_restricted = own.contains("in_eu") && !own.contains("in_us");

@@ -120,7 +120,7 @@ fn saved_dashboards_are_replicated_private_and_limited() -> Result<()> {
 
     nodes.remove(0).kill()?;
     for node in &mut nodes {
-        node.eventually("the dashboard is replicated", |node| {
+        node.wait_for_some("the dashboard is replicated", |node| {
             Ok((request(node, "a", read, "")?.1["data"]["title"] == "Second").then_some(()))
         })?;
         let list = request(node, "a", "GET", "")?.1;

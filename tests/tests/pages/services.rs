@@ -398,7 +398,7 @@ fn the_default_metrics_of_python_libraries_are_recognised() -> Result<()> {
     let config = json!({"global": {"scrape_interval": "5s"}, "scrape_configs": jobs});
     let flag = write_config_file_and_build_flag(dir.path(), &config.to_string())?;
     let mut node = Node::start(&dir.path().join("data"), &[&flag])?;
-    node.eventually("three scrapes", |node| {
+    node.wait_for_some("three scrapes", |node| {
         node.query_value("count(sum_over_time(up[5m]) >= 3) == 4", None)
     })?;
 

@@ -393,7 +393,7 @@ fn scaling_the_chart_from_three_to_five_pods_and_back_fails_no_request() -> Resu
         .ready_addresses
         .lock()
         .extend((0..3).map(|index| pods.http_address(index)));
-    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
+    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
 
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 30)).collect();
     let mut reader = Reader::new(0, Arc::new(SystemClock::new()));
@@ -493,7 +493,7 @@ fn terminate_pod(node: Node, service: &Service) -> Result<()> {
 fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
     let is_healthy_with =
         |count| move |node: &Node| Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()));
-    nodes[0].eventually("all five are one cluster", is_healthy_with(5))?;
+    nodes[0].wait_for_some("all five are one cluster", is_healthy_with(5))?;
     run_cluster_command(&nodes[0], &["rebalance"])?;
     let members = fetch_status(&nodes[0])?["members"].take();
     ensure!(
@@ -515,7 +515,7 @@ fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()
         .drain(3..)
         .try_for_each(|node| terminate_pod(node, service))?;
     run_on_surplus_pods(&nodes[0], "remove")?;
-    nodes[0].eventually(
+    nodes[0].wait_for_some(
         "the remaining three form a healthy cluster",
         is_healthy_with(3),
     )
@@ -557,7 +557,7 @@ files:
         .position(|pod| pod["name"] == "isobar-query-0")
         .context("a frontend")?;
     let (_pods, mut nodes) = Pods::install_chart(dir.path(), pod_specs, 5)?;
-    nodes[frontend].eventually(
+    nodes[frontend].wait_for_some(
         "the frontend shows an alert that one pod raised on another pod's scrape",
         |node| {
             let scraper =

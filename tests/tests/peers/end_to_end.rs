@@ -54,7 +54,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
     let mut node = Node::start(&data, &flags)?;
 
     let up = "count(up == 1)";
-    node.eventually("three targets are up", |n| {
+    node.wait_for_some("three targets are up", |n| {
         Ok(n.query_value(up, None)?.filter(|v| *v == 3.0))
     })?;
     for (signal, expression) in [
@@ -69,7 +69,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
         ("queue", "max(rabbitmq_queue_size)"),
         ("cache hits", "min(cache_hit_ratio{job=\"teleprompter\"})"),
     ] {
-        let value = node.eventually(signal, |n| {
+        let value = node.wait_for_some(signal, |n| {
             Ok(n.query_value(expression, None)?.filter(|v| v.is_finite()))
         })?;
         assert!((0.0..1e4).contains(&value), "{signal}: {value}");
@@ -122,7 +122,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
 
     std::fs::write(&config, build_scrape_config_yaml(&targets[..2]))?;
     node.send_signal("HUP")?;
-    node.eventually("the third target is stale", |n| {
+    node.wait_for_some("the third target is stale", |n| {
         Ok(n.query_value("count(up)", None)?.filter(|v| *v == 2.0))
     })?;
 
@@ -180,10 +180,10 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
         .spawn()?;
 
     let sent = "count(up{via=\"prometheus\"} == 1)";
-    node.eventually("samples arrive", |n| {
+    node.wait_for_some("samples arrive", |n| {
         Ok(n.query_value(sent, None)?.filter(|v| *v == 3.0))
     })?;
-    node.eventually("metadata arrives", |n| {
+    node.wait_for_some("metadata arrives", |n| {
         let metadata = n.get_api_data("/api/v1/metadata?metric=http_requests_total")?;
         Ok((metadata["http_requests_total"][0]["type"] == "counter").then_some(()))
     })?;
@@ -197,7 +197,7 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     let listen = format!("--web.listen-address={node_address}");
     let mut node = Node::start(&data, &[&listen])?;
     let later = first + 15.0;
-    node.eventually("samples from after the restart", |n| {
+    node.wait_for_some("samples from after the restart", |n| {
         Ok(
             n.query_value("min(timestamp(up{via=\"prometheus\"}))", None)?
                 .filter(|t| *t >= later),

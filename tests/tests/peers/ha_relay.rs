@@ -86,13 +86,13 @@ fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()>
     }
 
     let end = (begin + ROUNDS * INTERVAL_MS) as f64 / 1000.0;
-    store.eventually("the relay has delivered everything", |store| {
+    store.wait_for_some("the relay has delivered everything", |store| {
         Ok(store
             .query_value("count_over_time(unrelated[1h])", Some(end))?
             .filter(|count| *count == ROUNDS as f64))
     })?;
     let last = (ROUNDS - 1) * INTERVAL_MS + 7000;
-    store.eventually("the standby has taken over", |store| {
+    store.wait_for_some("the standby has taken over", |store| {
         Ok(store
             .query_value(&format!("count(ms_total == {last})"), Some(end))?
             .filter(|count| *count == TARGETS as f64))
@@ -141,7 +141,7 @@ fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
     );
 
     // The WAL watcher of Prometheus starts asynchronously and skips samples older than its start.
-    store.eventually("Prometheus forwards samples", |store| {
+    store.wait_for_some("Prometheus forwards samples", |store| {
         let probe = Series::from_labels(&[("__name__", "probe")])
             .with_float(SystemClock::new().now_ms(), 1.0);
         send_write_request(

@@ -251,5 +251,5 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
         );
         Ok(Some(()))
     };
-    node.eventually("the output equals that of Prometheus", compare_outputs)
+    node.wait_for_some("the output equals that of Prometheus", compare_outputs)
 }

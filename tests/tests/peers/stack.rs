@@ -202,7 +202,7 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
     )?;
     std::fs::write(&config, configuration(&format!("'{}'", node.address)))?;
     node.send_signal("HUP")?;
-    node.eventually("the node scrapes itself", |node| {
+    node.wait_for_some("the node scrapes itself", |node| {
         node.query_value("isobar_replication_term{shard=\"1\"}", None)
     })?;
     cause_write_and_query_errors(&node)?;
@@ -240,13 +240,13 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
                     needs_cluster = true;
                     continue;
                 }
-                node.eventually(&format!("{context}: {metric} exists"), |node| {
+                node.wait_for_some(&format!("{context}: {metric} exists"), |node| {
                     node.query_value(&format!("count({metric})"), None)
                 })?;
             }
 
             if !panel.may_be_empty && !needs_cluster {
-                node.eventually(&context, |node| {
+                node.wait_for_some(&context, |node| {
                     Ok(node
                         .instant_query(&query, None)?
                         .as_array()
@@ -411,10 +411,10 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
         .start()?;
     node.address = network.client_and_peer_addresses(0).0;
 
-    node.eventually("the node scrapes itself", |node| {
+    node.wait_for_some("the node scrapes itself", |node| {
         node.query_value("isobar_cluster_members", None)
     })?;
-    node.eventually("the node's rules are evaluated", |node| {
+    node.wait_for_some("the node's rules are evaluated", |node| {
         let recorded = node.query_value("job:up:ratio{job=\"isobar\"}", None)?;
         let watchdog = node.query_value("ALERTS{alertname=\"IsobarWatchdog\"}", None)?;
         Ok(recorded.zip(watchdog))

@@ -82,7 +82,7 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
     for i in 0..60 {
         send_one_sample_by_remote_write(&nodes[i % 3], start + 1_000 * i as i64)?;
     }
-    nodes[0].eventually("a request has failed", |node| {
+    nodes[0].wait_for_some("a request has failed", |node| {
         Ok(
             (sum_exposed_metric_of_node(node, "prometheus_remote_storage_samples_retried_total")?
                 > 0.0)
@@ -96,7 +96,7 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
     nodes.push(
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&join), &flags)?.0,
     );
-    nodes[0].eventually("Prometheus has all samples", |_| {
+    nodes[0].wait_for_some("Prometheus has all samples", |_| {
         Ok(
             query_prometheus_value(&prometheus_address, "count_over_time(sent[1h])")?
                 .filter(|count| *count == 60.0)
@@ -170,13 +170,13 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
         &format!("http://{}/write", sink.address),
     )?;
     let mut scraper = start_node_joining_cluster(dir.path(), &join, &[&config, "--role=scrape"])?;
-    scraper.eventually("scrapes arrive", |_| {
+    scraper.wait_for_some("scrapes arrive", |_| {
         Ok((sequence_numbers_of_forwarded_scrapes(&sink, "a").len() > 3).then_some(()))
     })?;
 
     store.send_signal("STOP")?;
     let before = sequence_numbers_of_forwarded_scrapes(&sink, "a").len();
-    let outage = scraper.eventually("writes fail, and scrapes arrive", |scraper| {
+    let outage = scraper.wait_for_some("writes fail, and scrapes arrive", |scraper| {
         let has_failed =
             sum_exposed_metric_of_node(scraper, "isobar_scrape_write_failures_total")? > 0.0;
         Ok(
@@ -193,7 +193,7 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
         "{forwarded:?}"
     );
     let last = forwarded.last().context("samples")?.0 as f64 / 1_000.0;
-    store.eventually("all forwarded samples are stored", |store| {
+    store.wait_for_some("all forwarded samples are stored", |store| {
         let stored = store.query_value(&format!("count_over_time({METRIC}[1h])"), Some(last))?;
         Ok((stored == Some(forwarded.len() as f64)).then_some(()))
     })?;

@@ -71,7 +71,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
     let s3 = S3Server::spawn_with_relay(&weed.unwrap_or_default(), &dir.path().join("s3"))?;
     let mut node = history
         .start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    node.eventually("the S3 server is ready", |_| s3.create_bucket().map(Some))?;
+    node.wait_for_some("the S3 server is ready", |_| s3.create_bucket().map(Some))?;
 
     let config = dir.path().join("bucket.yml");
     let server = format_server_url_flag(&node);
@@ -111,7 +111,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
             .stdout(Stdio::null())
             .spawn()?;
         let is_held = || s3.requests_left.load(Ordering::SeqCst) < 0;
-        let stopped = node.eventually("the backup stops", |_| {
+        let stopped = node.wait_for_some("the backup stops", |_| {
             Ok((is_held() || child.try_wait()?.is_some()).then_some(()))
         });
         child.kill()?;
@@ -177,7 +177,7 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
 
     let silence = r#"{"matchers": [{"name": "job", "value": "history", "isRegex": false}], "createdBy": "test",
         "comment": "planned work", "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z"}"#;
-    nodes[1].eventually("a silence is created", |node| {
+    nodes[1].wait_for_some("a silence is created", |node| {
         post_json(node, "/api/v2/silences", silence).map(Some)
     })?;
     post_json(
@@ -193,15 +193,15 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
         .iter()
         .try_for_each(|node| post_json(node, "/-/reload", "").map(drop))?;
     let list = || run_tsdb_command(&["restore", "--list", &location]);
-    let first = nodes[0].eventually("a backup is complete", |_| {
+    let first = nodes[0].wait_for_some("a backup is complete", |_| {
         Ok(list()?.lines().next().map(str::to_owned))
     })?;
-    nodes[0].eventually("a newer backup replaces the first", |_| {
+    nodes[0].wait_for_some("a newer backup replaces the first", |_| {
         Ok((!list()?.contains(&first)).then_some(()))
     })?;
     for node in &mut nodes {
         let success = "isobar_backup_last_success_timestamp_seconds{trigger=\"schedule\"}";
-        node.eventually("the success is reported", |node| {
+        node.wait_for_some("the success is reported", |node| {
             Ok((scrape_node_metric_value(node, success)? > 0.0).then_some(()))
         })?;
     }
@@ -213,7 +213,7 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
     let mut node = Node::start(&data, &[&config, ADMIN])?;
     history.verify_query_results_unchanged(&node, &before)?;
     ensure!(node.http_get("/config/v1/rules")?.1.contains("answer"));
-    node.eventually("the silence is back", |node| {
+    node.wait_for_some("the silence is back", |node| {
         Ok(node
             .http_get("/api/v2/silences")?
             .1
@@ -424,7 +424,7 @@ fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory()
             format!("isobar: {{backup: {{destination: '{location}'}}}}"),
         )?;
         post_json(&node, "/-/reload", "")?;
-        node.eventually("the metrics describe the destination", |node| {
+        node.wait_for_some("the metrics describe the destination", |node| {
             let is_reported = if is_valid {
                 scrape_node_metric_value(node, LAST_SUCCESS_METRIC)? > 0.0
                     && !run_tsdb_command(&["restore", "--list", &location])?.is_empty()

@@ -61,7 +61,7 @@ fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() ->
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
     wait_for_ui_banner(&mut node, "of series with a retention of up to 15d")?;
-    node.eventually("the data is within the limit", |node| {
+    node.wait_for_some("the data is within the limit", |node| {
         Ok(
             (scrape_node_metric_value(node, "isobar_retention_size_used_bytes")? <= limit as f64)
                 .then_some(()),
@@ -94,7 +94,7 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
         let before = day_file_bytes(&data)?;
 
         disk.fill_disk_completely()?;
-        node.eventually("the disk is full", |node| {
+        node.wait_for_some("the disk is full", |node| {
             Ok(
                 (scrape_node_metric_value(node, "isobar_replication_disk_free_bytes")? < 1e6)
                     .then_some(()),
@@ -103,7 +103,7 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
         write_retention_rule(dir.path(), "latency", time)?;
         node.send_signal("HUP")?;
         cluster::run_cluster_command(&node, &["settings", "retention=3d", "retention-delay=0s"])?;
-        node.eventually("space is freed", |_| {
+        node.wait_for_some("space is freed", |_| {
             Ok((day_file_bytes(&data)? < before / 2).then_some(()))
         })?;
 
@@ -140,7 +140,7 @@ fn moving_to_a_smaller_disk_lowers_a_percentage_size_limit_only_after_the_delay(
         &node,
         &["settings", &format!("retention-size={percent:.5}%")],
     )?;
-    node.eventually("the limit applies", |node| {
+    node.wait_for_some("the limit applies", |node| {
         Ok(
             (scrape_node_metric_value(node, "isobar_retention_size_limit_bytes")? > 0.0)
                 .then_some(()),
@@ -191,7 +191,7 @@ fn replica_that_missed_a_reverted_retention_change_has_the_same_samples() -> Res
     };
     write_retention_rule(dir.path(), "temperature", "3d")?;
     nodes.iter().try_for_each(|node| node.send_signal("HUP"))?;
-    nodes[0].eventually("old samples expire", |node| {
+    nodes[0].wait_for_some("old samples expire", |node| {
         Ok(count_first_day_samples(node)?.is_none().then_some(()))
     })?;
 
@@ -205,7 +205,7 @@ fn replica_that_missed_a_reverted_retention_change_has_the_same_samples() -> Res
         ];
         tests::remote_write::Series::from_labels(&labels).with_float(history.start + 30_000, 1.0)
     }));
-    nodes[0].eventually("old samples are accepted again", |node| {
+    nodes[0].wait_for_some("old samples are accepted again", |node| {
         remote_write_series_to_node(node, &old_samples).map(Some)
     })?;
 
@@ -214,7 +214,7 @@ fn replica_that_missed_a_reverted_retention_change_has_the_same_samples() -> Res
     );
     nodes[2].wait_until_ready()?;
     for node in &mut nodes {
-        let found = node.eventually("the query succeeds", count_first_day_samples)?;
+        let found = node.wait_for_some("the query succeeds", count_first_day_samples)?;
         ensure!(found == 6.0, "{found} samples");
     }
     Ok(())

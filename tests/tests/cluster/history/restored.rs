@@ -54,7 +54,7 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
     let (mut second, _) =
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&address), &flags)?;
     second.wait_for_http()?;
-    second.eventually("only the third part is missing", |node| {
+    second.wait_for_some("only the third part is missing", |node| {
         Ok(node
             .http_get("/-/ready")?
             .1
@@ -69,9 +69,9 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
     ];
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     ensure!(cluster::fetch_status(&nodes[0])?["settings"]["replication-factor"] == "3");
-    nodes[1].eventually("every shard has three replicas", poll_healthy)?;
+    nodes[1].wait_for_some("every shard has three replicas", poll_healthy)?;
     nodes.remove(0).stop()?;
-    nodes[0].eventually("the history is complete", |node| {
+    nodes[0].wait_for_some("the history is complete", |node| {
         history
             .verify_query_results_unchanged(node, &expected)
             .map(Some)
@@ -102,7 +102,7 @@ fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> 
             run_tsdb_restore_command(&root.join(name), &[part, &backup, &location])?;
         }
         let (mut nodes, _) = three_nodes::start_cluster(&root, &[ADMIN, TWO_SHARDS])?;
-        nodes[0].eventually("every shard has three replicas", poll_healthy)?;
+        nodes[0].wait_for_some("every shard has three replicas", poll_healthy)?;
         run_tsdb_command(&[
             "backup",
             &format_server_url_flag(&nodes[0]),
@@ -134,7 +134,7 @@ fn size_limit_is_suspended_after_a_restore_until_the_data_fits() -> Result<()> {
     )?;
     wait_for_ui_banner(&mut restored, "is suspended after a restore")?;
     cluster::run_cluster_command(&restored, &["settings", "retention-size=1GB"])?;
-    restored.eventually("the limit applies again", |node| {
+    restored.wait_for_some("the limit applies again", |node| {
         Ok(
             (scrape_node_metric_value(node, "isobar_retention_size_limit_bytes")? > 1e9)
                 .then_some(()),
@@ -202,7 +202,7 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
     };
 
     let mut original = start_node("original")?;
-    original.eventually("the outage has paged, and that is recorded", |node| {
+    original.wait_for_some("the outage has paged, and that is recorded", |node| {
         write_errors(node, 1.0)?;
         let is_recorded = node
             .http_get("/api/v1/notification_log")?
@@ -219,7 +219,7 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
     let mut drill = start_node("drill")?;
     wait_for_ui_banner(&mut restored, "notifications are held")?;
     wait_for_ui_banner(&mut drill, "restore drill")?;
-    restored.eventually("the restored node has missed its samples for several evaluations", |node| {
+    restored.wait_for_some("the restored node has missed its samples for several evaluations", |node| {
         node.query_value("count_over_time(ALERTS{alertname='NoSamples'}[15s]) >= 4 unless on () ALERTS{alertname='Outage'}", None)
     })?;
     ensure!(is_quiet("/copy"));
@@ -231,7 +231,7 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
     );
     ensure!(scrape_node_metric_value(&restored, "isobar_restore_withheld_alerts_total")? >= 1.0);
 
-    restored.eventually(
+    restored.wait_for_some(
         "the restored node resolves the outage and forwards samples",
         |node| {
             write_errors(node, 0.0)?;

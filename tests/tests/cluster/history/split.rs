@@ -233,7 +233,7 @@ fn size_limit_deletes_nothing_for_the_copies_of_a_split() -> Result<()> {
     let wait_for_measurement = |node: &mut Node, limit: f64| {
         let size = format!("retention-size={limit}B");
         run_cluster_command(node, &["settings", &size, "retention-delay=0s"])?;
-        node.eventually("the size is measured", |node| {
+        node.wait_for_some("the size is measured", |node| {
             let metric = |name| {
                 scrape_node_metric_value(node, &format!("isobar_retention_size_{name}_bytes"))
             };
@@ -245,7 +245,7 @@ fn size_limit_deletes_nothing_for_the_copies_of_a_split() -> Result<()> {
     let limit = (wait_for_measurement(&mut node, 1e9)? * 1.4).round();
     wait_for_measurement(&mut node, limit)?;
     request_shards(&node, "4")?;
-    node.eventually("the splits are complete", |node| {
+    node.wait_for_some("the splits are complete", |node| {
         has_shards(node, 4).map(Some)
     })?;
     let used = wait_for_measurement(&mut node, limit + 1.0)?;
@@ -307,13 +307,13 @@ fn split_that_a_node_fails_to_prepare_is_cancelled_and_repeated() -> Result<()> 
     obstacles.iter().try_for_each(std::fs::create_dir_all)?;
 
     request_shards(&node, "3")?;
-    node.eventually("the status has the failure", |node| {
+    node.wait_for_some("the status has the failure", |node| {
         Ok((describe_splits(node)?.contains("failed to copy a shard")).then_some(()))
     })?;
     node.wait_for_log("cancelled a shard split")?;
 
     obstacles.iter().try_for_each(std::fs::remove_dir)?;
-    node.eventually("the split is complete", |node| {
+    node.wait_for_some("the split is complete", |node| {
         has_shards(node, 3).map(Some)
     })?;
     verify_history(&history, &node, &expected)

@@ -225,7 +225,7 @@ pub(crate) fn data_dir_has_format_version_3(data: &Path) -> Result<bool> {
 
 /// Waits until the node has exactly `files` day files and uses all of them.
 pub(crate) fn wait_for_day_file_count(node: &mut Node, data: &Path, files: usize) -> Result<()> {
-    node.eventually("the days are sealed", |node| {
+    node.wait_for_some("the days are sealed", |node| {
         let names = day_file_names(data);
         let sizes = names
             .iter()
@@ -238,7 +238,7 @@ pub(crate) fn wait_for_day_file_count(node: &mut Node, data: &Path, files: usize
 }
 
 pub(crate) fn wait_for_ui_banner(node: &mut Node, text: &str) -> Result<()> {
-    node.eventually(text, |node| {
+    node.wait_for_some(text, |node| {
         Ok(node
             .http_get("/api/v1/notifications")?
             .1

@@ -146,7 +146,7 @@ fn wait_until(
     description: &str,
     predicate: impl Fn(&Node) -> Result<bool>,
 ) -> Result<()> {
-    node.eventually(description, |node| Ok(predicate(node)?.then_some(())))
+    node.wait_for_some(description, |node| Ok(predicate(node)?.then_some(())))
 }
 
 fn write_sample_of_errors_metric(

@@ -236,7 +236,7 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
     );
 
     proxy.heal_links();
-    frontend.eventually("the region is back", |node| {
+    frontend.wait_for_some("the region is back", |node| {
         Ok(node.query_value("count(mem)", None)?.filter(|n| *n == 40.0))
     })?;
     Ok(())

@@ -126,7 +126,7 @@ fn deletions_rules_and_backfills_stay_in_the_local_region() -> Result<()> {
     ensure!(backfill("sum(orders{__region__='us'})")?.0 == 400);
     ensure!(backfill("sum(orders)")?.0 == 200 && eu.query_value("past", None)? == Some(1.0));
 
-    eu.eventually("one rule records, the other fails", |eu| {
+    eu.wait_for_some("one rule records, the other fails", |eu| {
         let rule = eu.get_api_data("/api/v1/rules?own=true")?["groups"][0]["rules"][1].take();
         let fails =
             rule["health"] == "err" && rule["lastError"].to_string().contains("which is region");

@@ -384,7 +384,7 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
         &[],
     )?;
 
-    let alerts = frontend.eventually("the alert fires", |frontend| {
+    let alerts = frontend.wait_for_some("the alert fires", |frontend| {
         Ok(Some(fetch_json_from_frontend(frontend, "/api/v2/alerts")?)
             .filter(|alerts| alerts[0].is_object()))
     })?;

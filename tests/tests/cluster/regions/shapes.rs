@@ -142,7 +142,7 @@ fn a_region_is_not_queried_until_it_may_have_matching_series() -> Result<()> {
     let mut frontend = start_frontend(dir.path(), "frontend", &regions)?;
 
     let mut expect_queried_regions = |expression: &str, regions: &[&str], series: usize| {
-        frontend.eventually(expression, |node| {
+        frontend.wait_for_some(expression, |node| {
             let data = node.get_api_data(&instant_query_path(expression))?;
             let queried = data["stats"]["isobar"]["regions"]
                 .as_array()
@@ -199,7 +199,7 @@ fn rules_alerts_and_targets_are_merged_across_regions() -> Result<()> {
         ("targets", "activeTargets", "/labels"),
         ("rules", "groups", "/rules/0/alerts/0/labels"),
     ] {
-        frontend.eventually(path, |node| {
+        frontend.wait_for_some(path, |node| {
             Ok(
                 (regions_at(&node.get_api_data(&format!("/api/v1/{path}"))?[key], labels)
                     == json!(["eu", "us"]))

@@ -54,7 +54,7 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
             &["--config.file=/dev/null", "--tenancy.enabled"],
         )?;
         let alerts = json!([{"labels": {"alertname": "Down"}}]);
-        node.eventually("the node accepts alerts", |node| {
+        node.wait_for_some("the node accepts alerts", |node| {
             Ok(
                 (request_json(node, "a", "POST", "/api/v2/alerts", &alerts)?.0 == 200)
                     .then_some(()),
@@ -262,7 +262,7 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     untrusting_frontend.kill()?;
 
     let trusting_frontend = with_credentials(&us, "trust_silences: true")?;
-    us.eventually("us has all three changes", |us| {
+    us.wait_for_some("us has all three changes", |us| {
         let has_all = get(us, &created_path)?["status"]["state"] == "active"
             && get(us, &extended_path)?["endsAt"] == silence["endsAt"]
             && get(us, &expired_path)?["status"]["state"] == "expired";
@@ -308,7 +308,7 @@ fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() ->
         za.http_get("/api/v2/silences")?.0 == 200,
         "this waits for a lease holder"
     );
-    eu.eventually("eu lists its global alerts", |eu| {
+    eu.wait_for_some("eu lists its global alerts", |eu| {
         Ok(eu
             .http_get("/api/v1/region/silences")?
             .1

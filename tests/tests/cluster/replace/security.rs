@@ -46,7 +46,7 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
         }
     }
 
-    nodes[0].eventually("the cluster is healthy", poll_healthy)?;
+    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
     for node in &nodes {
         writer.check_stored_samples(node)?;
     }
@@ -144,16 +144,16 @@ fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
             .contains(text)
             .then_some(()))
     };
-    nodes[0].eventually("the status names the expiring certificate", |node| {
+    nodes[0].wait_for_some("the status names the expiring certificate", |node| {
         status_contains(node, status_warning)
     })?;
-    nodes[0].eventually("the status shows the days left", |node| {
+    nodes[0].wait_for_some("the status shows the days left", |node| {
         status_contains(node, "in 12 days: replace the certificate files")
     })?;
 
     authority.write_node_certificate(dir.path(), "b", 1000)?;
     nodes[1].wait_for_log("reloaded the peer certificate files")?;
-    nodes[0].eventually("the status shows the renewed certificate", |node| {
+    nodes[0].wait_for_some("the status shows the renewed certificate", |node| {
         status_contains(node, "it is the first to expire")
     })?;
     ensure!(
@@ -185,7 +185,7 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
             .is_some_and(|leader_ids| leader_ids.contains(&b_id))
             .then_some(()))
     };
-    nodes[0].eventually("b leads a shard", b_leads_a_shard)?;
+    nodes[0].wait_for_some("b leads a shard", b_leads_a_shard)?;
 
     authority.write_node_certificate(dir.path(), "b", -1)?;
     nodes[1].wait_for_log("reloaded the peer certificate files")?;
@@ -209,7 +209,7 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
         response.status,
         response.text
     );
-    nodes[0].eventually("other nodes lead all shards", |node| {
+    nodes[0].wait_for_some("other nodes lead all shards", |node| {
         Ok(shard_leaders(node)?
             .is_some_and(|leader_ids| !leader_ids.contains(&b_id))
             .then_some(()))
@@ -220,14 +220,14 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
         write_until_requests_acknowledged(&mut writer, &node.address, 5)?;
         writer.check_stored_samples(node)?;
     }
-    nodes[0].eventually("the status reports the broken connections", |node| {
+    nodes[0].wait_for_some("the status reports the broken connections", |node| {
         Ok(run_cluster_command(node, &["status"])?
             .contains(" cannot reach each other")
             .then_some(()))
     })?;
 
     authority.write_node_certificate(dir.path(), "b", 1000)?;
-    nodes[0].eventually("b leads a shard again", b_leads_a_shard)?;
+    nodes[0].wait_for_some("b leads a shard again", b_leads_a_shard)?;
     write_until_requests_acknowledged(&mut writer, &nodes[1].address, 5)?;
     writer.check_stored_samples(&nodes[1])?;
     Ok(())

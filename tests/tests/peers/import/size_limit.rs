@@ -83,7 +83,7 @@ fn retention_size_limit_is_suspended_if_imported_day_files_exceed_it() -> Result
     node.stop()?;
     let mut node = start_node(&dir.path().join("node"), "", &flags)?;
     node.wait_for_log("after an import; suspending the limit")?;
-    node.eventually("the suspension is reported", |node| {
+    node.wait_for_some("the suspension is reported", |node| {
         Ok(node
             .http_get("/metrics")?
             .1

@@ -227,7 +227,7 @@ impl Deployment {
         mut condition: impl FnMut(&Node) -> Result<bool>,
     ) -> Result<()> {
         let node = self.nodes.values_mut().next().context("a running node")?;
-        node.eventually(description, |node| Ok(condition(node)?.then_some(())))
+        node.wait_for_some(description, |node| Ok(condition(node)?.then_some(())))
     }
 
     pub(crate) fn wait_on_all_nodes(
@@ -236,7 +236,7 @@ impl Deployment {
         condition: impl Fn(&Node) -> Result<bool>,
     ) -> Result<()> {
         self.nodes.values_mut().try_for_each(|node| {
-            node.eventually(description, |node| Ok(condition(node)?.then_some(())))
+            node.wait_for_some(description, |node| Ok(condition(node)?.then_some(())))
         })
     }
 
@@ -260,7 +260,7 @@ impl Deployment {
             all.map(requests).sum::<Result<f64>>()
         };
         let before = total(first)?;
-        first.eventually("the collector has run", |first| {
+        first.wait_for_some("the collector has run", |first| {
             Ok((total(first)? >= before + 12.0).then_some(()))
         })
     }
