@@ -768,8 +768,16 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         let name = names.remove(holder);
         let dead = nodes.remove(holder);
         dead.kill()?;
-        // Resend the alerts, as Prometheus does. The request blocks until another node holds the
-        // lease.
+        // The first request blocks until another node holds the lease, even if it is not idempotent.
+        if round == 1 {
+            let silence = json!({
+                "matchers": [{"name": "alertname", "value": "Other", "isRegex": false}],
+                "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z",
+                "createdBy": "test", "comment": "during a failover",
+            });
+            post_json(&nodes[0], "/api/v2/silences", &silence)?;
+        }
+        // Resend the alerts, as Prometheus does.
         post_json(&nodes[0], "/api/v2/alerts", &build_alert_burst(round))?;
         let silences = nodes[1].http_get("/api/v2/silences")?;
         ensure!(silences.0 == 200, "{silences:?}");

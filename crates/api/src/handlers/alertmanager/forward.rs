@@ -146,6 +146,20 @@ pub(crate) async fn send_to_lease_holder(
     let Some(rules) = &state.rules else {
         return Err(ApiError::not_implemented("alerting"));
     };
+    if !is_idempotent {
+        // A failed attempt may have been executed, so first wait with a read until the lease has
+        // left a holder that is down.
+        let read = ForwardedRequestHead {
+            method: Method::GET.to_string(),
+            uri: "/api/v2/receivers".to_owned(),
+            tenant: head.tenant.clone(),
+            media: String::new(),
+            of_client: head.of_client,
+        };
+        let frame = encode_json_head_and_body(&read, &[]);
+        send_to_lease_holder_with_retry(&rules.alerting, &*rules.lease_holder, frame, true).await?;
+    }
+
     let frame = encode_json_head_and_body(head, body);
     let response_frame = send_to_lease_holder_with_retry(
         &rules.alerting,
