@@ -309,7 +309,16 @@ fn f18_config_rollout_and_rollback_keep_i22_to_i24() -> Result<()> {
 fn timed_rejections_shutdown_handovers_and_deletions_meet_latency_bounds_i11_i13_i15() -> Result<()>
 {
     let disks = cluster_options_if_requirements_met(201, &[Requirement::Disks]);
-    let mut faults = vec![Fault::KillTwo, Fault::IsolateLeader, Fault::TerminateStuck];
+    let mut faults = vec![
+        Fault::KillLeader,
+        Fault::FreezeLeader,
+        Fault::BrokenLink,
+        Fault::InboundPartition,
+        Fault::OutboundPartition,
+        Fault::KillTwo,
+        Fault::IsolateLeader,
+        Fault::TerminateStuck,
+    ];
     if disks.is_some() {
         faults.push(Fault::FullDiskLeader);
     }

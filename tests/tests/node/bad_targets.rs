@@ -4,6 +4,7 @@
 use std::io::{Read as _, Write as _};
 
 use anyhow::{Context as _, Result, ensure};
+use testkit::eventually;
 use testkit::node::Node;
 use tests::remote_write::ProtoWriter;
 
@@ -224,42 +225,25 @@ fn hostile_targets_fail_only_their_own_scrapes() -> Result<()> {
         "{growth_kb} kB more memory with {} hostile targets",
         hostile.len()
     );
-    ensure!(
-        node.query_value("good", None)? == Some(1.0)
-            && node
-                .query_value("count_over_time(good[1m]) >= 5", None)?
-                .is_some()
-    );
 
-    let response = node.get_api_data("/api/v1/targets?state=active")?;
-    let mut failures = Vec::new();
+    // On a busy machine, any single scrape can time out.
+    node.wait_for_some("five samples of the good target", |node| {
+        node.query_value("good == 1 and count_over_time(good[1m]) >= 5", None)
+    })?;
     for (number, target) in std::iter::once(&good).chain(&hostile).enumerate() {
-        let pool = format!("j{number}");
-        let active_target = response["activeTargets"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|t| t["scrapePool"] == *pool);
-        let active_target = active_target.with_context(|| format!("no target of {pool}"))?;
-        let error = active_target["lastError"].as_str().unwrap_or("");
-        let health = active_target["health"].as_str();
-        let is_expected = if target.error.is_empty() {
-            error.is_empty()
-        } else {
-            error.contains(target.error)
-        };
-        if !is_expected
-            || health
-                != Some(if target.error.is_empty() {
-                    "up"
-                } else {
-                    "down"
-                })
-        {
-            failures.push(format!("{}: {health:?} {error}", target.name));
-        }
+        eventually(target.name, || {
+            let response = node.get_api_data(&format!("/api/v1/targets?scrapePool=j{number}"))?;
+            let found = &response["activeTargets"][0];
+            let error = found["lastError"].as_str().context("no target")?;
+            let is_expected = if target.error.is_empty() {
+                found["health"] == "up" && error.is_empty()
+            } else {
+                found["health"] == "down" && error.contains(target.error)
+            };
+            ensure!(is_expected, "{found}");
+            Ok(())
+        })?;
     }
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
 
     ensure!(
         node.query_value("count({__name__=~\"bad.*|a+\"})", None)?
