@@ -7,7 +7,7 @@ RUN_FLAGS ?=
 BINARY =
 packaged_binary = "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/release/isobar)"
 
-.PHONY: help run quick build packaged-binary package image dist check test test-slow stress seeds advisories test-kubernetes soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
+.PHONY: help run quick build packaged-binary package image dist check test test-slow stress seeds doc-tests advisories test-kubernetes soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -86,6 +86,9 @@ fmt: ## format the sources
 
 deny: ## check licences, bans and sources of the dependencies with cargo-deny
 	@deny=$$(scripts/tool.sh cargo-deny) && "$$deny" --locked check licenses bans sources
+
+doc-tests: deps ## the examples in doc comments, which nextest does not run
+	cargo test --locked --workspace --doc
 
 advisories: ## check the dependencies for security advisories (needs network access)
 	@deny=$$(scripts/tool.sh cargo-deny) && "$$deny" --locked check advisories

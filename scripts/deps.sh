@@ -39,7 +39,7 @@ if command -v apt-get >/dev/null; then
 fi
 case $stage in test-slow | demo) want curl command -v curl ;; esac
 case $stage in lint | test | test-slow) want python3 command -v python3 ;; esac
-case $stage in test | test-slow) want zstd command -v zstd ;; esac
+case $stage in test | test-slow) want zstd command -v zstd && want procps type -P kill ;; esac
 # Debian's Python cannot create virtual environments without it.
 case $stage in lint | test-slow) want_optional python3-venv python3 -c 'import ensurepip, venv' ;; esac
 if [ "$stage" = lint ]; then

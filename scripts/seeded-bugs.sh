@@ -108,7 +108,7 @@ done
 # The same below a single log, with real power cuts: the test has its own two bugs, and fails when it does not find them.
 if wanted unsynced-vote "$@"; then
     started=$SECONDS
-    if run "" lib a_wal_without_fsync_loses_writes_in_a_power_cut 0; then
+    if run "" lib a_wal_without_fsync_loses_writes_in_a_power_cut 0 && grep -q "ok. 1 passed" "$folder/out"; then
         # shellcheck disable=SC2016 # backquotes of Markdown
         report unsynced-vote '`a_wal_without_fsync_loses_writes_in_a_power_cut`' 1 "$((SECONDS - started))" "a vote that is gone"
     else

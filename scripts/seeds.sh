@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 first=${FIRST:-2} count=${SEEDS:-200}
 # The tests within `proptest!` blocks.
 properties=$(find crates/storage/src -name '*.rs' -exec \
-    sed -nE '/proptest! \{/,/^\}/{/#\[test\]/{n;s/.*fn ([a-z0-9_]+)\(([^)].*)?$/\1/p}}' {} + | xargs)
+    sed -nE '/proptest! \{/,/^\}/{/#\[test\]/{n;s/.*fn ([a-z0-9_]+)\(([^)].*)?$/\1/p}}' {} + | paste -sd ' ')
 [ -n "$properties" ] || { echo "found no property tests in crates/storage" >&2; exit 1; }
 
 failures=()

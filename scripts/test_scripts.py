@@ -18,7 +18,8 @@ REPORT = """\
 skipped: tier root: not root</system-out></testcase>
 <testcase classname="crash" name="soak" time="0.1"><system-out>test soak ... skipped: tier soak: long</system-out></testcase>
 <testcase classname="crash" name="plain" time="4.2"><system-out>3 evaluations skipped: none</system-out></testcase>
-<testcase classname="crash" name="broken" time="1"><failure/><system-out>skipped: tier tools: no strace</system-out></testcase>
+<testcase classname="crash" name="broken" time="1"><failure/>
+<system-out>skipped: tier tools: no strace</system-out></testcase>
 </testsuite></testsuites>
 """
 
@@ -26,7 +27,7 @@ skipped: tier root: not root</system-out></testcase>
 class DepsTest(unittest.TestCase):
     def run_as_ordinary_user(self, tools: list[str]) -> subprocess.CompletedProcess[str]:
         with tempfile.TemporaryDirectory() as directory:
-            for tool in ["id", "cargo", "g++", "make", "curl", "python3", "shellcheck", *tools]:
+            for tool in ["id", "cargo", "g++", "make", "curl", "python3", "kill", *tools]:
                 mock = Path(directory, tool)
                 mock.write_text("#!/bin/sh\necho 1000\n")
                 mock.chmod(0o755)
