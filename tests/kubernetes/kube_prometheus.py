@@ -53,7 +53,8 @@ def targets_and_alerts() -> None:
     rules = [rule for group in api("rules")["groups"] for rule in group["rules"]]
     assert len(rules) > 200, len(rules)
     assert not (failed := [rule for rule in rules if rule["health"] == "err"]), failed
-    alerts = api("alerts")["alerts"]
+    # The volumes share the host's disk, which any other process may be filling.
+    alerts = [alert for alert in api("alerts")["alerts"] if alert["labels"]["alertname"] != "IsobarDiskFillsUp"]
     assert {alert["labels"]["alertname"] for alert in alerts} == {"Watchdog", "IsobarWatchdog"}, alerts
 
 
