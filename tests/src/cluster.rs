@@ -301,17 +301,6 @@ impl Cluster {
         }
     }
 
-    /// Returns the factor by which a scenario slows its load. Scenarios of alerts wait minutes for
-    /// notifications, and every read returns all samples so far, so at full speed they would spend
-    /// their CPU time on checks that the other scenarios make too.
-    pub fn load_slowdown(&self) -> u32 {
-        if self.options.alerts && !self.options.timed {
-            4
-        } else {
-            1
-        }
-    }
-
     /// Returns the number of nodes, running or not.
     pub fn len(&self) -> usize {
         self.nodes.len()
