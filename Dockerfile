@@ -11,7 +11,7 @@ WORKDIR /source
 # RocksDB and jemalloc rarely change, so they have a layer of their own.
 COPY native/source native/source
 COPY scripts/native.sh scripts/release-env.sh scripts/
-RUN source scripts/release-env.sh && scripts/native.sh
+RUN source scripts/release-env.sh && OPT_LEVEL=3 scripts/native.sh
 
 COPY . .
 # A checkout on Windows has no symbolic links. Of .git, the context has only the references, but git requires this directory.

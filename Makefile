@@ -13,13 +13,13 @@ help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
 # Cargo would compile the libraries too, without showing progress.
-deps: ## install build dependencies and compile RocksDB and jemalloc once, for all profiles and clones
+deps: ## install build dependencies and compile RocksDB and jemalloc for tests and make run, once for all clones
 	@scripts/deps.sh build
 	@scripts/native.sh
 
 build: ## build target/release/isobar, as it is packaged
 	@scripts/deps.sh build
-	@source scripts/release-env.sh && scripts/native.sh
+	@source scripts/release-env.sh && OPT_LEVEL=3 scripts/native.sh
 	source scripts/release-env.sh && cargo build --release --locked -p isobar
 
 # Compiled for a quick start: see the profile in Cargo.toml.
@@ -93,7 +93,9 @@ doc-tests: deps ## the examples in doc comments, which nextest does not run
 advisories: ## check the dependencies for security advisories (needs network access)
 	@deny=$$(scripts/tool.sh cargo-deny) && "$$deny" --locked check advisories
 
-bench: deps ## micro benchmarks, then the macro run (generate, send, query)
+bench: ## micro benchmarks, then the macro run (generate, send, query)
+	@scripts/deps.sh build
+	@OPT_LEVEL=3 scripts/native.sh
 	cargo bench --locked -p benches
 	scripts/bench.sh
 

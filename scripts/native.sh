@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Compiles the C and C++ libraries that the binary contains (RocksDB, LZ4, Zstandard, jemalloc) once for all profiles and
-# clones, and keeps them in a cache outside the clone. Prints nothing when they are there. Takes about 4 minutes on two
-# cores; progress is shown.
+# Compiles the C and C++ libraries that the binary contains (RocksDB, LZ4, Zstandard, jemalloc) once for all clones, and
+# keeps them in a cache outside the clone. Prints nothing when they are there, and its progress otherwise.
 # Sources are joined into few files, so that headers are read a few times instead of once for each of 400 files: a quarter
-# of the time that the crates' own builds take, with the same versions, defines and optimisation.
+# of the time that the crates' own builds take, with the same versions and defines.
 # The build scripts in native/ call this too, so that cargo alone does.
 # Usage: scripts/native.sh [dir | sources PACKAGE]     "dir" only prints the directory where the libraries are or will be,
 # "sources" that of a package's sources.
 # As in the crates' own builds, -Ctarget-cpu in RUSTFLAGS applies to RocksDB, and JEMALLOC_SYS_WITH_LG_* configure jemalloc.
+# OPT_LEVEL, which Cargo sets for build scripts, selects one of two builds: 0 and 1 (the default) the one for tests and
+# `make run`, which compiles in half the time, and any other level the one for releases and benchmarks.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -25,7 +26,12 @@ for option in page hugepage quantum vaddr; do
     variable=JEMALLOC_SYS_WITH_LG_${option^^}
     jemalloc_flags+=${!variable:+ --with-lg-$option=${!variable}}
 done
-variant=$cpu_flag$jemalloc_flags
+case ${OPT_LEVEL:-1} in
+# At -Og, GCC fails on the functions that xxHash forces inline.
+0 | 1) rocksdb_optimisation="-Og -DXXH_NO_INLINE_HINTS" c_optimisation=-O1 minutes=5 ;;
+*) rocksdb_optimisation=-O2 c_optimisation=-O3 minutes=10 ;;
+esac
+variant=$cpu_flag$jemalloc_flags$rocksdb_optimisation
 # A cache may be shared by machines with different CPUs.
 [ "$cpu" != native ] || variant+=$(grep -m 1 -E '^(flags|Features)' /proc/cpuinfo || true)
 
@@ -70,7 +76,7 @@ if [ -n "$cpu_flag" ] && ! g++ "$cpu_flag" -E -x c++ /dev/null >/dev/null 2>&1; 
 fi
 # RocksDB assumes that AVX implies PCLMUL, which these levels omit but all of their CPUs have.
 case $cpu_flag in -march=x86-64-v[34]) cpu_flag+=" -mpclmul" ;; esac
-export rocksdb lz4 zstd jemalloc jemalloc_version work cpu_flag jemalloc_flags
+export rocksdb lz4 zstd jemalloc jemalloc_version work cpu_flag jemalloc_flags rocksdb_optimisation c_optimisation
 
 # A joined file takes up to 2.5 GB to compile; where that is not there for every core, more and smaller ones do.
 cores=$(nproc)
@@ -83,8 +89,8 @@ split -n "l/$parts" -d --additional-suffix=.cc "$work/all" "$work/rocksdb"
 
 compile_rocksdb() { # compile_rocksdb FILE
     local flags
-    read -ra flags <<<"$cpu_flag"
-    g++ -std=c++20 -O2 -fPIC -fno-rtti -w "${flags[@]}" \
+    read -ra flags <<<"$rocksdb_optimisation $cpu_flag"
+    g++ -std=c++20 -fPIC -fno-rtti -w "${flags[@]}" \
         -I"$rocksdb/rocksdb/include" -I"$rocksdb/rocksdb" -I"$rocksdb" -I"$lz4" -I"$zstd" \
         -DLZ4=1 -DZSTD=1 -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION \
         -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT \
@@ -93,9 +99,9 @@ compile_rocksdb() { # compile_rocksdb FILE
 }
 compile_codecs() {
     mkdir "$work/lz4" "$work/zstd"
-    (cd "$work/lz4" && gcc -O3 -fPIC -w -c "$lz4"/lz4.c "$lz4"/lz4hc.c)
+    (cd "$work/lz4" && gcc "$c_optimisation" -fPIC -w -c "$lz4"/lz4.c "$lz4"/lz4hc.c)
     # The formats of Zstandard's versions before 1.0 are left out: nothing ever wrote them.
-    (cd "$work/zstd" && gcc -O3 -fPIC -w -DZSTD_LEGACY_SUPPORT=0 -DXXH_PRIVATE_API \
+    (cd "$work/zstd" && gcc "$c_optimisation" -fPIC -w -DZSTD_LEGACY_SUPPORT=0 -DXXH_PRIVATE_API \
         -c "$zstd"/{common,compress,decompress,dictBuilder}/*.c "$zstd"/decompress/*.S)
     ar crs "$work/liblz4.a" "$work"/lz4/*.o
     ar crs "$work/libzstd.a" "$work"/zstd/*.o
@@ -112,7 +118,7 @@ compile_jemalloc() {
     touch include/jemalloc/internal/private_namespace.h
     # All but what is Apple's.
     sed -nE 's/.*srcroot\)(src\/[a-z_0-9]+\.c)( .*)?$/#include "\1"/p' Makefile.in | grep -v zone | sort -u >joined.c
-    gcc -std=gnu11 -O3 -funroll-loops -fPIC -w -D_GNU_SOURCE -D_REENTRANT -Iinclude -I. -c joined.c -o joined.o
+    gcc -std=gnu11 "$c_optimisation" -funroll-loops -fPIC -w -D_GNU_SOURCE -D_REENTRANT -Iinclude -I. -c joined.c -o joined.o
     objcopy --wildcard --keep-global-symbol='_rjem_*' joined.o
     ar crs "$work/libjemalloc.a" joined.o
 }
@@ -127,7 +133,7 @@ step() { # step ALL NAME
 }
 export -f step compile_rocksdb compile_codecs compile_jemalloc
 
-echo "compiling RocksDB, its codecs and jemalloc once (about 4 minutes on two cores); they are then kept in $dir"
+echo "compiling RocksDB, its codecs and jemalloc once (about $minutes minutes on two cores); they are then kept in $dir"
 steps=()
 for file in "$work"/rocksdb*.cc; do
     steps+=("$(basename "$file" .cc)")

@@ -1,4 +1,4 @@
-//! Links the jemalloc that `scripts/native.sh` compiles once and keeps for all profiles and clones.
+//! Links the jemalloc that `scripts/native.sh` compiles once and keeps for all clones.
 
 #[path = "../library.rs"]
 mod library;

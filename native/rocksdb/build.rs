@@ -1,5 +1,5 @@
 //! Links RocksDB and the codecs it uses: from the folder that `ROCKSDB_LIB_DIR` names, else those that `scripts/native.sh`
-//! compiles once and keeps for all profiles and clones.
+//! compiles once and keeps for all clones.
 
 #[path = "../library.rs"]
 mod library;
