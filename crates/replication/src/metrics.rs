@@ -67,6 +67,7 @@ pub(crate) struct Metrics {
     pub(crate) differing_replicas: Gauge,
     pub(crate) quarantined: Gauge,
     pub(crate) quarantines: Counter,
+    pub(crate) unconfirmed_changes: Counter,
     pub(crate) fetched_bytes: Counter,
     pub(crate) installed_snapshots: Counter,
     pub(crate) replicas_restarted: Counter,
@@ -120,6 +121,7 @@ impl Metrics {
             differing_replicas: Gauge::default(),
             quarantined: Gauge::default(),
             quarantines: Counter::default(),
+            unconfirmed_changes: Counter::default(),
             fetched_bytes: Counter::default(),
             installed_snapshots: Counter::default(),
             replicas_restarted: Counter::default(),
@@ -265,6 +267,11 @@ impl Metrics {
             "quarantines",
             "Times that a replica of this node was found to differ from the quorum",
             metrics.quarantines.clone(),
+        );
+        r.register(
+            "unconfirmed_changes",
+            "Times that another node did not confirm a change made through this one, and was left to load it later",
+            metrics.unconfirmed_changes.clone(),
         );
 
         r.register_with_unit(

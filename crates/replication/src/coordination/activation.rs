@@ -95,8 +95,6 @@ impl Coordinator {
                 let request = self.send_request_to_node(node, REQUEST_NAME, message.clone());
                 match timeout(node_timeout, request).await {
                     Ok(Ok(_)) => None,
-                    // An earlier version cannot confirm, and loads the change in the background.
-                    Ok(Err(failure)) if failure.message.contains(NO_RESPONDER) => None,
                     Ok(Err(failure)) => Some((node, failure)),
                     Err(_) => Some((
                         node,
@@ -111,7 +109,10 @@ impl Coordinator {
             pending.clear();
             for (node, failure) in outcomes.into_iter().flatten() {
                 let name = context.node_name(node);
-                if !required.contains(&node) {
+                // An earlier version cannot confirm, and loads the change in the background.
+                let is_earlier_version = failure.message.contains(NO_RESPONDER);
+                if is_earlier_version || !required.contains(&node) {
+                    context.metrics.unconfirmed_changes.inc();
                     tracing::info!(node = %name, handler, error = %failure, "a node has not confirmed a change, and loads it later");
                 } else if failure.code == Code::Invalid || Instant::now() >= deadline {
                     return Err(Failure::new(

@@ -349,7 +349,10 @@ fn confirmed_change_is_in_force_whichever_node_made_it() {
             };
             activate(b"").await.unwrap();
             assert_eq!(*loader.1.lock(), write.1);
+            let unconfirmed = &node.parts.context.metrics.unconfirmed_changes;
+            let before = unconfirmed.get();
             activate(b"old").await.unwrap();
+            assert!(unconfirmed.get() > before);
             let failure = activate(b"invalid").await.unwrap_err();
             assert_eq!(failure.code, model::Code::Unavailable, "{failure}");
 
