@@ -137,6 +137,7 @@ impl Production {
                 .then_some(1_000),
             flags: [
                 "--cluster.repair-after=10s",
+                "--cluster.rebalance-after=30s",
                 "--cluster.round-trip=500ms",
                 "--storage.seal-delay=10s",
                 MAINTENANCE_FLAG,

@@ -54,7 +54,7 @@ pub(super) fn assert_all_replicas_are_leaders_or_followers(status: &Value) -> Re
 }
 
 /// Triggers rebalancing and waits until the cluster is healthy and balanced. Automatic rebalancing
-/// would start only after a minute.
+/// would start only after `--cluster.rebalance-after`.
 pub(super) fn rebalance_cluster_and_wait(api: &Api) -> Result<()> {
     eventually("the cluster is healthy and balanced", || {
         let status = api.cluster_status()?;

@@ -1,4 +1,4 @@
-//! Tests replica moves between real nodes under load: one node is drained and removed, one fails
+//! Tests replica moves between real nodes: one node joins, one is drained and removed, one fails
 //! permanently (fault F11, invariant I19).
 
 use std::path::Path;
@@ -23,10 +23,10 @@ const FLAGS: &[&str] = &[
 const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
 
 /// Bootstraps a cluster of three nodes and joins a fourth node to it.
-fn start_four_nodes(dir: &Path) -> Result<Vec<Node>> {
-    let (mut nodes, join) = three_nodes::start_cluster(dir, FLAGS)?;
+fn start_four_nodes(dir: &Path, flags: &[&str]) -> Result<Vec<Node>> {
+    let (mut nodes, join) = three_nodes::start_cluster(dir, flags)?;
     let (mut fourth, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir, "d", Some(&join), FLAGS)?;
+        three_nodes::spawn_node_of_three_node_cluster(dir, "d", Some(&join), flags)?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     Ok(nodes)
@@ -94,9 +94,24 @@ fn count_replicas_on_node(status: &Value, name: &str) -> Option<u64> {
 }
 
 #[test]
+fn a_new_node_gets_replicas_without_a_command() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let flags = ["--cluster.shards=3", "--cluster.rebalance-after=1s"];
+    let mut nodes = start_four_nodes(dir.path(), &flags)?;
+    let mut writer = Writer::new(1, 60);
+    write_until_acknowledged(&mut writer, &nodes[0].address, 5)?;
+
+    nodes[0].wait_for_some("the new node has its share of the replicas", |node| {
+        Ok(count_replicas_on_node(&fetch_status(node)?, "d").filter(|count| *count >= 2))
+    })?;
+    writer.check_stored_samples(&nodes[3])?;
+    Ok(())
+}
+
+#[test]
 fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let nodes = start_four_nodes(dir.path())?;
+    let nodes = start_four_nodes(dir.path(), FLAGS)?;
     let mut writer = Writer::new(1, 60);
 
     let (drain_output, pause) =
@@ -157,7 +172,7 @@ fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
 #[test]
 fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut nodes = start_four_nodes(dir.path())?;
+    let mut nodes = start_four_nodes(dir.path(), FLAGS)?;
     let mut writer = Writer::new(1, 60);
     write_until_acknowledged(&mut writer, &nodes[0].address, 20)?;
 
