@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes a container image of a built binary, without a container engine, and prints its path: an OCI archive that `docker load`
 # reads, too. It has the same files and settings as the image of the Dockerfile.
-# Usage: scripts/image.sh BINARY DIRECTORY     e.g. scripts/image.sh target/release/isobar target/image
+# Usage: [GZIP_LEVEL=6] scripts/image.sh BINARY DIRECTORY     e.g. scripts/image.sh target/release/isobar target/image
 set -euo pipefail
 umask 022
 
@@ -21,7 +21,7 @@ tree=$work/tree layout=$work/layout
 reproducible_tar --directory "$tree" --anchored --exclude=./var/lib/isobar --exclude=./prometheus --create --file "$work/layer" .
 reproducible_tar --directory "$tree" --owner=65532 --group=65534 --append --file "$work/layer" ./var/lib/isobar ./prometheus
 content=$(sha256sum "$work/layer" | cut -d' ' -f1)
-gzip -n "$work/layer"
+gzip -n "-${GZIP_LEVEL:-6}" "$work/layer"
 
 mkdir -p "$layout/blobs/sha256"
 keep() { # keep FILE: among the blobs; prints its digest and size

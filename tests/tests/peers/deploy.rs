@@ -121,16 +121,7 @@ impl Pods {
         rendered: Vec<Value>,
         max_pods: usize,
     ) -> Result<(Self, Vec<Node>)> {
-        let archive = run_command_and_capture_stdout(
-            Command::new(script_path("image.sh"))
-                .arg(binary_path())
-                .arg(dir),
-        )?;
-        run_command_and_capture_stdout(
-            Command::new(script_path("image-run.sh"))
-                .args(["unpack", &archive])
-                .arg(dir.join("image")),
-        )?;
+        crate::image::build_and_unpack(dir)?;
 
         let count = rendered.len();
         let host_bytes = (FIRST_HOST_BYTE..).take(count).collect();

@@ -18,11 +18,27 @@ const CONFIG_MOUNT: &str = "mine.yml /etc/prometheus/prometheus.yml ro";
 const MY_JOB: &str = "job_name: mine";
 const DEFAULT_JOB: &str = "job_name: isobar";
 
-fn run_script(name: &str, args: &[&Path]) -> Result<String> {
-    let output = Command::new(script_path(name)).args(args).output()?;
+fn run_script(command: &mut Command) -> Result<String> {
+    let output = command.output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{name}: {stderr}");
+    ensure!(output.status.success(), "{command:?}: {stderr}");
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+/// Builds the image in `dir`, unpacks it into `dir/image`, and returns the path of its archive.
+pub(crate) fn build_and_unpack(dir: &Path) -> Result<String> {
+    let archive = run_script(
+        Command::new(script_path("image.sh"))
+            .env("GZIP_LEVEL", "1")
+            .arg(binary_path())
+            .arg(dir),
+    )?;
+    run_script(
+        Command::new(script_path("image-run.sh"))
+            .args(["unpack", &archive])
+            .arg(dir.join("image")),
+    )?;
+    Ok(archive)
 }
 
 /// A Compose service, whose volumes outlive its containers. `scripts/image-run.sh` describes the
@@ -97,11 +113,7 @@ fn the_image_supports_its_own_paths_and_those_of_prometheus() -> Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let image = dir.path().join("image");
-    let archive = run_script("image.sh", &[&binary_path(), dir.path()])?;
-    run_script(
-        "image-run.sh",
-        &[Path::new("unpack"), Path::new(&archive), &image],
-    )?;
+    build_and_unpack(dir.path())?;
     let network = PacketNetwork::new(1)?;
 
     // A command that is added later does not move the data.

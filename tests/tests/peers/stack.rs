@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::http::percent_encode;
-use testkit::node::{LaunchOptions, Node, binary_path};
+use testkit::node::{LaunchOptions, Node};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
 use tests::receivers::Receivers;
@@ -344,11 +344,7 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     }
 
     let temp_dir = tempfile::tempdir()?;
-    let archive = run_command(
-        Command::new(script_path("image.sh"))
-            .arg(binary_path())
-            .arg(temp_dir.path()),
-    )?;
+    let archive = crate::image::build_and_unpack(temp_dir.path())?;
     let service = &services["isobar"];
     let image = service["image"].as_str().context("an image")?;
     let version = image.strip_prefix("isobar:").context("a version")?;
@@ -356,11 +352,6 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
         archive.contains(&format!("isobar_{version}_")),
         "{image}, but `make image` makes {archive}"
     );
-    run_command(
-        Command::new(script_path("image-run.sh"))
-            .args(["unpack", &archive])
-            .arg(temp_dir.path().join("image")),
-    )?;
 
     // Prepare the mounts, arguments and hosts file that a container engine adds to the image.
     let pod = temp_dir.path().join("pod");
