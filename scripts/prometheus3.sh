@@ -27,7 +27,8 @@ if [ ! -x "$cache/$name" ]; then
         github.com/{aws,Azure,AzureAD,go-openapi,google/gnostic-models,google/s2a-go,pb33f}; do
         flags+=("-gcflags=$packages/...=-N -l -dwarf=false")
     done
-    GOBIN=$part go install -trimpath -tags remove_all_sd "${flags[@]}" \
+    # The compiler would spend much of its time collecting garbage.
+    GOGC=400 GOBIN=$part go install -trimpath -tags remove_all_sd "${flags[@]}" \
         -ldflags "-s -w -X github.com/prometheus/common/version.Version=$version" \
         github.com/prometheus/prometheus/cmd/{prometheus,promtool}@"$module_version" >"$part/log" 2>&1 || {
         tail -n 3 "$part/log" >&2

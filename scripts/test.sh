@@ -44,7 +44,7 @@ install_peers() {
     scripts/install-peers.sh || skip peers "failed to install some peers"
 }
 run_tests() {
-    "$nextest" nextest run --locked "${packages[@]}" "${selection[@]}" "$@" -- "${names[@]}"
+    "$nextest" nextest run --locked --tests "${packages[@]}" "${selection[@]}" "$@" -- "${names[@]}"
 }
 
 stage "nextest" install_nextest || finish

@@ -44,7 +44,7 @@ def helm(program, *words):
 
 def render(program, *more, version=VERSIONS[-1]):
     text = helm(program, "template", "isobar", str(CHART), "--namespace", NAMESPACE, "--kube-version", version, *more)
-    return [thing for thing in yaml.safe_load_all(text) if thing]
+    return [thing for thing in yaml.load_all(text, yaml.CSafeLoader) if thing]
 
 
 def only(things, kind, name=None):
