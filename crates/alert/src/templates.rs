@@ -538,7 +538,7 @@ mod tests {
         .unwrap();
         assert_eq!(
             list,
-            "it's <bad>\nLabels: alertname=A, i=1, job=j\nSince: 2025-12-18 17:55:13 UTC\nSource: http://p/graph\n\n"
+            "Labels:\n - alertname = A\n - i = 1\n - job = j\nAnnotations:\n - summary = it's <bad>\nSource: http://p/graph\n"
         );
     }
 

@@ -1,5 +1,6 @@
 //! Tests beside third-party software, such as Prometheus and Helm, and of the packages.
 
+mod default_templates;
 mod deploy;
 mod dump;
 mod end_to_end;

@@ -149,6 +149,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn resolved_alerts_set_the_jira_priority_only_if_no_firing_one_does() {
+        let templates = NotificationTemplates::new([]).unwrap();
+        for (firing, resolved, priority) in [
+            (["warning", "info"], "critical", "Medium"),
+            (["warning", "critical"], "info", "High"),
+            (["page", "page"], "info", "Low"),
+            (["page", "page"], "page", ""),
+        ] {
+            let data = json!({"alerts": [
+                {"labels": {"severity": firing[0]}},
+                {"labels": {"severity": resolved}, "status": "resolved"},
+                {"labels": {"severity": firing[1]}},
+            ]});
+            let text = r#"{{ template "jira.default.priority" . }}"#;
+            let rendered = render_template(&templates, text, TemplateKind::Text, &data, 1_000);
+            assert_eq!(rendered.unwrap(), priority, "{data}");
+        }
+    }
+
+    #[test]
     fn template_renders_as_in_a_notification() {
         let templates = NotificationTemplates::new([(
             "own",
