@@ -4,7 +4,6 @@
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
@@ -121,6 +120,6 @@ pub fn start_prometheus(binary: &str, dir: &Path, features: &str) -> Result<(Chi
         }
     });
 
-    let address = address.recv_timeout(Duration::from_secs(60));
+    let address = address.recv_timeout(testkit::HANG_TIMEOUT);
     Ok((child, address.context("Prometheus did not become ready")?))
 }

@@ -5,7 +5,6 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -276,7 +275,7 @@ fn alerting_pages_work() -> Result<()> {
     let mut expected = vec!["Slack #ops: Down · 2 <!channel>", "PagerDuty trigger: Down"];
     while !expected.is_empty() {
         let line = output_lines
-            .recv_timeout(Duration::from_secs(20))
+            .recv_timeout(testkit::HANG_TIMEOUT)
             .with_context(|| format!("waiting for {expected:?}"))?;
         ensure!(!line.contains("refuses"), "{line}");
         expected.retain(|pending| line != *pending);
