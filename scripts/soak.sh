@@ -15,6 +15,7 @@ cd "$(dirname "$0")/.."
 what=${1:-all}
 case $what in faults | production | failover | all) ;; *) sed -n '2,11p' "$0" >&2; exit 2 ;; esac
 if [ -z "${ISOBAR_BIN:-}" ]; then
+    OPT_LEVEL=3 scripts/native.sh
     cargo build --release --locked -p isobar
     ISOBAR_BIN=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)/release/isobar
 fi

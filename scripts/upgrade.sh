@@ -37,6 +37,8 @@ if [ ! -x "$old" ]; then
         --config "patch.crates-io.librocksdb-sys.path='$PWD/native/rocksdb'"
         --config "patch.crates-io.tikv-jemalloc-sys.path='$PWD/native/jemalloc'"
     )
+    # Cargo would compile its libraries too, without showing progress.
+    [ ! -d "$folder/source/native" ] || "$folder/source/scripts/native.sh"
     cargo build --manifest-path "$folder/source/Cargo.toml" --target-dir "$folder/target" --bin isobar "${patches[@]}" \
         --config profile.dev.opt-level=0 --config profile.dev.debug=false --config 'profile.dev.package."*".opt-level=0'
     mv "$folder/target/debug/isobar" "$old"
