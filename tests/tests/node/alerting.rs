@@ -269,15 +269,6 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         Ok(receivers.notifications_at("/pager").pop())
     })?;
 
-    let silence = json!({
-        "matchers": [{"name": "alertname", "value": "Known|Quiet", "isRegex": true}],
-        "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z", "createdBy": "me", "comment": "work",
-    });
-    let id = post_json(&node, "/api/v2/silences", &silence)?["silenceID"]
-        .as_str()
-        .context("an id")?
-        .to_owned();
-
     // The notification log entry is written only after the delivery has finished.
     node.wait_for_some("the notification log entry", |node| {
         Ok(node
@@ -286,6 +277,16 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
             .filter(|all| !all.is_empty())
             .map(|_| ()))
     })?;
+
+    // That entry is listed before it is durable. A confirmed silence persists all earlier changes.
+    let silence = json!({
+        "matchers": [{"name": "alertname", "value": "Known|Quiet", "isRegex": true}],
+        "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z", "createdBy": "me", "comment": "work",
+    });
+    let id = post_json(&node, "/api/v2/silences", &silence)?["silenceID"]
+        .as_str()
+        .context("an id")?
+        .to_owned();
     node.kill()?;
 
     let mut restarted = start_node_with_alerting_config(dir.path(), NO_RULES, &alertmanager)?;

@@ -210,6 +210,15 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
             .contains("Outage");
         Ok(outage_notification("/original", "firing").filter(|_| is_recorded))
     })?;
+    // That entry is listed before it is durable. A confirmed silence persists all earlier changes.
+    let (status, _) = original.client().fetch_status_and_body(
+        "POST",
+        "/api/v2/silences",
+        &[("content-type", "application/json")],
+        br#"{"matchers": [{"name": "alertname", "value": "Other", "isRegex": false}], "comment": "work",
+            "createdBy": "me", "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z"}"#,
+    )?;
+    ensure!(status == 200);
     run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
     drop(original);
 
