@@ -122,12 +122,13 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     let backup = dir.path().join("backup");
     nodes.remove(1).stop()?;
     copy_dir(&sites[1].data, &backup)?;
+    // Node `c` must not see the restart, or it could tell that the backup is stale.
+    nodes.remove(1).kill()?;
     let mut b = sites[1].spawn_node(&[])?;
     b.wait_until_ready()?;
 
     // Nodes `a` and `b` acknowledge writes while `c` is down. Then `b` reverts to its backup, `a`
     // stops, and `c` restarts.
-    nodes.remove(1).kill()?;
     write_until_requests_acknowledged(&mut writer, &b.address, 30)?;
     b.kill()?;
     nodes.remove(0).kill()?;
