@@ -21,6 +21,7 @@ use promql::ast::Expr;
 pub struct SimulatedCluster {
     /// The shards of each simulated node, each as an in-memory series source.
     nodes: Vec<Vec<MemorySource>>,
+    uses_threads: bool,
 }
 
 /// The result of a query, or its error message.
@@ -66,6 +67,23 @@ impl SimulatedCluster {
         }
         Self {
             nodes: shards_by_node,
+            uses_threads: true,
+        }
+    }
+
+    /// Evaluates the shards one after another. Starting their threads costs more than a small query.
+    #[must_use]
+    pub fn without_threads(self) -> Self {
+        Self {
+            uses_threads: false,
+            ..self
+        }
+    }
+
+    fn node_source(&self, node: usize) -> MultiShardSource<'_> {
+        MultiShardSource {
+            shards: &self.nodes[node],
+            uses_threads: self.uses_threads,
         }
     }
 
@@ -78,7 +96,7 @@ impl SimulatedCluster {
     /// Returns the series of the first simulated node as one source. Their order differs from that
     /// in the source that the cluster was built from.
     pub fn first_node_series_source(&self) -> impl SeriesSource + '_ {
-        MultiShardSource(&self.nodes[0])
+        self.node_source(0)
     }
 
     /// Evaluates `expr` distributed over the nodes, with as much pushdown as possible.
@@ -161,7 +179,7 @@ impl SimulatedCluster {
         let ctx = fragment.eval_context(QueryBudget::unlimited());
         let partial = evaluate_pushed_down_subexpressions(
             &fragment.parts,
-            &MultiShardSource(&self.nodes[node]),
+            &self.node_source(node),
             &ctx,
             node as u32,
         );
@@ -392,8 +410,11 @@ fn check_promql_values_are_identical(a: &Value, b: &Value) -> Result<(), String>
 }
 
 /// A series source that combines several shards and reads them in reverse order. It returns only
-/// the data that a projection requests, and runs per-shard work on one thread per shard.
-struct MultiShardSource<'s>(&'s [MemorySource]);
+/// the data that a projection requests, and can run per-shard work on one thread per shard.
+struct MultiShardSource<'s> {
+    shards: &'s [MemorySource],
+    uses_threads: bool,
+}
 
 struct MultiShardIter<'s> {
     remaining_shards: std::iter::Rev<std::slice::Iter<'s, MemorySource>>,
@@ -436,8 +457,13 @@ impl SeriesSource for MultiShardSource<'_> {
 
     fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
         std::thread::scope(|scope| {
-            for shard in self.0.chunks(1) {
-                scope.spawn(move || work(&MultiShardSource(shard), &|| ()));
+            for shards in self.shards.chunks(1).rev() {
+                let run = move || work(&MultiShardSource { shards, ..*self }, &|| ());
+                if self.uses_threads {
+                    scope.spawn(run);
+                } else {
+                    run();
+                }
             }
         });
         true
@@ -448,7 +474,7 @@ impl SeriesSource for MultiShardSource<'_> {
         request: &SelectRequest,
         projection: &Projection,
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let remaining_shards = self.0.iter().rev();
+        let remaining_shards = self.shards.iter().rev();
         Ok(Box::new(MultiShardIter {
             remaining_shards,
             current: None,
@@ -458,7 +484,7 @@ impl SeriesSource for MultiShardSource<'_> {
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        self.0
+        self.shards
             .iter()
             .map(|shard| shard.series(request, limit))
             .collect::<Result<Vec<_>, _>>()

@@ -86,6 +86,9 @@ impl RemoteRunner {
 }
 
 impl Store for RemoteRunner {
+    // The run in memory tries all of them, also on a simulated cluster.
+    const TRIES_ALL_TIMES: bool = false;
+
     fn clear(&mut self) {
         self.tenant_count += 1;
         self.write_error = None;

@@ -61,6 +61,8 @@ pub(super) trait Store {
     ) -> Result<Result<QueryResult, String>, String>;
     /// Returns the reason why this store cannot run `eval`, if any.
     fn skip_reason(&self, eval: &Eval) -> Option<String>;
+    /// Whether a query's variant with `@` is evaluated at several times, or at one of them.
+    const TRIES_ALL_TIMES: bool;
 }
 
 /// Whether the queries of a script over in-memory series are also evaluated on a simulated cluster.
@@ -132,6 +134,8 @@ struct MemoryStore {
 }
 
 impl Store for MemoryStore {
+    const TRIES_ALL_TIMES: bool = true;
+
     fn clear(&mut self) {
         self.source = MemorySource::new();
         self.cluster = None;
@@ -191,7 +195,7 @@ impl Store for MemoryStore {
             let result = evaluate_query_without_distribution(&expr, grid, &self.source, &ctx);
             if let Mode::Distributed { shards, nodes } = self.mode {
                 let cluster = self.cluster.get_or_insert_with(|| {
-                    SimulatedCluster::from_source(&self.source, shards, nodes)
+                    SimulatedCluster::from_source(&self.source, shards, nodes).without_threads()
                 });
                 check_query_results_and_annotations_match(
                     &result,
@@ -289,18 +293,19 @@ fn verify_query_result_or_error(
     }
 }
 
-fn run_eval_command(eval: &Eval, store: &mut impl Store) -> Result<(), (String, String)> {
+fn run_eval_command<S: Store>(eval: &Eval, store: &mut S) -> Result<(), (String, String)> {
     if eval.is_range {
         let outcome = store.evaluate_query(&eval.expr, eval.start, eval.end, Some(eval.step));
         let checked = outcome.and_then(|outcome| verify_query_result_or_error(eval, outcome));
         return checked.map(|_| ()).map_err(|e| (eval.expr.clone(), e));
     }
 
-    let mut queries = vec![(eval.expr.clone(), eval.eval_time)];
-    queries.extend(
-        query_variants_with_at_modifier(&eval.expr, eval.eval_time)
-            .map_err(|e| (eval.expr.clone(), e))?,
-    );
+    let mut queries = query_variants_with_at_modifier(&eval.expr, eval.eval_time)
+        .map_err(|e| (eval.expr.clone(), e))?;
+    if !S::TRIES_ALL_TIMES && !queries.is_empty() {
+        queries = vec![queries.swap_remove(eval.line % queries.len())];
+    }
+    queries.insert(0, (eval.expr.clone(), eval.eval_time));
     for (text, time) in queries {
         check_instant_query(eval, store, &text, time)
             .map_err(|e| (format!("{text} at {time} ms"), e))?;
