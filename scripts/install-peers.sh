@@ -7,7 +7,8 @@ status=0
 trap 'status=1' ERR
 # Each of these prints a path.
 exec >/dev/null
-scripts/prometheus3.sh prometheus
+# This compiles while the others download. A background command would otherwise ignore Ctrl-C.
+env --default-signal=INT,QUIT scripts/prometheus3.sh prometheus &
 for package in prometheus prometheus-alertmanager victoria-metrics; do
     scripts/peers.sh "$package" "$package"
 done
@@ -17,4 +18,5 @@ scripts/azurite.sh
 scripts/otel.sh
 scripts/python.sh deploy/helm/check/requirements.txt helm
 scripts/python.sh tests/python_services/requirements.txt services
+wait $!
 exit "$status"

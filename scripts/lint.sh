@@ -90,7 +90,7 @@ if [ "$mode" != other ]; then
 fi
 if [ "$mode" = all ]; then
     export RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links"
-    stage "rustdoc" cargo_with_clippy doc --no-deps --document-private-items
+    stage "rustdoc" cargo_with_clippy doc --lib --no-deps --document-private-items
 fi
 # shellcheck disable=SC2119 # linters have no JUnit report
 finish

@@ -13,6 +13,11 @@ const OLDEST_GO: [u32; 3] = [1, 26, 8];
 fn go_command(arguments: &[&str]) -> Command {
     let mut command = Command::new("go");
     command.args(arguments).env("GOTOOLCHAIN", "local");
+    // As in `scripts/prometheus3.sh`, so that Go compiles its standard library only once.
+    command.env(
+        "GOFLAGS",
+        "-buildvcs=false -trimpath -gcflags=all=-dwarf=false",
+    );
     command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/oracle"));
     command
 }
