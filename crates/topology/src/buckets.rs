@@ -2,17 +2,20 @@
 //! by a consistent hash that is weighted, bounded and sticky.
 //!
 //! A target's bucket is the top bits of its placement key, so the writes for a bucket go to one or
-//! two shards. Each bucket has a preferred scraper (rendezvous hashing) and keeps its current owner
-//! where possible:
+//! two shards. Each bucket prefers the scrapers in their order on a hash ring, and keeps its current
+//! owner where possible:
 //!
 //! - when a scraper leaves, only its buckets move;
 //! - a new scraper gets the buckets that prefer it, which is an even share;
 //! - then a scraper with more than [`MAX_LOAD_PERCENT`] percent of the mean load sheds as few
 //!   buckets as necessary.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 
 use model::NodeId;
+
+use crate::ring::Ring;
 
 /// The number of hash buckets into which scrape targets are grouped for assignment to nodes.
 pub const BUCKETS: usize = 4096;
@@ -31,8 +34,7 @@ pub fn scrape_target_bucket_of_placement_key(key: u64) -> u16 {
     (key >> 52) as u16
 }
 
-/// Returns the rendezvous hash of a bucket of scrape targets and `node`. A bucket prefers the node
-/// with the highest hash.
+/// Returns the rendezvous hash of a bucket of scrape targets and `node`.
 fn rendezvous_score(bucket: usize, node: NodeId) -> (u64, NodeId) {
     // Mix the bucket and the node id with the output function of splitmix64.
     let mut mixed = (bucket as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node.0;
@@ -42,7 +44,8 @@ fn rendezvous_score(bucket: usize, node: NodeId) -> (u64, NodeId) {
 }
 
 /// Returns the node with the highest rendezvous hash for a bucket of scrape targets, or `None` if
-/// `nodes` is empty.
+/// `nodes` is empty. It scrapes the jobs that the bucket's owner lacks. Every node computes this
+/// itself, so it must be the same in all versions.
 pub fn preferred_scraper_for_target_bucket(bucket: u16, nodes: &[NodeId]) -> Option<NodeId> {
     nodes
         .iter()
@@ -67,14 +70,19 @@ pub fn assign_target_buckets_to_nodes(
         .iter()
         .map(|node| !previous_owners.contains(node))
         .collect();
+    // Most calls find the same nodes as before, and need no ring.
+    let ring = LazyCell::new(|| Ring::new(nodes));
+    let has_new_nodes = is_new.contains(&true);
     let mut unassigned = Vec::new();
     for bucket in 0..BUCKETS {
-        let preferred = assignment.nodes_by_preference(bucket)[0];
+        let new_owner = has_new_nodes
+            .then(|| ring.nodes_by_preference(bucket).next())
+            .flatten()
+            .filter(|preferred| is_new[*preferred]);
         let owner = previous_owners
             .get(bucket)
             .and_then(|owner| nodes.iter().position(|node| node == owner));
-        match owner {
-            _ if is_new[preferred] => assignment.assign_target_bucket(bucket, preferred),
+        match new_owner.or(owner) {
             Some(owner) => assignment.assign_target_bucket(bucket, owner),
             None => unassigned.push(bucket),
         }
@@ -84,14 +92,12 @@ pub fn assign_target_buckets_to_nodes(
     // capacity.
     unassigned.sort_by_key(|bucket| Reverse(assignment.weights[*bucket]));
     for bucket in unassigned {
-        let order = assignment.nodes_by_preference(bucket);
-        let has_capacity = |node: &&usize| {
-            assignment.node_weights[**node] + assignment.weights[bucket] <= assignment.max_weight
+        let has_capacity = |node: &usize| {
+            assignment.node_weights[*node] + assignment.weights[bucket] <= assignment.max_weight
         };
-        let node = order
-            .iter()
+        let node = ring
+            .nodes_by_preference(bucket)
             .find(has_capacity)
-            .copied()
             .unwrap_or_else(|| assignment.least_loaded_node());
         assignment.assign_target_bucket(bucket, node);
     }
@@ -105,9 +111,8 @@ pub fn assign_target_buckets_to_nodes(
 }
 
 /// An assignment of scrape target buckets to nodes that is being computed. Owners are indexes into
-/// `nodes`.
-struct Assignment<'a> {
-    nodes: &'a [NodeId],
+/// the list of nodes.
+struct Assignment {
     weights: Vec<u64>,
     owners: Vec<usize>,
     /// For each node, the total weight (scaled scrape load) of the target buckets assigned to it.
@@ -116,8 +121,8 @@ struct Assignment<'a> {
     max_weight: u64,
 }
 
-impl<'a> Assignment<'a> {
-    fn new(nodes: &'a [NodeId], loads: &[u64]) -> Self {
+impl Assignment {
+    fn new(nodes: &[NodeId], loads: &[u64]) -> Self {
         let total_load: u128 = loads
             .iter()
             .take(BUCKETS)
@@ -133,19 +138,12 @@ impl<'a> Assignment<'a> {
         let mean = weights.iter().sum::<u64>() / nodes.len() as u64;
 
         Self {
-            nodes,
             weights,
             owners: vec![0; BUCKETS],
             node_weights: vec![0; nodes.len()],
             mean_weight: mean,
             max_weight: mean * MAX_LOAD_PERCENT / 100,
         }
-    }
-
-    fn nodes_by_preference(&self, bucket: usize) -> Vec<usize> {
-        let mut order: Vec<usize> = (0..self.nodes.len()).collect();
-        order.sort_by_key(|node| Reverse(rendezvous_score(bucket, self.nodes[*node])));
-        order
     }
 
     fn assign_target_bucket(&mut self, bucket: usize, node: usize) {
@@ -265,6 +263,23 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn fallback_is_pinned_and_an_assignment_made_without_the_ring_is_kept() {
+        let nodes = [1, 2, 3].map(NodeId);
+        let owners: Vec<NodeId> = (0..BUCKETS as u16)
+            .filter_map(|bucket| preferred_scraper_for_target_bucket(bucket, &nodes))
+            .collect();
+        let digest = owners.iter().fold(0u32, |sum, node| {
+            sum.wrapping_mul(31).wrapping_add(node.0 as u32)
+        });
+        assert_eq!(digest, 405_745_793);
+        let loads = random_target_bucket_loads(3000);
+        assert_eq!(
+            assign_target_buckets_to_nodes(&owners, &nodes, &loads),
+            owners
+        );
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub mod encoding;
 pub mod moves;
 pub mod placement;
 pub mod replicas;
+mod ring;
 pub mod shard_map;
 pub mod space;
 
