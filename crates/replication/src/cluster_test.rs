@@ -1115,6 +1115,7 @@ fn node_with_a_full_disk_does_not_lead_while_others_have_space() {
             .map(|member| member.disk_full)
             .collect();
         assert_eq!(full.iter().filter(|full| **full).count(), 1, "{full:?}");
+        assert_eq!(nodes[1].write_obstacle(), None);
 
         // A leadership transfer to the node with the full disk is rejected immediately instead of
         // being retried, whether the shard's leader is local or remote.

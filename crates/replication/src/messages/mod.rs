@@ -180,6 +180,8 @@ pub(crate) enum Request {
     Loads,
     /// Requests the receiver's wall clock time.
     Clock,
+    /// Requests the receiver's estimate of the cluster time.
+    ClusterTime,
     /// Requests the receiver's incarnation, the id of its current process run.
     Incarnation,
     /// Requests a step of the recovery of groups that lost their quorum to permanently lost nodes.
@@ -240,7 +242,7 @@ pub(crate) enum Response {
     Size(u64),
     /// The bytes on disk and the number of series in memory, by shard.
     Loads(Vec<(ShardId, u64, u64)>),
-    /// The responding node's wall clock time in ms.
+    /// The responding node's wall clock time or cluster time, in ms.
     Clock(i64),
     /// The responding node's incarnation, as in [`NodeFacts`].
     Incarnation(u64),

@@ -31,6 +31,7 @@ impl Request {
             | Self::DayMismatch { .. }
             | Self::Loads
             | Self::Clock
+            | Self::ClusterTime
             | Self::Recovery(_)
             | Self::BeginReplacement { .. }
             | Self::EndReplacement { .. }
@@ -63,6 +64,7 @@ impl Request {
                 out.write_u8(u8::from(*replaces));
             }
             Self::Clock => out.write_u8(14),
+            Self::ClusterTime => out.write_u8(24),
             Self::Incarnation => out.write_u8(15),
             Self::Loads => out.write_u8(17),
             Self::Recovery(request) => {
@@ -303,6 +305,7 @@ impl Request {
                     )
                 }
                 14 => Self::Clock,
+                24 => Self::ClusterTime,
                 15 => Self::Incarnation,
                 17 => Self::Loads,
                 21 => Self::Recovery(input.read_recovery_request()?),

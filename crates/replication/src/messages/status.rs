@@ -21,8 +21,10 @@ const POORLY_CONNECTED: u8 = 1 << 7 | FAILED;
 const SNAPSHOT_PROGRESS: u8 = 1 << 6 | 1 << 7 | FAILED;
 const SNAPSHOT_SECONDS_LEFT: u8 = SNAPSHOT_PROGRESS | 1;
 /// The flag bits of a row in an encoded node status message that reports disk space. The row's
-/// three fields are 0, the total bytes and the free bytes.
+/// three fields are 0 or [`REJECTS_ENTRIES`], the total bytes and the free bytes.
 const DISK: u8 = SNAPSHOT_PROGRESS | 2;
+/// Older binaries ignore this value, or take it for a replica that does not exist.
+const REJECTS_ENTRIES: u64 = u64::MAX;
 /// The flag bits of a row in an encoded node status message that reports a corrupt replica. The
 /// row's three fields are 0, the shard id and 0.
 const CORRUPT: u8 = SNAPSHOT_PROGRESS | 3;
@@ -71,6 +73,8 @@ pub(crate) struct NodeStatus {
     pub(crate) incoming_snapshots: BTreeMap<ShardId, IncomingSnapshot>,
     /// The node's disk space. `None` if it is unknown, or the node's version does not report it.
     pub(crate) disk: Option<DiskSpace>,
+    /// Whether the disk is too full even for the entries of other leaders. Sent only with `disk`.
+    pub(crate) rejects_entries: bool,
     /// The shards whose replica on this node has corrupt data.
     pub(crate) corrupt_shards: BTreeSet<ShardId>,
     /// The node's cold storage. `None` if it uses none.
@@ -129,7 +133,14 @@ impl NodeStatus {
             }
         }
 
-        let disk = self.disk.map(|disk| ([0, disk.total, disk.free], DISK));
+        let rejects = if self.rejects_entries {
+            REJECTS_ENTRIES
+        } else {
+            0
+        };
+        let disk = self
+            .disk
+            .map(|disk| ([rejects, disk.total, disk.free], DISK));
         let corrupt = self
             .corrupt_shards
             .iter()
@@ -234,6 +245,7 @@ impl NodeStatus {
                 continue;
             }
             if flags == DISK {
+                status.rejects_entries = replica == REJECTS_ENTRIES;
                 status.disk = Some(DiskSpace {
                     total: applied,
                     free: committed,
@@ -340,6 +352,7 @@ mod tests {
             poorly_connected: true,
             incoming_snapshots,
             disk,
+            rejects_entries: true,
             corrupt_shards,
             split: SplitReport {
                 prepared: Some((ShardId(7), 42)),

@@ -43,6 +43,7 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
             replaces: true,
         },
         Request::Clock,
+        Request::ClusterTime,
         Request::Incarnation,
         Request::Loads,
         Request::PeerRecord(vec![300, 1]),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::seam::Clock as _;
 use model::{Failure, LogIndex, NodeId};
 use rpc::{AdmissionKind, Identity as PeerIdentity};
 
@@ -77,6 +78,10 @@ pub(crate) async fn handle_cluster_request(
             .await?
         }
         Request::Clock => Response::Clock(context.clock.now_ms()),
+        Request::ClusterTime if parts.agreed_clock.is_known() => {
+            Response::Clock(parts.agreed_clock.now_ms())
+        }
+        Request::ClusterTime => Response::Rejected("the cluster time is not known yet".to_owned()),
         Request::Incarnation => Response::Incarnation(context.incarnation),
         Request::Recovery(request) => {
             context.check_peer_admission(from.node, AdmissionKind::Data)?;

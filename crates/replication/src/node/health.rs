@@ -22,6 +22,17 @@ impl Replication {
             && !context.disk_guard.is_full()
     }
 
+    /// Whether this node has learned the cluster's time since it started.
+    pub fn knows_cluster_time(&self) -> bool {
+        self.parts.agreed_clock.is_known()
+    }
+
+    /// Returns the reachable members, including this node, whose wall clocks are more than five
+    /// seconds off: the name, and how many ms the clock is ahead of the cluster's. Sends no request.
+    pub fn nodes_with_wrong_clock(&self) -> Vec<(String, i64)> {
+        self.parts.agreed_clock.wrong_clocks()
+    }
+
     /// Whether `node` is a member that may hold replicas.
     pub fn is_storage_node(&self, node: model::NodeId) -> bool {
         let cluster = self.parts.context.cluster.load();

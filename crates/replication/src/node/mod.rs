@@ -71,6 +71,7 @@ mod shutdown;
 mod snapshot;
 pub(crate) mod snapshot_pins;
 mod status;
+mod write_obstacle;
 
 pub use backup::BackupTrigger;
 pub use cold::{ColdUsage, DiskRoom};
@@ -277,6 +278,7 @@ impl Replication {
             identity,
             address,
         })?;
+        parts.agreed_clock.register_metric(registry);
         if peering.replace {
             parts.membership.allow_replacing_lost_node();
         }
@@ -540,8 +542,8 @@ impl Replication {
         coordination::Coordinator(Arc::downgrade(&self.parts.coordinator))
     }
 
-    /// Returns the wall clock on which a quorum of the nodes agrees. It equals the local clock if
-    /// that is correct.
+    /// Returns the wall clock on which the storage nodes agree. It equals the local clock if that is
+    /// correct, and until [`Replication::knows_cluster_time`].
     pub fn cluster_wall_clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.parts.agreed_clock) as _
     }

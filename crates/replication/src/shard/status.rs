@@ -2,6 +2,7 @@
 //! report.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::join_all;
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
+use crate::meta::Cluster;
 use crate::metrics::ShardLabel;
 use crate::shard::{LocalShards, ShardState, placement, placement_report};
 
@@ -22,10 +24,8 @@ pub(crate) struct Connectivity {
     /// The pairs of nodes that cannot reach each other, and the number of consecutive checks that
     /// found any such pair.
     broken_links: Mutex<(Vec<(NodeId, NodeId)>, u32)>,
-    /// The applied index that other nodes last reported, by node and replica id.
-    applied: Mutex<BTreeMap<(NodeId, u64), u64>>,
-    /// The shards whose replica each node has last reported as corrupt.
-    corrupt: Mutex<BTreeMap<NodeId, Vec<ShardId>>>,
+    /// The status that each other member last reported.
+    statuses: Mutex<BTreeMap<NodeId, Arc<NodeStatus>>>,
     /// The reason why this node is no longer a member, once a peer has reported its removal.
     pub(crate) removal: std::sync::OnceLock<String>,
 }
@@ -66,31 +66,36 @@ impl Connectivity {
         }
     }
 
-    /// Records the applied indexes and the corrupt replicas that a node has reported.
-    pub(crate) fn record_peer_status(&self, node: NodeId, status: &NodeStatus) {
-        self.corrupt
-            .lock()
-            .insert(node, status.corrupt_shards.iter().copied().collect());
-        let mut applied = self.applied.lock();
-        applied.retain(|(reporter, replica), _| {
-            *reporter != node || status.replicas.contains_key(replica)
-        });
-        applied.extend(
-            status
-                .replicas
-                .iter()
-                .map(|(replica, view)| ((node, *replica), view.applied)),
-        );
+    /// Records the status that a node has reported, and forgets those of former members.
+    fn record_peer_status(&self, cluster: &Cluster, node: NodeId, status: &NodeStatus) {
+        let mut statuses = self.statuses.lock();
+        if statuses.insert(node, Arc::new(status.clone())).is_none() {
+            statuses.retain(|node, _| cluster.members.contains_key(node));
+        }
+    }
+
+    pub(crate) fn last_statuses(&self) -> BTreeMap<NodeId, Arc<NodeStatus>> {
+        self.statuses.lock().clone()
     }
 
     /// Returns the shards whose replica another node has last reported as corrupt.
     pub(crate) fn corrupt_shards_on_node(&self, node: NodeId) -> Vec<ShardId> {
-        self.corrupt.lock().get(&node).cloned().unwrap_or_default()
+        let statuses = self.statuses.lock();
+        statuses.get(&node).map_or_else(Vec::new, |status| {
+            status.corrupt_shards.iter().copied().collect()
+        })
     }
 
     /// Returns the applied index that a node last reported for one of its replicas.
     pub(crate) fn last_reported_applied_index(&self, node: NodeId, replica: u64) -> Option<u64> {
-        self.applied.lock().get(&(node, replica)).copied()
+        Some(
+            self.statuses
+                .lock()
+                .get(&node)?
+                .replicas
+                .get(&replica)?
+                .applied,
+        )
     }
 }
 
@@ -149,6 +154,10 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
         poorly_connected: local.connectivity.is_poorly_connected(),
         incoming_snapshots: local.context.snapshot_transfers.progress_by_shard(),
         disk: placement::local_disk_space(&local.context),
+        rejects_entries: local
+            .context
+            .disk_guard
+            .rejects_replicated_entries(|| local.context.log.available_bytes()),
         corrupt_shards: local
             .corrupt
             .list_corrupt_replicas()
@@ -247,8 +256,8 @@ impl LocalShards {
             }
         };
 
-        if let Some(status) = &status {
-            self.connectivity.record_peer_status(node, status);
+        if let (Some(status), Some(cluster)) = (&status, &*self.context.cluster.load()) {
+            self.connectivity.record_peer_status(cluster, node, status);
         }
         status
     }
