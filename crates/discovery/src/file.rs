@@ -22,7 +22,10 @@ type FileVersion = (Option<SystemTime>, u64);
 pub(crate) struct FileSource {
     patterns: Vec<String>,
     refresh_interval: Duration,
-    files: BTreeMap<PathBuf, (FileVersion, Vec<TargetGroup>)>,
+    /// The last valid content of each file, if it has had any.
+    files: BTreeMap<PathBuf, (FileVersion, Option<Vec<TargetGroup>>)>,
+    /// The number of patterns that match no file; `None` until the files have been listed.
+    unmatched_patterns: Option<usize>,
     /// Counts failures to list or read files.
     errors: Counter,
 }
@@ -33,6 +36,7 @@ impl FileSource {
             patterns,
             refresh_interval,
             files: BTreeMap::new(),
+            unmatched_patterns: None,
             errors,
         }
     }
@@ -44,12 +48,12 @@ impl FileSource {
             POLL_INTERVAL.min(self.refresh_interval.max(Duration::from_millis(100))),
         );
         let mut since_refresh = Duration::ZERO;
-        let mut is_first = true;
+        let mut sent_missing = None;
 
         loop {
             poll.tick().await;
             since_refresh += poll.period();
-            let reload_all = is_first || since_refresh >= self.refresh_interval;
+            let reload_all = since_refresh >= self.refresh_interval;
             if reload_all {
                 since_refresh = Duration::ZERO;
             }
@@ -63,10 +67,23 @@ impl FileSource {
             };
             self = source;
 
-            if changed || is_first {
-                sender.send_target_groups(self.all_groups()).await;
+            let Some(unmatched) = self.unmatched_patterns else {
+                continue;
+            };
+            let unread = self
+                .files
+                .values()
+                .filter(|(_, groups)| groups.is_none())
+                .count();
+            // If all files are invalid, the targets are unknown, which an empty list would conceal.
+            let is_unknown = sent_missing.is_none() && unread > 0 && unread == self.files.len();
+            let missing = unmatched + unread;
+            if !is_unknown && (changed || sent_missing != Some(missing)) {
+                sender
+                    .send_partial_target_groups(self.all_groups(), missing)
+                    .await;
+                sent_missing = Some(missing);
             }
-            is_first = false;
         }
     }
 
@@ -74,8 +91,10 @@ impl FileSource {
     /// have changed. A file that cannot be read keeps its previous groups.
     fn reload_files(&mut self, reload_all: bool) -> bool {
         let mut paths = Vec::new();
+        let mut unmatched = 0;
         for pattern in &self.patterns {
             match expand_file_glob(pattern) {
+                Ok(found) if found.is_empty() => unmatched += 1,
                 Ok(found) => paths.extend(found),
                 Err(error) => {
                     self.errors.inc();
@@ -85,6 +104,7 @@ impl FileSource {
             }
         }
 
+        self.unmatched_patterns = Some(unmatched);
         let count_before = self.files.len();
         self.files.retain(|path, _| paths.contains(path));
         let mut changed = self.files.len() != count_before;
@@ -104,13 +124,13 @@ impl FileSource {
                         "__meta_filepath",
                         &path.to_string_lossy(),
                     );
-                    changed |= cached.is_none_or(|(_, old)| *old != groups);
-                    self.files.insert(path, (version, groups));
+                    changed |= cached.is_none_or(|(_, old)| old.as_ref() != Some(&groups));
+                    self.files.insert(path, (version, Some(groups)));
                 }
                 Err(error) => {
                     self.errors.inc();
                     tracing::error!(path = %path.display(), %error, "failed to read a target file");
-                    let kept = cached.map(|(_, groups)| groups.clone()).unwrap_or_default();
+                    let kept = cached.and_then(|(_, groups)| groups.clone());
                     self.files.insert(path, (version, kept));
                 }
             }
@@ -121,7 +141,7 @@ impl FileSource {
     fn all_groups(&self) -> Vec<TargetGroup> {
         self.files
             .values()
-            .flat_map(|(_, groups)| groups.iter().cloned())
+            .flat_map(|(_, groups)| groups.iter().flatten().cloned())
             .collect()
     }
 }

@@ -198,6 +198,7 @@ impl KubernetesSource {
     /// Sends the targets once the objects are listed, and then after changes. Never returns.
     pub(crate) async fn watch_and_send_targets(self, sender: &Sender) {
         let cluster = self.connect_with_retries().await;
+        self.health.record_discovery_success();
         let caches = Arc::new(Caches::start_kubernetes_watches(&cluster, &self.config));
         self.health
             .set_health_dependencies(caches.health_of_kubernetes_watches(&BTreeSet::new()));
@@ -270,6 +271,7 @@ impl KubernetesSource {
                 Ok(cluster) => return cluster,
                 Err(error) => error,
             };
+            self.health.record_discovery_failure();
             metrics.kubernetes_failures.inc();
             tracing::error!(%error, "failed to find the Kubernetes API server");
             tokio::time::sleep(RETRY_DELAY).await;

@@ -198,6 +198,7 @@ impl RefreshedSource {
         let mut ticks = tokio::time::interval(self.config.refresh);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut previous: Option<BTreeMap<String, Vec<TargetGroup>>> = None;
+        let mut previous_missing = 0;
 
         loop {
             ticks.tick().await;
@@ -215,7 +216,8 @@ impl RefreshedSource {
                     continue;
                 }
             };
-            self.health.record_discovery_success();
+            let queries = results.len();
+            let has_failed = queries > 0 && results.iter().all(|(_, outcome)| outcome.is_err());
 
             let mut current = BTreeMap::new();
             for (name, outcome) in results {
@@ -232,10 +234,25 @@ impl RefreshedSource {
                 }
             }
 
-            if previous.as_ref() != Some(&current) {
+            if !has_failed {
+                self.health.record_discovery_success();
+            } else {
+                self.health.record_discovery_failure();
+                if previous.is_none() {
+                    // The targets are unknown, which an empty list would conceal.
+                    continue;
+                }
+            }
+
+            let missing = queries - current.len();
+            if previous.as_ref() != Some(&current) || missing != previous_missing {
                 sender
-                    .send_target_groups(current.values().flatten().cloned().collect())
+                    .send_partial_target_groups(
+                        current.values().flatten().cloned().collect(),
+                        missing,
+                    )
                     .await;
+                previous_missing = missing;
                 previous = Some(current);
             }
         }

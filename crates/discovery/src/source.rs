@@ -16,6 +16,9 @@ pub struct Update {
     pub source: usize,
     /// The complete list of the discovery source's target groups.
     pub groups: Vec<TargetGroup>,
+    /// How many parts of the source have no result: file patterns without a file, and files, DNS
+    /// names or services that were never read. Another node may have their targets.
+    pub missing_parts: usize,
 }
 
 /// A discovery source with its clients, ready to run.
@@ -114,12 +117,21 @@ pub(crate) struct Sender {
 
 impl Sender {
     pub(crate) async fn send_target_groups(&self, groups: Vec<TargetGroup>) {
+        self.send_partial_target_groups(groups, 0).await;
+    }
+
+    pub(crate) async fn send_partial_target_groups(
+        &self,
+        groups: Vec<TargetGroup>,
+        missing_parts: usize,
+    ) {
         // A send error is ignored: the channel closes only when the scrape job has been stopped.
         let _ = self
             .updates
             .send(Update {
                 source: self.source,
                 groups,
+                missing_parts,
             })
             .await;
     }

@@ -3,6 +3,9 @@
 //! A buffered scrape keeps its fencing token and its `ScrapeMark` (target and scrape time), so
 //! storage treats it as it would have at scrape time.
 
+mod encoding;
+mod saved;
+
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::metrics::{DropReason, Metrics};
 use crate::shared::Shared;
+pub(crate) use saved::{restore_buffered_scrapes, save_buffered_scrapes};
 
 /// The delay between attempts to store a scrape: normally, and during a shutdown.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));
@@ -267,22 +271,6 @@ fn remove_oldest_buffered_scrape(shared: &Shared, target: u64) -> bool {
         tracing::info!("storage is available again: no scrapes are held any more");
     }
     is_last
-}
-
-/// Discards the remaining scrapes at the end of a shutdown, and counts and logs them.
-pub(crate) fn discard_buffered_scrapes(shared: &Shared) {
-    let mut state = shared.buffer.0.lock();
-    let scrapes = std::mem::take(&mut state.queues)
-        .values()
-        .map(VecDeque::len)
-        .sum();
-    if scrapes > 0 {
-        let error = state
-            .last_error
-            .take()
-            .unwrap_or_else(|| "storage did not respond in time".into());
-        state.count_dropped_scrapes(&shared.metrics, DropReason::Shutdown, scrapes, &error);
-    }
 }
 
 /// Returns the memory size of `batch` in bytes, excluding labels shared with the `previous` scrape.

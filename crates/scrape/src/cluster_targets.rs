@@ -14,6 +14,7 @@ use model::{Failure, Labels, MetricMetadata, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Manager;
+use crate::coverage::local_coverage;
 use crate::peer_request::{PeerRequest, VERSION};
 use crate::pool::target_updates::{TargetsRequest, TargetsResponse};
 use crate::sharding::CoordinationStore;
@@ -81,15 +82,22 @@ impl Manager {
                 VERSION,
                 &metadata.collect::<Vec<_>>(),
             ))
-        } else if let Some(targets_request) =
-            PeerRequest::Discovered.decode_payload::<TargetsRequest>(request)
+        } else if is_request(PeerRequest::Coverage) {
+            Ok(encode_with_version_byte(
+                VERSION,
+                &local_coverage(&self.pools),
+            ))
+        } else if let Some((kind, targets_request)) =
+            [PeerRequest::Discovered, PeerRequest::LastList]
+                .into_iter()
+                .find_map(|kind| Some((kind, kind.decode_payload::<TargetsRequest>(request)?)))
         {
             let pool = self
                 .scrape_pools_by_job()
                 .into_values()
                 .find(|pool| pool.id() == targets_request.job);
             let response = match pool {
-                Some(pool) => pool.handle_targets_request(&targets_request).await,
+                Some(pool) => pool.handle_targets_request(kind, &targets_request).await,
                 None => TargetsResponse::Unavailable,
             };
             Ok(encode_with_version_byte(VERSION, &response))

@@ -12,11 +12,13 @@
 //!
 //! A scrape that differs from the previous one only in its values reuses the batch's buffer and
 //! label ranges, which all later steps detect. `buffer` holds the scrapes that storage does not
-//! accept yet, in order per target, and passes each to remote write once, stored or not.
+//! accept yet, in order per target, and passes each to remote write once, stored or not. The buffer
+//! and each job's last list of targets outlive a restart (`state_file`).
 //!
 //! # Sharing targets among nodes
 //!
-//! 1. Every node publishes its jobs. The holder of a lease assigns buckets of targets to nodes
+//! 1. Every node publishes its jobs and the gaps in their lists (`sharding/node_jobs.rs`). The
+//!    holder of a lease assigns buckets of targets to the nodes that have the lists
 //!    (`topology/src/buckets.rs`) and publishes the table by compare-and-set, so that no bucket's
 //!    epoch decreases.
 //! 2. The holder also runs service discovery for all nodes (`pool/shared_discovery.rs`) and sends
@@ -27,12 +29,14 @@
 //! 4. Each scrape carries a fencing token: bucket, epoch and scheduled time. The shard's leader
 //!    rejects an older epoch from the fence on (`storage/src/head/fences.rs`), so a frozen node
 //!    cannot store duplicates.
+//! 5. `coverage` counts the targets that no node scrapes nevertheless.
 
 mod append;
 mod buffer;
 mod cache;
 mod cluster_targets;
 mod config;
+mod coverage;
 mod error;
 mod fast_path;
 mod job;
@@ -48,6 +52,7 @@ mod self_scrape;
 mod sharding;
 mod shared;
 mod start_synthesis;
+mod state_file;
 mod target;
 mod target_loop;
 

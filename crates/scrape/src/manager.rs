@@ -12,21 +12,24 @@ use model::seam::{
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 
-use crate::buffer;
 use crate::config::Config;
 use crate::error::ScrapeError;
 use crate::options::Options;
 use crate::pool::{Pool, PreparedJob};
-use crate::sharding::{self, BucketLoads, CoordinationStore, scrape_job_id};
+use crate::sharding::{self, BucketLoads, CoordinationStore};
 use crate::shared::Shared;
+use crate::{buffer, coverage};
 
 /// How long a shutdown waits for scrapes that are being stored.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The pools of the running jobs, by job name.
+pub(crate) type Pools = Mutex<BTreeMap<String, Arc<Pool>>>;
+
 /// The scraper of a node. Must be used inside a tokio runtime.
 pub struct Manager {
     shared: Arc<Shared>,
-    pools: Mutex<BTreeMap<String, Arc<Pool>>>,
+    pub(crate) pools: Arc<Pools>,
     /// Ensures that one configuration is applied at a time.
     apply_lock: tokio::sync::Mutex<()>,
 }
@@ -39,10 +42,15 @@ impl Manager {
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
-        let shared = Shared::new(options, sink, clock, registry);
+        let shared = Arc::new(Shared::new(options, sink, clock, registry));
+        let pools = Arc::default();
+        shared.spawn_until_shutdown(coverage::monitor_coverage(
+            Arc::clone(&shared),
+            Arc::clone(&pools),
+        ));
         Self {
-            shared: Arc::new(shared),
-            pools: Mutex::default(),
+            shared,
+            pools,
             apply_lock: tokio::sync::Mutex::new(()),
         }
     }
@@ -71,6 +79,12 @@ impl Manager {
                     store,
                 ));
         }
+    }
+
+    /// Starts storing the scrapes that the previous process could not store. Call it before the
+    /// first configuration is applied, so that they precede new scrapes.
+    pub async fn restore_buffered_scrapes(&self) {
+        buffer::restore_buffered_scrapes(&self.shared).await;
     }
 
     /// Returns the discovery context, so that other components can share its Kubernetes watches.
@@ -142,12 +156,11 @@ impl Manager {
             }
         }
 
-        let sharded_jobs = config.jobs.iter().filter(|job| !job.own);
-        self.shared.share.set_jobs(
-            sharded_jobs
-                .map(|job| scrape_job_id(&job.job_name))
-                .collect(),
-        );
+        let pools = self.scrape_pools_by_job();
+        let sharded = pools.values().filter(|pool| !pool.job_config().own);
+        self.shared
+            .share
+            .set_jobs(sharded.map(|pool| (pool.id(), pool.list_gaps())));
         Ok(())
     }
 
@@ -196,12 +209,15 @@ impl Manager {
     pub async fn shutdown(&self) {
         self.shared.draining.cancel();
         self.shared.pending_writes.close();
-        // Scrapes that are not stored in time are counted as dropped below.
+        // Scrapes that are not stored in time are saved below.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.shared.pending_writes.wait()).await;
         self.shared.shutdown.cancel();
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
-        buffer::discard_buffered_scrapes(&self.shared);
+        buffer::save_buffered_scrapes(&self.shared).await;
+        for pool in self.scrape_pools_by_job().into_values() {
+            pool.save_target_list().await;
+        }
     }
 }
 

@@ -83,6 +83,9 @@ pub(crate) enum DropReason {
 }
 
 impl DropReason {
+    /// All reasons, in the order in which their counters are saved.
+    pub(crate) const ALL: [Self; 3] = [Self::BufferFull, Self::Rejected, Self::Shutdown];
+
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::BufferFull => "buffer_full",
@@ -122,6 +125,8 @@ pub(crate) struct Metrics {
     pub(crate) metadata_entries: Family<JobLabel, Gauge>,
     discovered_targets: Family<[(&'static str, String); 2], Gauge>,
     target_limit_exceeded: Family<JobLabel, Gauge>,
+    pub(crate) unscraped_targets: Family<JobLabel, Gauge>,
+    pub(crate) without_list: Family<JobLabel, Gauge>,
 }
 
 impl Metrics {
@@ -154,15 +159,13 @@ impl Metrics {
             metadata_entries: Family::default(),
             discovered_targets: Family::default(),
             target_limit_exceeded: Family::default(),
+            unscraped_targets: Family::default(),
+            without_list: Family::default(),
         };
 
         metrics.register_scrape_metrics(registry);
         metrics.register_job_metrics(registry);
-        for reason in [
-            DropReason::BufferFull,
-            DropReason::Rejected,
-            DropReason::Shutdown,
-        ] {
+        for reason in DropReason::ALL {
             metrics.dropped_scrapes_counter(reason);
         }
         metrics
@@ -304,6 +307,21 @@ impl Metrics {
             "Whether all scrapes of a job fail because it has more targets than target_limit",
             self.target_limit_exceeded.clone(),
         );
+        registry.register(
+            "isobar_scrape_unscraped_targets",
+            "Targets of a job that this node discovers, less those that all nodes scrape",
+            self.unscraped_targets.clone(),
+        );
+        registry.register("isobar_scrape_job_without_target_list", "Whether service discovery for a job has no result, and no node has an earlier list of its targets", self.without_list.clone());
+    }
+
+    pub(crate) fn set_coverage_gauges(&self, job: &JobLabel, unscraped: usize, has_no_list: bool) {
+        self.unscraped_targets
+            .get_or_create(job)
+            .set(unscraped as i64);
+        self.without_list
+            .get_or_create(job)
+            .set(i64::from(has_no_list));
     }
 
     /// Returns the histogram of the actual intervals of the targets with the configured `interval`.
@@ -332,6 +350,8 @@ impl Metrics {
     pub(crate) fn remove_job(&self, job: &JobLabel) {
         self.remove_discovery_gauges(job);
         self.targets.remove(job);
+        self.unscraped_targets.remove(job);
+        self.without_list.remove(job);
         self.syncs.remove(job);
         self.sync_failures.remove(job);
         self.sync_lengths.remove(job);

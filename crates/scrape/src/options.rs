@@ -1,5 +1,6 @@
 //! Settings of the scraper that a reload does not change.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use discovery::is_loopback_host;
@@ -32,6 +33,8 @@ pub struct Options {
     pub forward: Option<Arc<dyn SampleSink>>,
     /// The memory limit in bytes for scrapes that wait for storage.
     pub buffer_bytes: usize,
+    /// The directory in which those scrapes and the lists of targets outlive a restart.
+    pub state_dir: Option<PathBuf>,
 }
 
 /// The feature flags that change which samples a scrape yields.
@@ -69,6 +72,7 @@ impl Default for Options {
             own_metrics: None,
             forward: None,
             buffer_bytes: DEFAULT_BUFFER_BYTES,
+            state_dir: None,
         }
     }
 }

@@ -22,6 +22,10 @@ pub(crate) enum PeerRequest {
     Unlisted = 5,
     /// Requests the discovered targets that relabelling drops (`DroppedTargets`).
     Dropped = 6,
+    /// Like `Discovered`, but the peer responds even if its discovery is failing.
+    LastList = 7,
+    /// Requests how many targets of each job the peer scrapes (`Coverage`).
+    Coverage = 8,
 }
 
 impl PeerRequest {

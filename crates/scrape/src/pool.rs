@@ -1,13 +1,15 @@
 //! The scrape pool of one job: its active and dropped targets and their shared state. If one node
 //! runs discovery for all, `shared_discovery` selects that node and `target_updates` distributes
-//! its results.
+//! its results. `last_list` keeps them for a restart.
 
+mod last_list;
 mod shared_discovery;
 pub(crate) mod target_updates;
 mod views;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use discovery::{Discovery, Source, SourceHealth, TargetGroup, Update};
@@ -84,6 +86,8 @@ struct State {
     discovery_fingerprint: Option<u64>,
     /// The latest target groups of each discovery source; `None` until that source has sent any.
     groups: Vec<Option<Vec<TargetGroup>>>,
+    /// The latest [`Update::missing_parts`] of each discovery source.
+    missing_parts: Vec<usize>,
     /// The health of each discovery source.
     source_health: Vec<SourceHealth>,
     /// Cancels the discovery tasks of the current configuration.
@@ -97,6 +101,43 @@ struct State {
     received: HashMap<u64, Option<u64>>,
     /// The targets that recently disappeared from discovery.
     removed: Vec<RemovedTarget>,
+    /// Whether this node has requested the last list of targets from its peers.
+    has_tried_peers: bool,
+    /// The value of `Pool::changes` when the list was last saved.
+    saved_version: Option<u64>,
+}
+
+impl State {
+    /// Whether the discovery source with this index, or any for `None`, has sent no result yet.
+    fn awaits_source(&self, source: Option<usize>) -> bool {
+        match source.and_then(|source| self.groups.get(source)) {
+            Some(groups) => groups.is_none(),
+            None => self.groups.iter().any(Option::is_none),
+        }
+    }
+
+    fn has_discovery_failed_for(&self, duration: Duration) -> bool {
+        self.source_health
+            .iter()
+            .any(|health| health.has_been_failing_for(duration))
+    }
+}
+
+/// How this node learned of a target.
+#[derive(Clone, Copy)]
+struct Origin {
+    /// The index of the target's discovery source, if known.
+    source: Option<usize>,
+    /// Whether the target is from another node or from the saved list. It is then kept until its
+    /// source has a result on this node.
+    is_inherited: bool,
+}
+
+impl Origin {
+    const PEER: Self = Self {
+        source: None,
+        is_inherited: true,
+    };
 }
 
 /// A target returned by service discovery.
@@ -108,8 +149,7 @@ struct DiscoveredTarget {
     /// The hash of the target's content, by which nodes compare their targets; see
     /// [`target_updates::scrape_target_content_hash`].
     hash: u64,
-    /// Whether the target was received from another node and not discovered locally.
-    is_from_peer: bool,
+    origin: Origin,
 }
 
 struct ActiveTarget {
@@ -152,6 +192,9 @@ impl Pool {
         if let Some(store) = shared.coordination_store.get() {
             shared.spawn_until_shutdown(Arc::clone(&pool).run_shared_discovery(Arc::clone(store)));
         }
+
+        shared.metrics.set_coverage_gauges(&label, 0, false);
+        shared.spawn_until_shutdown(Arc::clone(&pool).maintain_target_list());
 
         let task_pool = Arc::clone(&pool);
         let mut owned_buckets = shared.share.subscribe_owned_buckets();
@@ -199,19 +242,19 @@ impl Pool {
         // Unchanged discovery sources are restarted too, but keep their target groups until they
         // deliver new ones.
         let kept_groups = {
-            let state = self.state.lock();
-            let groups_of = |config| match state.discovery_fingerprint {
-                None => None,
-                Some(_) => {
-                    let index = old.discovery.iter().position(|old| old == config);
-                    Some(
-                        index
-                            .and_then(|index| state.groups.get(index).cloned().flatten())
-                            .unwrap_or_default(),
-                    )
-                }
-            };
-            let kept_groups: Vec<_> = new.discovery.iter().map(groups_of).collect();
+            let mut state = self.state.lock();
+            let mut kept_groups = Vec::new();
+            for config in &new.discovery {
+                let index = old.discovery.iter().position(|old| old == config);
+                kept_groups.push(match (config, index) {
+                    (Discovery::Static(groups), _) => Some(groups.clone()),
+                    (_, Some(index)) => state.groups.get(index).cloned().flatten(),
+                    (_, None) => {
+                        state.has_all_targets = false;
+                        None
+                    }
+                });
+            }
             (state.discovery_fingerprint.is_some() || !self.uses_shared_discovery())
                 .then_some(kept_groups)
         };
@@ -252,6 +295,10 @@ impl Pool {
             state.stop_discovery.cancel();
             state.stop_discovery = stop.clone();
             state.groups = groups;
+            state.missing_parts.resize(sources.len(), 0);
+            for entry in state.discovered.values_mut() {
+                entry.origin.source = None;
+            }
             state.source_health = sources.iter().map(Source::health).collect();
             state.discovery_fingerprint = Some(self.job_config_fingerprint());
             state.discovery_node = None;
@@ -276,9 +323,12 @@ impl Pool {
                     update = receiver.recv() => update,
                 };
                 let Some(update) = update else { return };
-                if let Some(groups) = pool.state.lock().groups.get_mut(update.source) {
+                let mut state = pool.state.lock();
+                if let Some(groups) = state.groups.get_mut(update.source) {
                     *groups = Some(update.groups);
+                    state.missing_parts[update.source] = update.missing_parts;
                 }
+                drop(state);
                 pool.sync_targets();
             }
         });
@@ -300,14 +350,17 @@ impl Pool {
         }
 
         let started = self.shared.clock.monotonic_time();
-        let mut wanted: HashMap<u64, Arc<Target>> = HashMap::new();
+        let mut wanted: HashMap<u64, (usize, Arc<Target>)> = HashMap::new();
         let mut dropped = Vec::new();
         let mut dropped_count = 0usize;
-        for group in state.groups.iter().flatten().flatten() {
+        let sources = state.groups.iter().enumerate();
+        for (source, group) in sources
+            .flat_map(|(source, groups)| groups.iter().flatten().map(move |group| (source, group)))
+        {
             for outcome in build_scrape_targets_from_group(group, &job) {
                 match outcome {
                     Ok(RelabelOutcome::Kept(target)) => {
-                        wanted.entry(target.key).or_insert(target);
+                        wanted.entry(target.key).or_insert((source, target));
                     }
                     Ok(RelabelOutcome::Dropped(labels)) => {
                         dropped_count += 1;
@@ -344,24 +397,32 @@ impl Pool {
             .job_wide_scrape_error
             .store(exceeds_limit.then(limit_error));
 
-        for target in wanted.values() {
+        for (source, target) in wanted.values() {
             self.upsert_target(
                 &mut state,
                 Arc::clone(target),
                 target_updates::scrape_target_content_hash(target),
-                false,
+                Origin {
+                    source: Some(*source),
+                    is_inherited: false,
+                },
             );
         }
-        let all_sources_reported = state.groups.iter().all(Option::is_some);
-        state.has_all_targets |= all_sources_reported;
+        state.has_all_targets |= !state.awaits_source(None);
 
         // Start new targets before removing old ones, so that the series of a target whose interval
         // changed are never marked stale.
         self.reconcile_scrape_target_ownership(&mut state);
-        // Targets that another node discovered are kept until all of this node's discovery sources
-        // have sent their targets.
-        self.retain_targets(&mut state, |key, entry| {
-            wanted.contains_key(key) || entry.is_from_peer && !all_sources_reported
+        let inherited: HashSet<u64> = state
+            .discovered
+            .iter()
+            .filter(|(_, entry)| {
+                entry.origin.is_inherited && state.awaits_source(entry.origin.source)
+            })
+            .map(|(key, _)| *key)
+            .collect();
+        self.retain_targets(&mut state, |key, _| {
+            wanted.contains_key(key) || inherited.contains(key)
         });
 
         self.update_target_gauge(&state);
@@ -376,7 +437,7 @@ impl Pool {
     }
 
     /// Adds `target` to the discovered targets, or updates its existing entry.
-    fn upsert_target(&self, state: &mut State, target: Arc<Target>, hash: u64, is_from_peer: bool) {
+    fn upsert_target(&self, state: &mut State, target: Arc<Target>, hash: u64, origin: Origin) {
         match state.discovered.get_mut(&target.key) {
             Some(entry) => {
                 entry
@@ -384,7 +445,7 @@ impl Pool {
                     .discovered
                     .lock()
                     .clone_from(&target.discovered.lock());
-                (entry.hash, entry.is_from_peer) = (hash, is_from_peer);
+                (entry.hash, entry.origin) = (hash, origin);
             }
             None => {
                 let bucket = self.scrape_sharding_bucket_of_target(&target);
@@ -394,7 +455,7 @@ impl Pool {
                         target,
                         bucket,
                         hash,
-                        is_from_peer,
+                        origin,
                     },
                 );
             }
@@ -546,7 +607,7 @@ impl Pool {
         active
     }
 
-    fn job_label(&self) -> JobLabel {
+    pub(crate) fn job_label(&self) -> JobLabel {
         JobLabel {
             scrape_job: self.pool_shared.name.clone(),
         }

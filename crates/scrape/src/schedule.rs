@@ -13,6 +13,9 @@ const TOLERANCE_MS: i64 = 2;
 const MIN_OFFSETS: i64 = 60;
 /// The maximum distance between two adjacent scrape offsets within an interval, in milliseconds.
 const MAX_STEP_MS: i64 = 250;
+/// The longest wait for a clock that is behind a target's samples, in milliseconds. A scrape among
+/// them would look like a counter reset, but a longer wait would hide a failure of the target.
+pub(crate) const MAX_CLOCK_WAIT_MS: i64 = 60_000;
 
 /// The scheduled scrape times of a target, in milliseconds. They are the same after a restart, and
 /// on all nodes with the same seed.
@@ -53,6 +56,13 @@ impl Schedule {
         } else {
             due.max(now)
         }
+    }
+
+    /// Returns whether a scrape at `now` must wait, because the clock was set back before
+    /// `earliest`, the first scheduled time without a sample.
+    pub(crate) fn must_wait_for(self, earliest: i64, now: i64) -> bool {
+        self.scheduled_scrape_time_for(now) < earliest
+            && earliest - now <= self.interval + MAX_CLOCK_WAIT_MS
     }
 
     /// Returns the sample timestamp of a scrape that starts at `now`.
@@ -128,6 +138,13 @@ mod tests {
             -160_000,
             "a clock that was set back is not waited for"
         );
+    }
+
+    #[test]
+    fn clock_that_is_set_back_a_little_is_waited_for() {
+        let must_wait = |now| EVERY_16S.must_wait_for(16_000, now);
+        assert_eq!([14_000, -6_000, -60_000].map(must_wait), [true; 3]);
+        assert_eq!([15_999, 16_000, 90_000, -60_001].map(must_wait), [false; 4]);
     }
 
     #[test]

@@ -11,9 +11,10 @@
 
 mod assigner;
 mod coordination;
+mod node_jobs;
 mod table;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,17 +26,21 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use assigner::{BucketLoads, run_scrape_target_assigner};
 pub use coordination::CoordinationStore;
-use table::AssignmentTable;
+use node_jobs::GapsByJob;
+pub(crate) use node_jobs::ListGaps;
+use table::{AssignmentTable, JobsByNode};
 pub(crate) use table::{HANDOVER_DELAY_MS, OwnedSince};
 
+use crate::schedule::MAX_CLOCK_WAIT_MS;
 use crate::shared::Shared;
 
 /// The key of the assignment table in the coordination store.
 const TABLE_KEY: &str = "owners";
-/// The prefix of the key that lists a node's jobs. The node ID follows it.
-const JOBS_KEY_PREFIX: &str = "jobs/";
-/// The encoding version of a node's job list.
-const JOBS_VERSION: u8 = 1;
+/// How long a starting node waits for its lists of targets before it publishes its jobs. Publishing
+/// them one by one would move targets several times.
+const FIRST_LISTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How far two nodes' estimates of the cluster time may differ, in milliseconds.
+const CLOCK_UNCERTAINTY_MS: i64 = 100;
 /// How long the sharding tasks wait before handling the next change in the coordination store,
 /// because changes arrive in bursts.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
@@ -73,6 +78,8 @@ pub(crate) struct OwnedBuckets {
     /// disabled.
     membership: Option<(NodeId, u64)>,
     table: Arc<AssignmentTable>,
+    /// The jobs of the nodes that have published them, with or without a list of targets.
+    configured_jobs: Arc<JobsByNode>,
     /// The buckets of scrape targets for which storage accepts this node's writes, each with its
     /// ownership epoch and start time.
     fenced_buckets: BTreeMap<u16, OwnedSince>,
@@ -114,6 +121,13 @@ impl OwnedBuckets {
         self.membership.map_or(local_seed, |(_, seed)| seed)
     }
 
+    /// Returns false if `node` is known not to have `job` in its configuration.
+    pub(crate) fn may_have_job(&self, node: NodeId, job: u64) -> bool {
+        self.configured_jobs
+            .get(&node)
+            .is_none_or(|jobs| jobs.contains(&job))
+    }
+
     /// Returns the nodes that have `job`, or `None` if all nodes do.
     pub(crate) fn nodes_with_job(&self, job: u64) -> Option<&[NodeId]> {
         self.table.nodes_with_job(job)
@@ -131,7 +145,7 @@ impl OwnedBuckets {
 pub(crate) struct TargetShare {
     owned_buckets: watch::Sender<Arc<OwnedBuckets>>,
     /// The [`scrape_job_id`] of each of this node's jobs; `None` before the first configuration.
-    jobs: watch::Sender<Option<BTreeSet<u64>>>,
+    jobs: watch::Sender<Option<GapsByJob>>,
 }
 
 impl Default for TargetShare {
@@ -153,8 +167,22 @@ impl TargetShare {
     }
 
     /// Sets this node's jobs, which are then published to the other nodes.
-    pub(crate) fn set_jobs(&self, jobs: BTreeSet<u64>) {
-        self.jobs.send_replace(Some(jobs));
+    /// Jobs that it already had keep their gaps until [`Self::set_list_gaps`].
+    pub(crate) fn set_jobs(&self, jobs: impl Iterator<Item = (u64, ListGaps)>) {
+        self.jobs.send_modify(|current| {
+            let old = current.take().unwrap_or_default();
+            *current = Some(
+                jobs.map(|(job, gaps)| (job, old.get(&job).copied().unwrap_or(gaps)))
+                    .collect(),
+            );
+        });
+    }
+
+    pub(crate) fn set_list_gaps(&self, job: u64, gaps: ListGaps) {
+        self.jobs.send_if_modified(|jobs| {
+            let current = jobs.as_mut().and_then(|jobs| jobs.get_mut(&job));
+            current.is_some_and(|current| std::mem::replace(current, gaps) != gaps)
+        });
     }
 
     /// Restricts this node to the targets that the assignment table assigns to it.
@@ -181,9 +209,18 @@ pub(crate) async fn watch_target_assignments(
     let mut applied_table = Vec::new();
     let mut last_sync_failed = false;
 
+    // Before its first configuration, a node scrapes nothing and may not know the cluster time.
+    if jobs.wait_for(Option::is_some).await.is_err() {
+        return;
+    }
+    let has_lists =
+        |jobs: &Option<GapsByJob>| jobs.iter().flatten().all(|(_, gaps)| gaps.sources == 0);
+    // After a timeout, the jobs are published with their gaps.
+    let _ = tokio::time::timeout(FIRST_LISTS_TIMEOUT, jobs.wait_for(has_lists)).await;
+
     loop {
         changes.borrow_and_update();
-        let local_jobs = jobs.borrow_and_update().clone();
+        let local_jobs = jobs.borrow_and_update().clone().unwrap_or_default();
         let outcome =
             sync_target_assignments(&shared, &store, local_jobs, &mut applied_table).await;
         if let Err(error) = &outcome
@@ -207,25 +244,15 @@ pub(crate) async fn watch_target_assignments(
 async fn sync_target_assignments(
     shared: &Arc<Shared>,
     store: &Arc<dyn CoordinationStore>,
-    jobs: Option<BTreeSet<u64>>,
+    jobs: GapsByJob,
     applied_table: &mut Vec<u8>,
 ) -> Result<(), Failure> {
-    if let Some(jobs) = jobs {
-        let key = format!("{JOBS_KEY_PREFIX}{:016x}", store.node_id().0);
-        let value = model::wire::encode_with_version_byte(
-            JOBS_VERSION,
-            &jobs.into_iter().collect::<Vec<_>>(),
-        );
-        let records = store.records();
-        let stored = records.get(&key)?;
-        if stored.as_ref() != Some(&value)
-            && !records
-                .compare_and_set(key.clone(), stored, Some(value))
-                .await?
-        {
-            let reason = format!("{key} was changed concurrently");
-            return Err(Failure::unavailable(reason, RETRY_DELAY));
-        }
+    node_jobs::publish_jobs(&**store, jobs).await?;
+    let configured = Arc::new(node_jobs::read_configured_jobs(&**store)?);
+    if configured != shared.share.owned_buckets().configured_jobs {
+        shared
+            .share
+            .update_owned_buckets(|owned| owned.configured_jobs = configured);
     }
 
     let Some(bytes) = store.records().get(TABLE_KEY)? else {
@@ -260,9 +287,7 @@ async fn sync_target_assignments(
     });
 
     let fences = gained.into_iter().map(|(since, buckets)| {
-        // Cap the wait for the time at which this node takes over the scrape targets, because the
-        // clock of the node that set that time may be wrong.
-        let from = since.from.min(shared.clock.now_ms() + HANDOVER_DELAY_MS);
+        let from = takeover_time(since.from, shared.clock.now_ms());
         Fence {
             buckets,
             epoch: since.epoch,
@@ -285,11 +310,11 @@ async fn sync_target_assignments(
             from,
         } in &fences
         {
-            // Samples that the targets' former scraper wrote before the handover time `from` remain
-            // valid, so this node starts scraping only after it.
+            // Samples that the targets' former scraper wrote before the handover time `from` or
+            // before the fence remain valid, so this node starts scraping only after both.
             let since = OwnedSince {
                 epoch: *epoch,
-                from: now.max(*from),
+                from: (now + CLOCK_UNCERTAINTY_MS).max(*from),
             };
             owned
                 .fenced_buckets
@@ -300,6 +325,19 @@ async fn sync_target_assignments(
     shared.metrics.buckets.set(assigned.len() as i64);
     *applied_table = bytes;
     Ok(())
+}
+
+/// Returns the time from which a node that learns of new targets at `now` rejects the scrapes of
+/// their former owner. `assigned` is the time in the table.
+///
+/// It is never in the past: a node that was cut off has not scraped the targets in the meantime,
+/// and the former owner may have buffered that period.
+fn takeover_time(assigned: i64, now: i64) -> i64 {
+    if assigned.saturating_sub(now) > MAX_CLOCK_WAIT_MS {
+        now + HANDOVER_DELAY_MS
+    } else {
+        assigned.max(now)
+    }
 }
 
 /// Installs a fence, which rejects scrapes by the former owners of targets, on all shards. If a

@@ -93,9 +93,9 @@ pub(crate) fn build_scrape_targets_from_group(
     outcomes
 }
 
-/// Builds this node's version of a loopback target that another node discovered, from its labels
+/// Builds a saved target, or this node's version of another node's loopback target, from its labels
 /// before relabelling. Returns `None` if the target is dropped or invalid.
-pub(crate) fn rebuild_loopback_target_for_this_node(
+pub(crate) fn rebuild_target_from_discovered_labels(
     discovered: &Labels,
     job: &JobConfig,
 ) -> Option<Arc<Target>> {

@@ -230,6 +230,7 @@ impl TargetLoop {
         let mut needs_end_marker = self.ownership.bucket.is_some();
         let intervals = self.shared.metrics.interval_lengths(self.target.interval);
         let mut last_started = None;
+        let mut earliest = next;
         loop {
             tokio::select! {
                 biased;
@@ -245,6 +246,12 @@ impl TargetLoop {
             {
                 return;
             }
+
+            if schedule.must_wait_for(earliest, now) {
+                next = earliest;
+                continue;
+            }
+            earliest = schedule.first_scrape_at_or_after(due + 1);
 
             let started = clock.monotonic_time();
             if let Some(last) = last_started.replace(started) {

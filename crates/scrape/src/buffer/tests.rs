@@ -39,6 +39,10 @@ struct Fixture {
 
 impl Fixture {
     fn new(buffer_bytes: usize, is_down: bool) -> Self {
+        Self::with_state_dir(buffer_bytes, is_down, None)
+    }
+
+    fn with_state_dir(buffer_bytes: usize, is_down: bool, dir: Option<&std::path::Path>) -> Self {
         let storage = Arc::new(MockStorage {
             is_down: is_down.into(),
             ..MockStorage::default()
@@ -46,6 +50,7 @@ impl Fixture {
         let forwarded = Arc::new(RecordingSink::default());
         let options = Options {
             buffer_bytes,
+            state_dir: dir.map(Into::into),
             forward: Some(forwarded.clone()),
             ..Options::default()
         };
@@ -260,5 +265,40 @@ async fn shutdown_flushes_the_scrape_buffer_and_counts_unstored_scrapes() {
             ),
             (stored, dropped)
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_process_stores_the_buffer_and_counts_what_was_lost() {
+    for is_truncated in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let before = Fixture::with_state_dir(10_000, true, Some(dir.path()));
+        for (timestamp, series) in [(1, 2), (2, 2), (3, 1000)] {
+            before.deliver_test_scrape(7, timestamp, series).await;
+        }
+        before.manager.shutdown().await;
+        let path = dir.path().join("buffer");
+        let bytes = std::fs::read(&path).unwrap();
+        std::fs::write(&path, &bytes[..bytes.len() - usize::from(is_truncated)]).unwrap();
+
+        let after = Fixture::with_state_dir(10_000, true, Some(dir.path()));
+        after.manager.restore_buffered_scrapes().await;
+        after.deliver_test_scrape(7, 4, 2).await;
+        after.end_mock_storage_outage().await;
+        let (stored, lost) = if is_truncated {
+            (vec![4], 2)
+        } else {
+            (vec![1, 2, 4], 0)
+        };
+        assert_eq!(
+            scrape_timestamps(&after.storage.stored.take_batches(), 7),
+            stored
+        );
+        assert_eq!(scrape_timestamps(&after.forwarded.take_batches(), 7), [4]);
+        assert_eq!(
+            DropReason::ALL.map(|reason| after.dropped_count(reason)),
+            [1, 0, lost]
+        );
+        assert!(!path.try_exists().unwrap());
     }
 }

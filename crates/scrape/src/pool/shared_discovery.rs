@@ -3,7 +3,8 @@
 //! All nodes agree on an order: first the node that assigns targets, then the others that have the
 //! job. The first one whose discovery works runs it, and every other node requests from it the
 //! targets that it may scrape. The second node receives all targets, so no target is lost if the
-//! first fails. A node that reaches none of them keeps its targets and runs discovery itself.
+//! first fails. A node that reaches none of them keeps its targets and runs discovery itself. While
+//! that has no result, it copies the whole list from any peer, so in an outage every node has it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,13 +17,13 @@ use tokio::time::Instant;
 use topology::buckets::BUCKETS;
 
 use super::target_updates::{
-    self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse,
+    self, RemovedTarget, SOURCE_FAILURE_TIMEOUT, TargetChanges, TargetsRequest, TargetsResponse,
     checksum_of_scrape_target_hashes, node_local_target_hash,
 };
-use super::{Pool, State};
+use super::{Origin, Pool, State};
 use crate::peer_request::{PeerRequest, VERSION};
 use crate::sharding::CoordinationStore;
-use crate::target::rebuild_loopback_target_for_this_node;
+use crate::target::rebuild_target_from_discovered_labels;
 
 /// How long to wait for peers that are unreachable or not ready before running discovery locally.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,6 +59,7 @@ impl Pool {
         let mut reloads = self.reloads.subscribe();
         let mut owned_buckets = self.shared.share.subscribe_owned_buckets();
         let mut pending_since: Option<Instant> = None;
+        let mut has_copied_list = false;
 
         loop {
             store_changes.borrow_and_update();
@@ -72,7 +74,25 @@ impl Pool {
                 continue;
             }
 
-            let discovery_node = self.select_discovery_node(&*store).await;
+            let discovery_node = match self.select_discovery_node(&*store).await {
+                DiscoveryNode::Pending
+                    if pending_since.get_or_insert_with(Instant::now).elapsed()
+                        >= FALLBACK_TIMEOUT =>
+                {
+                    DiscoveryNode::Local
+                }
+                selected => selected,
+            };
+            // This is not part of the wait below, which frequent changes would keep interrupting.
+            if matches!(discovery_node, DiscoveryNode::Local) && !self.stopped.is_cancelled() {
+                self.start_local_discovery().await;
+                has_copied_list |= self.copy_list_from_peers(&*store).await;
+                if self.has_working_discovery() && std::mem::take(&mut has_copied_list) {
+                    // A source that recovers sends nothing if its result is the same as before.
+                    self.sync_targets();
+                }
+            }
+
             let wait = async {
                 match discovery_node {
                     DiscoveryNode::Peer(node) => {
@@ -83,21 +103,13 @@ impl Pool {
                             .request_targets(
                                 &*store,
                                 node,
+                                PeerRequest::Discovered,
                                 &self.build_targets_request(&*store, node, LONG_POLL_TIMEOUT),
                             )
                             .await;
                     }
-                    DiscoveryNode::Pending
-                        if pending_since.get_or_insert_with(Instant::now).elapsed()
-                            < FALLBACK_TIMEOUT =>
-                    {
-                        tokio::time::sleep(NOT_READY_POLL_INTERVAL).await;
-                    }
-                    DiscoveryNode::Pending | DiscoveryNode::Local => {
-                        self.start_local_discovery().await;
-                        self.fetch_initial_targets_from_peers(&*store).await;
-                        tokio::time::sleep(UNAVAILABLE_POLL_INTERVAL).await;
-                    }
+                    DiscoveryNode::Pending => tokio::time::sleep(NOT_READY_POLL_INTERVAL).await,
+                    DiscoveryNode::Local => tokio::time::sleep(UNAVAILABLE_POLL_INTERVAL).await,
                 }
             };
 
@@ -118,14 +130,13 @@ impl Pool {
         let assigner = store.target_assigner_node()?;
         let local_node = store.node_id();
         let owned_buckets = self.shared.share.owned_buckets();
-        let job_nodes = owned_buckets.nodes_with_job(self.id);
         let peers = store.reachable_nodes();
         if !peers.contains(&assigner) {
             return None;
         }
         let others = peers.into_iter().filter(|node| *node != local_node);
         let mut order: Vec<NodeId> = others
-            .filter(|node| job_nodes.is_none_or(|nodes| nodes.contains(node)))
+            .filter(|node| owned_buckets.may_have_job(*node, self.id))
             .chain([local_node])
             .collect();
         order.sort_by_key(|node| (*node != assigner, *node));
@@ -143,7 +154,10 @@ impl Pool {
             .into_iter()
             .take_while(|node| *node != store.node_id())
         {
-            match self.sync_targets_from_peer(store, node).await {
+            match self
+                .sync_targets_from_peer(store, node, PeerRequest::Discovered)
+                .await
+            {
                 Some(true) => {
                     self.delegate_discovery_to_node(node);
                     return DiscoveryNode::Peer(node);
@@ -159,24 +173,31 @@ impl Pool {
         }
     }
 
-    /// If this node has started service discovery but lacks the full target list, fetches the list
-    /// from the peers that follow it in the order of preference for running discovery, so that
-    /// scraping need not wait for the discovery results.
-    async fn fetch_initial_targets_from_peers(&self, store: &dyn CoordinationStore) {
-        let order = self
-            .discovery_nodes_by_preference(store)
-            .unwrap_or_default();
-        for node in order
-            .into_iter()
-            .skip_while(|node| *node != store.node_id())
-            .skip(1)
-        {
-            if self.state.lock().has_all_targets
-                || self.sync_targets_from_peer(store, node).await == Some(true)
-            {
-                return;
+    fn has_working_discovery(&self) -> bool {
+        let state = self.state.lock();
+        !state.awaits_source(None) && !state.has_discovery_failed_for(SOURCE_FAILURE_TIMEOUT)
+    }
+
+    /// While this node's discovery has no current result, copies the list of a peer whose discovery
+    /// works. A node without any list also accepts a peer's last one. Returns whether it copied one.
+    async fn copy_list_from_peers(&self, store: &dyn CoordinationStore) -> bool {
+        let Some(order) = self.discovery_nodes_by_preference(store) else {
+            return false;
+        };
+        for kind in [PeerRequest::Discovered, PeerRequest::LastList] {
+            for node in order.iter().filter(|node| **node != store.node_id()) {
+                if self.has_working_discovery()
+                    || kind == PeerRequest::LastList && self.state.lock().has_all_targets
+                {
+                    return false;
+                }
+                if self.sync_targets_from_peer(store, *node, kind).await == Some(true) {
+                    return true;
+                }
             }
         }
+        self.state.lock().has_tried_peers = true;
+        false
     }
 
     /// Builds the request for the targets that this node needs from `node`.
@@ -219,6 +240,7 @@ impl Pool {
         &self,
         store: &dyn CoordinationStore,
         node: NodeId,
+        kind: PeerRequest,
     ) -> Option<bool> {
         {
             let mut state = self.state.lock();
@@ -235,7 +257,7 @@ impl Pool {
 
         let mut request = self.build_targets_request(store, node, Duration::ZERO);
         loop {
-            let response = match self.request_targets(store, node, &request).await {
+            let response = match self.request_targets(store, node, kind, &request).await {
                 Ok(response) => response,
                 // The peer runs an older version that does not support this request.
                 Err(error) if error.code == Code::Invalid => return Some(false),
@@ -247,7 +269,10 @@ impl Pool {
                 TargetsResponse::NotReady => return None,
                 TargetsResponse::Unchanged => {
                     let mut state = self.state.lock();
-                    state.has_all_targets = request.buckets.is_none();
+                    let has_all = request.buckets.is_none();
+                    if std::mem::replace(&mut state.has_all_targets, has_all) != has_all {
+                        self.changes.send_modify(|count| *count += 1);
+                    }
                     return Some(true);
                 }
                 TargetsResponse::ChecksumMismatch => {
@@ -266,6 +291,7 @@ impl Pool {
         &self,
         store: &dyn CoordinationStore,
         node: NodeId,
+        kind: PeerRequest,
         request: &TargetsRequest,
     ) -> Result<TargetsResponse, Failure> {
         let timeout_error = || {
@@ -277,7 +303,7 @@ impl Pool {
         let timeout = RPC_TIMEOUT + Duration::from_millis(request.max_wait_ms);
         let response = tokio::time::timeout(
             timeout,
-            store.send_request(node, PeerRequest::Discovered.encode_with_payload(request)),
+            store.send_request(node, kind.encode_with_payload(request)),
         )
         .await;
         decode_with_version_byte(VERSION, &response.map_err(|_| timeout_error())??)
@@ -286,14 +312,18 @@ impl Pool {
 
     /// Responds to a peer's request: immediately if its targets differ, otherwise after a change or
     /// the long-poll timeout.
-    pub(crate) async fn handle_targets_request(&self, request: &TargetsRequest) -> TargetsResponse {
+    pub(crate) async fn handle_targets_request(
+        &self,
+        kind: PeerRequest,
+        request: &TargetsRequest,
+    ) -> TargetsResponse {
         let deadline =
             Instant::now() + Duration::from_millis(request.max_wait_ms).min(LONG_POLL_TIMEOUT);
         let mut changes = self.changes.subscribe();
 
         loop {
             changes.borrow_and_update();
-            let response = self.build_targets_response(request);
+            let response = self.build_targets_response(kind, request);
             if !matches!(response, TargetsResponse::Unchanged) {
                 return response;
             }
@@ -327,7 +357,9 @@ impl Pool {
         });
 
         // The blocking task fails only when the process is exiting.
-        if let Ok(sources) = sources.await {
+        if let Ok(sources) = sources.await
+            && !self.stopped.is_cancelled()
+        {
             self.start_discovery(sources, Vec::new());
         }
     }
@@ -345,11 +377,13 @@ impl Pool {
                 .remove_discovery_gauges(&self.job_label());
             (state.dropped, state.dropped_count) = (Vec::new(), 0);
         }
-        state.discovery_node = Some(discovery_node);
+        if state.discovery_node.replace(discovery_node).is_none() {
+            self.changes.send_modify(|count| *count += 1);
+        }
         state
             .discovered
             .values_mut()
-            .for_each(|entry| entry.is_from_peer = true);
+            .for_each(|entry| entry.origin = Origin::PEER);
     }
 
     /// Applies scrape target changes from a peer. `has_all_targets` is true if they cover all of
@@ -366,6 +400,9 @@ impl Pool {
         let now = self.shared.clock.monotonic_time();
         let mut guard = self.state.lock();
         let state: &mut State = &mut guard;
+        if self.stopped.is_cancelled() {
+            return;
+        }
 
         // First hand over the scrape targets that other nodes own by now, so that removing them
         // here does not mark their series stale.
@@ -376,18 +413,18 @@ impl Pool {
 
         for discovered in node_local {
             let hash = node_local_target_hash(&discovered);
-            let target = rebuild_loopback_target_for_this_node(&discovered, &job);
+            let target = rebuild_target_from_discovered_labels(&discovered, &job);
             state
                 .received
                 .insert(hash, target.as_ref().map(|target| target.key));
             if let Some(target) = target {
-                self.upsert_target(state, target, hash, true);
+                self.upsert_target(state, target, hash, Origin::PEER);
             }
         }
         for target in added {
             let hash = target_updates::scrape_target_content_hash(&target);
             state.received.insert(hash, Some(target.key));
-            self.upsert_target(state, target, hash, true);
+            self.upsert_target(state, target, hash, Origin::PEER);
         }
 
         // Start new targets before removing old ones, so that the series of a changed target are

@@ -16,14 +16,15 @@ use topology::buckets::BUCKETS;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Pool, State};
+use crate::peer_request::PeerRequest;
 use crate::target::Target;
 
 /// How long a removed scrape target is still reported to peers, in addition to three of its scrape
 /// intervals. The node that is responsible for scraping the target by then marks its series stale.
 const REMOVED_TARGET_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Once a service discovery source has been failing for this long, this node stops serving the
-/// job's targets to its peers.
-const SOURCE_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Once a service discovery source has been failing for this long, this node's peers try
+/// discovery themselves. They can still get its last list.
+pub(super) const SOURCE_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A request for the targets of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -245,13 +246,15 @@ pub(super) fn checksum_of_scrape_target_hashes(
 
 impl Pool {
     /// Compares the requester's targets with this node's, and builds the response.
-    pub(super) fn build_targets_response(&self, request: &TargetsRequest) -> TargetsResponse {
+    pub(super) fn build_targets_response(
+        &self,
+        kind: PeerRequest,
+        request: &TargetsRequest,
+    ) -> TargetsResponse {
         let state = self.state.lock();
         if request.fingerprint != self.job_config_fingerprint()
-            || state
-                .source_health
-                .iter()
-                .any(|health| health.has_been_failing_for(SOURCE_FAILURE_TIMEOUT))
+            || kind != PeerRequest::LastList
+                && state.has_discovery_failed_for(SOURCE_FAILURE_TIMEOUT)
         {
             return TargetsResponse::Unavailable;
         }

@@ -29,6 +29,20 @@ impl Pool {
         self.state.lock().discovery_node
     }
 
+    /// Returns how many of the targets that nodes share this node knows, and how many it scrapes.
+    pub(crate) fn shared_target_counts(&self) -> (usize, usize) {
+        let state = self.state.lock();
+        let known = state
+            .discovered
+            .values()
+            .filter(|entry| !entry.target.is_node_local);
+        let scraped = state
+            .active
+            .values()
+            .filter(|entry| !entry.target.is_node_local);
+        (known.count(), scraped.count())
+    }
+
     /// Returns the active targets, sorted by URL and labels.
     pub(crate) fn active_targets(&self) -> Vec<TargetStatus> {
         let state = self.state.lock();

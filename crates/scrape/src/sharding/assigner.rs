@@ -1,16 +1,16 @@
 //! Assigns scrape targets to nodes. Runs on the one node that was elected to assign them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use model::Failure;
 use model::wire::decode_with_version_byte;
-use model::{Failure, NodeId};
 use topology::buckets::BUCKETS;
 
-use super::table::{AssignmentTable, JobsByNode};
-use super::{CoordinationStore, DEBOUNCE_DELAY, JOBS_KEY_PREFIX, JOBS_VERSION, TABLE_KEY};
+use super::node_jobs::read_assignable_jobs;
+use super::table::AssignmentTable;
+use super::{CoordinationStore, DEBOUNCE_DELAY, TABLE_KEY};
 use crate::peer_request::PeerRequest;
 use crate::shared::Shared;
 
@@ -76,7 +76,7 @@ pub(super) async fn publish_scrape_target_assignments(
     store: &dyn CoordinationStore,
     loads: &[u64],
 ) -> Result<bool, Failure> {
-    let jobs = read_scrape_jobs_by_node(store)?;
+    let jobs = read_assignable_jobs(store)?;
     let current_bytes = store.records().get(TABLE_KEY)?;
     // A target assignment table that cannot be decoded is replaced.
     let table = current_bytes
@@ -99,27 +99,6 @@ pub(super) async fn publish_scrape_target_assignments(
     }
     tracing::info!(nodes = jobs.len(), "reassigned scrape targets");
     Ok(true)
-}
-
-/// Reads the scrape jobs of each node that takes part in scraping: those that are reachable and
-/// have at least one job.
-fn read_scrape_jobs_by_node(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
-    let peers = store.reachable_nodes();
-    let mut jobs_by_node = JobsByNode::new();
-    for (key, value) in store.records().list_prefix(JOBS_KEY_PREFIX)? {
-        let node = key
-            .strip_prefix(JOBS_KEY_PREFIX)
-            .and_then(|node| u64::from_str_radix(node, 16).ok())
-            .map(NodeId);
-        let jobs: Option<Vec<u64>> = decode_with_version_byte(JOBS_VERSION, &value);
-        if let (Some(node), Some(jobs)) = (node, jobs)
-            && !jobs.is_empty()
-            && peers.contains(&node)
-        {
-            jobs_by_node.insert(node, BTreeSet::from_iter(jobs));
-        }
-    }
-    Ok(jobs_by_node)
 }
 
 /// Requests the scrape load of each bucket (a hash group of targets) from all reachable nodes.

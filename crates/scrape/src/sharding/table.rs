@@ -1,8 +1,8 @@
 //! The assignment table: which node scrapes the targets of each bucket, and since when. It is the
 //! same on all nodes.
 //!
-//! Jobs are identified by name. If a bucket's owner does not have a job, its targets in that bucket
-//! go to the bucket's preferred node among those that do.
+//! Jobs are identified by name. If a bucket's owner does not have a job or its list of targets, the
+//! job's targets in that bucket go to the bucket's preferred node among those that do.
 
 use std::collections::{BTreeMap, BTreeSet};
 

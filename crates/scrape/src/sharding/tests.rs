@@ -140,10 +140,34 @@ impl SampleSink for ChannelSink {
     }
 }
 
+fn start_node(
+    state: &Arc<MockClusterState>,
+    index: usize,
+    sender: &mpsc::UnboundedSender<RecordedWrite>,
+    dir: &std::path::Path,
+) -> Arc<Manager> {
+    let node = NODES[index];
+    let sink = Arc::new(ChannelSink(node, sender.clone()));
+    let clock = Arc::new(SystemClock::new());
+    let dir = dir.join(index.to_string());
+    std::fs::create_dir_all(&dir).unwrap();
+    let options = Options {
+        user_agent: format!("node{index}"),
+        state_dir: Some(dir),
+        ..Options::default()
+    };
+    let manager = Arc::new(Manager::new(options, sink, clock, &mut Registry::default()));
+    state.managers.lock().insert(node, Arc::downgrade(&manager));
+    manager.enable_sharding(Arc::new(MockStore(Arc::clone(state), node)));
+    manager
+}
+
 pub(crate) struct TestCluster {
     pub(crate) state: Arc<MockClusterState>,
     pub(crate) nodes: Vec<Arc<Manager>>,
     pub(crate) written: mpsc::UnboundedReceiver<RecordedWrite>,
+    sender: mpsc::UnboundedSender<RecordedWrite>,
+    state_dir: tempfile::TempDir,
 }
 
 impl TestCluster {
@@ -173,19 +197,10 @@ impl TestCluster {
             .on_change(move || changes.send_modify(|count| *count += 1));
 
         let (sender, written) = mpsc::unbounded_channel();
-        let mut nodes = Vec::new();
-        for (index, node) in NODES.into_iter().enumerate() {
-            let sink = Arc::new(ChannelSink(node, sender.clone()));
-            let clock = Arc::new(SystemClock::new());
-            let options = Options {
-                user_agent: format!("node{index}"),
-                ..Options::default()
-            };
-            let manager = Arc::new(Manager::new(options, sink, clock, &mut Registry::default()));
-            state.managers.lock().insert(node, Arc::downgrade(&manager));
-            manager.enable_sharding(Arc::new(MockStore(Arc::clone(&state), node)));
-            nodes.push(manager);
-        }
+        let state_dir = tempfile::tempdir().unwrap();
+        let nodes: Vec<_> = (0..NODES.len())
+            .map(|index| start_node(&state, index, &sender, state_dir.path()))
+            .collect();
 
         let mut job = JobConfig::new("j");
         (job.interval, job.timeout) = (Duration::from_millis(100), Duration::from_millis(100));
@@ -199,7 +214,38 @@ impl TestCluster {
             state,
             nodes,
             written,
+            sender,
+            state_dir,
         }
+    }
+
+    /// Replaces a node by a new process, which has the old one's files if `keeps_files`.
+    pub(crate) async fn restart_node(&mut self, index: usize, keeps_files: bool) {
+        let old = &self.nodes[index];
+        let jobs = vec![(*old.scrape_pools_by_job()["j"].job_config()).clone()];
+        old.shutdown().await;
+        if !keeps_files {
+            std::fs::remove_dir_all(self.state_dir.path().join(index.to_string())).unwrap();
+        }
+        self.nodes[index] = start_node(&self.state, index, &self.sender, self.state_dir.path());
+        self.nodes[index]
+            .apply_config(Config { jobs })
+            .await
+            .unwrap();
+        while self.written.try_recv().is_ok() {}
+    }
+
+    /// Returns a node's gauges of unscraped targets and of a missing list, after updating them.
+    pub(crate) async fn coverage_gauges(&self, index: usize) -> [i64; 2] {
+        let node = &self.nodes[index];
+        let shared = node.shared_scrape_state_for_tests();
+        crate::coverage::update_coverage_metrics(&shared, &node.pools).await;
+        let job = node.scrape_pools_by_job()["j"].job_label();
+        [
+            &shared.metrics.unscraped_targets,
+            &shared.metrics.without_list,
+        ]
+        .map(|gauge| gauge.get_or_create(&job).get())
     }
 
     /// Waits until the latest writers of the targets are exactly `nodes`. Returns the number of
@@ -369,4 +415,45 @@ async fn scrape_fencing_epochs_never_decrease_after_reading_a_stale_assignment_t
     state.table.set_lagging(false);
     state.set_peers(&remaining);
     cluster.wait_until_targets_scraped_by(&remaining).await;
+}
+
+#[test]
+fn new_owner_fences_neither_the_past_nor_the_former_owners_last_scrapes() {
+    assert_eq!(takeover_time(500, 0), 500);
+    assert_eq!(takeover_time(500, 90_000), 90_000, "it was cut off");
+    assert_eq!(takeover_time(500, -22_000), 500, "its clock is behind");
+    assert_eq!(takeover_time(3_600_000, 0), HANDOVER_DELAY_MS);
+}
+
+#[tokio::test]
+async fn node_gets_no_targets_while_its_file_is_missing_or_invalid() {
+    let server = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let host = server.host_and_port();
+    let group = |n| format!("- {{targets: ['{host}'], labels: {{instance: t{n}}}}}\n");
+    let list: String = (0..TARGETS).map(group).collect();
+    let dir = tempfile::tempdir().unwrap();
+    let path = |index: usize| format!("{}/{index}.yml", dir.path().display());
+    std::fs::write(path(1), &list).unwrap();
+    std::fs::write(path(2), "[invalid").unwrap();
+    let mut cluster = TestCluster::start_with_scrape_job(|job, index| {
+        job.discovery = vec![Discovery::File {
+            patterns: vec![path(index)],
+            refresh: Duration::from_millis(100),
+        }];
+    })
+    .await;
+    cluster.wait_until_targets_scraped_by(&NODES[1..2]).await;
+    assert_eq!(cluster.coverage_gauges(2).await, [0, 0]);
+
+    // A valid file that differs is not known to be the wrong one, but the loss is reported.
+    std::fs::write(path(0), "[]").unwrap();
+    testkit::eventually_async("targets count as unscraped", async || {
+        cluster.coverage_gauges(1).await[0] > 0
+    })
+    .await;
+
+    for index in [0, 2] {
+        std::fs::write(path(index), &list).unwrap();
+    }
+    cluster.wait_until_targets_scraped_by(&NODES).await;
 }

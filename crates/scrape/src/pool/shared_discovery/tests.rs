@@ -241,3 +241,54 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
         node.shutdown().await;
     }
 }
+
+#[tokio::test]
+async fn last_list_outlives_restarts_and_reloads_during_a_discovery_outage() {
+    let targets = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let (service, count) = start_discovery_service(&targets).await;
+    let mut cluster =
+        TestCluster::start_with_scrape_job(|job, _| configure_http_discovery(job, &service)).await;
+    cluster.state.set_peers(&NODES[..2]);
+    cluster.wait_until_targets_scraped_by(&NODES[..2]).await;
+
+    count.store(0, Ordering::SeqCst);
+    let pool = Arc::clone(&cluster.nodes[0].scrape_pools_by_job()["j"]);
+    eventually_async("discovery fails", async || {
+        pool.state.lock().has_discovery_failed_for(Duration::ZERO)
+    })
+    .await;
+    tokio::time::pause();
+    tokio::time::advance(SOURCE_FAILURE_TIMEOUT).await;
+    tokio::time::resume();
+
+    // All nodes are replaced in turn, and copy the list from each other.
+    for index in [1, 0] {
+        cluster.restart_node(index, false).await;
+        cluster.wait_until_targets_scraped_by(&NODES[..2]).await;
+    }
+
+    // The only node restarts, and reads the list from its disk.
+    cluster.state.set_peers(&NODES[..1]);
+    cluster.restart_node(0, true).await;
+    cluster.wait_until_targets_scraped_by(&NODES[..1]).await;
+    let jobs = vec![JobConfig {
+        sample_limit: 9,
+        ..(*pool.job_config()).clone()
+    }];
+    cluster.nodes[0]
+        .apply_config(crate::Config { jobs })
+        .await
+        .unwrap();
+    assert_eq!(discovered_target_count(&cluster.nodes[0]), TARGETS);
+    assert_eq!(cluster.coverage_gauges(0).await, [0, 0]);
+
+    count.store(1, Ordering::SeqCst);
+    eventually_async("discovery replaces the list", async || {
+        discovered_target_count(&cluster.nodes[0]) == 1
+    })
+    .await;
+
+    count.store(0, Ordering::SeqCst);
+    cluster.restart_node(0, false).await;
+    assert_eq!(cluster.coverage_gauges(0).await, [0, 1]);
+}
