@@ -2,7 +2,7 @@
 //! and waiting for a flush.
 
 use model::Code;
-use model::seam::RejectReason;
+use model::seam::{RejectReason, WriteOrigin};
 
 use super::*;
 
@@ -347,6 +347,21 @@ fn samples_of_a_second_sender_are_reported_as_interleaved() {
         START + 16_000
     );
     assert_eq!(store.out_of_order_warnings()[0].example, example);
+}
+
+#[test]
+fn rules_and_buffered_scrapes_that_fill_a_gap_are_not_reported_as_interleaved() {
+    for origin in [WriteOrigin::Rule, WriteOrigin::Scrape] {
+        let (store, mut node) = shard_leader_with_out_of_order_window(None);
+        for seconds in [[0, 45], [15, 30]] {
+            node.write_batch(ShardBatch {
+                origin,
+                ..write_batch_with_samples_at_seconds(0, 1, seconds)
+            });
+        }
+        assert_eq!(stored_sample_seconds(&node, 0), [0, 15, 30, 45]);
+        assert_eq!(out_of_order_warning_counts(&store), [], "{origin:?}");
+    }
 }
 
 #[test]

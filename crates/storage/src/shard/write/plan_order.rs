@@ -172,8 +172,9 @@ pub(in crate::shard) struct BatchOrder {
     pub(in crate::shard) accepted_times: RangeInclusive<i64>,
     pub(in crate::shard) window: OutOfOrderWindow,
     /// Whether the batch is expected to insert samples between already stored ones. That is so for
-    /// delta samples, which sum correctly in any order, and for the standby of an HA pair, which
-    /// only fills gaps.
+    /// delta samples, which sum correctly in any order, and for writers that only fill gaps: the
+    /// standby of an HA pair, rules that correct their past output, and a scraper that stores its
+    /// buffer after the target has moved.
     may_interleave: bool,
     is_rule_output: bool,
     /// The newest timestamp among the batch's in-order samples.
@@ -201,7 +202,9 @@ impl BatchOrder {
                 .out_of_order
                 .out_of_order_window_for_tenant(tenant, context.now_ms)
         };
-        let may_interleave = batch.is_delta || context.is_filling_ha_gaps;
+        let may_interleave = batch.is_delta
+            || context.is_filling_ha_gaps
+            || matches!(batch.origin, WriteOrigin::Rule | WriteOrigin::Scrape);
         let is_rule_output = batch.origin == WriteOrigin::Rule;
         Self {
             accepted_times,
