@@ -5,13 +5,14 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use model::TenantId;
 use model::seam::{Clock, ScrapeMark, WriteBatch, WriteReport};
 
 use crate::append::encode_batch_for_remote_write_queue;
+use crate::cursor::QueueMark;
 use crate::last_scrape;
 use crate::record::{Item, Writer};
 use crate::segment::{self, HEADER_BYTES, Position, RECORD_HEADER_BYTES};
@@ -77,6 +78,27 @@ pub(crate) struct Journal {
     needs_new_segment: bool,
 }
 
+/// Returns the number of samples up to the end of the newest record. The newest segments may have
+/// none, because every start creates one.
+fn read_sample_count(dir: &Path, segments: &VecDeque<SegmentInfo>) -> io::Result<u64> {
+    for info in segments.iter().rev() {
+        let file = File::open(segment::queue_segment_file_path(dir, info.number))?;
+        let (mut offset, mut samples) = (HEADER_BYTES, None);
+        loop {
+            let chunk = segment::read_segment_records(&file, info.number, offset, info.bytes)?;
+            let Some(record) = chunk.records.last() else {
+                break;
+            };
+            offset = chunk.next_offset;
+            samples = Some(record.samples_before + u64::from(record.samples));
+        }
+        if let Some(samples) = samples {
+            return Ok(samples);
+        }
+    }
+    Ok(0)
+}
+
 impl Journal {
     /// Opens the on-disk remote write queue and starts a new segment file. Its number is higher
     /// than that of any existing segment and of any segment in `cursors`, the endpoints' read
@@ -84,11 +106,10 @@ impl Journal {
     pub(crate) fn open(
         limits: Limits,
         clock: Arc<dyn Clock>,
-        cursors: &[Position],
+        cursors: &[QueueMark],
     ) -> io::Result<Self> {
         std::fs::create_dir_all(&limits.dir)?;
         let mut segments = VecDeque::new();
-        let mut samples = 0;
         for number in segment::list_segment_numbers(&limits.dir)? {
             let path = segment::queue_segment_file_path(&limits.dir, number);
             let file = File::open(&path)?;
@@ -109,38 +130,28 @@ impl Journal {
             });
         }
 
-        if let Some(last) = segments.back() {
-            let file = File::open(segment::queue_segment_file_path(&limits.dir, last.number))?;
-            let mut offset = HEADER_BYTES;
-            loop {
-                let chunk = segment::read_segment_records(&file, last.number, offset, last.bytes)?;
-                let Some(record) = chunk.records.last() else {
-                    break;
-                };
-                (offset, samples) = (
-                    chunk.next_offset,
-                    record.samples_before + u64::from(record.samples),
-                );
-            }
-        }
-
-        // Read the two newest segment files, because a target's last scrape may be in the older of
-        // them; see [`Journal::remove_sent_segments`].
-        let recent_segments: Vec<u64> = segments
+        // If all records were sent and deleted, only the cursors still have the count.
+        let recorded = read_sample_count(&limits.dir, &segments)?;
+        let samples = cursors
             .iter()
-            .rev()
-            .take(2)
-            .rev()
+            .map(|cursor| cursor.samples)
+            .fold(recorded, u64::max);
+
+        // Read the two newest segments with records, because a target's last scrape may be in the
+        // older of them; see [`Journal::remove_sent_segments`].
+        let written: Vec<u64> = segments
+            .iter()
+            .filter(|segment| segment.bytes > HEADER_BYTES)
             .map(|segment| segment.number)
             .collect();
         let table = SeriesTable::new(last_scrape::read_last_scrapes_from_remote_write_queue(
             &limits.dir,
-            &recent_segments,
+            &written[written.len().saturating_sub(2)..],
         )?);
 
         let last = cursors
             .iter()
-            .map(|cursor| cursor.segment)
+            .map(|cursor| cursor.position.segment)
             .chain(segments.back().map(|last| last.number))
             .max();
         let number = last.unwrap_or(0) + 1;
@@ -380,7 +391,7 @@ mod tests {
             }
         }
 
-        fn open_journal(&self, cursors: &[Position]) -> Journal {
+        fn open_journal(&self, cursors: &[QueueMark]) -> Journal {
             Journal::open(self.limits.clone(), Arc::clone(&self.clock) as _, cursors).unwrap()
         }
 
@@ -406,14 +417,38 @@ mod tests {
         );
 
         drop(journal);
-        let journal = fixture.open_journal(&[Position {
-            segment: 7,
-            offset: 0,
+        let journal = fixture.open_journal(&[QueueMark {
+            position: Position {
+                segment: 7,
+                offset: 0,
+            },
+            samples: 0,
         }]);
         assert_eq!(
             (journal.queue_end().samples, fixture.list_segment_numbers()),
             (5, vec![1, 8])
         );
+    }
+
+    #[test]
+    fn sample_count_survives_restarts_that_queue_nothing() {
+        let fixture = Fixture::new(1 << 30, 1 << 40);
+        let mut journal = fixture.open_journal(&[]);
+        journal.append(&[batch_with_samples("a", 5)]).unwrap();
+        for _ in 0..3 {
+            journal = fixture.open_journal(&[]);
+            assert_eq!(journal.queue_end().samples, 5);
+        }
+
+        let position = journal.queue_end().position;
+        journal.remove_sent_segments(position).unwrap();
+        assert!(!fixture.list_segment_numbers().contains(&1));
+        let mut journal = fixture.open_journal(&[QueueMark {
+            position,
+            samples: 5,
+        }]);
+        journal.append(&[batch_with_samples("a", 2)]).unwrap();
+        assert_eq!(journal.queue_end().samples, 7);
     }
 
     #[test]

@@ -185,7 +185,6 @@ impl RemoteWriter {
                 let cursors = names()
                     .filter_map(|name| load_cursor(name).transpose())
                     .collect::<io::Result<Vec<QueueMark>>>()?;
-                let cursors: Vec<_> = cursors.into_iter().map(|mark| mark.position).collect();
                 let journal =
                     Journal::open(self.limits.clone(), Arc::clone(&self.clock), &cursors)?;
                 let (intake, end) = Intake::start(
