@@ -24,6 +24,7 @@ use super::web::Role;
 use super::web::grants::{Grant, union_of_tenants};
 use crate::error::{ApiError, ErrorKind};
 use crate::params::{TENANT_HEADERS, resolve_request_tenant};
+use crate::rejections::sender::record_forbidden_write;
 use crate::state::ApiState;
 
 /// The kind of access that an endpoint gives. It determines the authorization checks that follow
@@ -312,7 +313,12 @@ pub(crate) async fn authorize_request(
     let (mut parts, body) = request.into_parts();
     let mut change = match check_access(scope, &mut parts) {
         Ok(change) => change,
-        Err(error) => return error.into_response(),
+        Err(error) => {
+            if scope == AccessScope::TenantWrite {
+                record_forbidden_write(&parts, &error);
+            }
+            return error.into_response();
+        }
     };
     let response = next.run(Request::from_parts(parts, body)).await;
     if let Some(change) = &mut change {

@@ -1,5 +1,7 @@
 //! Identifies the sender of a rejected write, then counts, lists and logs the rejection.
 
+use std::sync::Arc;
+
 use axum::extract::Request;
 use http::request::Parts;
 use http::{StatusCode, header};
@@ -51,6 +53,20 @@ pub(crate) fn record_auth_or_rate_limit_rejection(
             "over the rate limit of the web configuration, or of password checks; or the keys of a JWT issuer are unavailable",
             false,
         );
+    }
+}
+
+/// Records a write request that its authenticated sender may not make. Ignores other requests.
+pub(crate) fn record_forbidden_write(request: &Parts, error: &ApiError) {
+    if let Some(protocol) = Protocol::from_path(request.uri.path())
+        && let Some(state) = request.extensions.get::<Arc<ApiState>>()
+    {
+        let sender = Sender {
+            state,
+            request,
+            protocol,
+        };
+        sender.record_failed_write_request(error);
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Settings;
-use api::web::{Web, WebSettings};
+use api::web::{Role, Web, WebSettings};
 use axum::body::Body;
 use base64::Engine as _;
 use http::Request;
@@ -332,4 +332,48 @@ async fn oversized_request_error_names_the_flag() {
             response.body_text()
         );
     }
+}
+
+#[tokio::test]
+async fn forbidden_writes_are_listed_and_counted_on_every_write_path() {
+    let server = build_test_server_with_defaults();
+    let cross_site = [("sec-fetch-site", "cross-site")];
+    assert_eq!(
+        post_and_return_status(&server, WRITE, &cross_site, "").await,
+        403
+    );
+
+    let set_web = |settings| server.web.store(Arc::new(Web::new(settings).unwrap()));
+    set_web(WebSettings {
+        users: [("reader".to_owned(), bcrypt::hash("secret", 4).unwrap())].into(),
+        user_roles: [("reader".to_owned(), vec![Role::Read])].into(),
+        ..WebSettings::default()
+    });
+    let credentials = base64::engine::general_purpose::STANDARD.encode("reader:secret");
+    let reader = [("authorization", &*format!("Basic {credentials}"))];
+    for path in [
+        WRITE,
+        "/api/v1/push",
+        "/api/v1/receive",
+        OTLP,
+        "/otlp/v1/metrics",
+        "/v1/metrics",
+        "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
+        // Alerts are not samples.
+        "/api/v2/alerts",
+    ] {
+        post_and_return_status(&server, path, &reader, "").await;
+    }
+
+    set_web(WebSettings::default());
+    assert_rejection_counters(&server, 4, 4).await;
+    assert_eq!(
+        fetch_fields_of_rejected_writes(&server, LIST, &[], &["protocol", "user", "requests"])
+            .await,
+        json!([
+            ["otlp", "reader", 4],
+            ["remote_write", "", 1],
+            ["remote_write", "reader", 3]
+        ])
+    );
 }
