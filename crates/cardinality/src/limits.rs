@@ -4,15 +4,18 @@
 //! `admission` of a batch, a shard's `leader` finds the `candidates`, the series that would become
 //! active, sends their `claims` for capacity to the ledger, and rejects those that exceed a limit.
 //! Active series are never rejected. Rule output, alert state and scrape report series count
-//! against separate capacity (`reserves`) instead of the tenant's limits.
+//! against separate capacity (`reserves`) instead of the tenant's limits. A `backlog` waits for
+//! room before it is rejected, and series that `failed_scrapes` ended keep theirs.
 //!
 //! Shard leaders recount their `usage` from the series in memory. A new shard leader therefore
 //! needs only the `origins` of series (rule, scrape or external write) from its predecessor, and a
 //! new ledger needs only the number of series created today.
 
 mod admission;
+mod backlog;
 mod candidates;
 mod claims;
+mod failed_scrapes;
 mod growth;
 mod leader;
 mod ledger;
@@ -68,6 +71,10 @@ enum Request {
     Samples(String, rate::SampleClaim),
     /// Notifies every node that the node with this id is above its memory limit.
     Memory(u64, String),
+    /// Notifies every node of scrapes with which targets went down. Older nodes reject it.
+    FailedScrapes(Vec<u64>),
+    /// Requests the age in ms of the oldest count of a tenant's series. Older nodes reject it.
+    CountAge(String),
 }
 
 /// Enforces tenant limits and the memory limit on one node.
@@ -81,6 +88,7 @@ pub struct Limiter {
     pressure_allowance: Mutex<reserves::PressureAllowance>,
     growth_sketches: Mutex<HashMap<TenantId, growth::GrowthSketch>>,
     memory_pressure: Mutex<HashMap<NodeId, memory::MemoryPressure>>,
+    failed_scrapes: Arc<Mutex<failed_scrapes::FailedScrapes>>,
     ledger: Mutex<Ledger>,
     /// Per-tenant token buckets that enforce the sample rate limit locally while the cluster-wide
     /// usage ledger is unavailable.
@@ -113,6 +121,7 @@ impl Limiter {
             pressure_allowance: Mutex::default(),
             growth_sketches: Mutex::default(),
             memory_pressure: Mutex::default(),
+            failed_scrapes: Arc::default(),
             ledger: Mutex::default(),
             local_buckets: Mutex::default(),
             rejected: Family::default(),
@@ -183,6 +192,7 @@ impl Limiter {
         let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let now = self.clock.monotonic_time();
         self.check_memory_limit(&replication)?;
+        self.share_failed_scrapes(&replication)?;
         self.growth_sketches
             .lock()
             .retain(|_, sketch| !sketch.is_expired(now));
@@ -257,6 +267,24 @@ impl Limiter {
         }
     }
 
+    /// Sends `notification` to all nodes in the background.
+    fn notify_all_nodes(
+        replication: &Arc<Replication>,
+        notification: &Request,
+    ) -> Result<(), Failure> {
+        let message = encode_json_message(notification)?;
+        for (node, name) in replication.member_names() {
+            let (coordinator, message) = (replication.coordinator(), message.clone());
+            tokio::spawn(async move {
+                // This is routine for a node that is down, and such a node leads no shards.
+                if let Err(error) = coordinator.send_request_to_node(node, TOPIC, message).await {
+                    tracing::debug!(node = name, %error, "failed to notify a node about limits");
+                }
+            });
+        }
+        Ok(())
+    }
+
     /// Sends a request to the usage ledger on the meta group's leader, and returns its response.
     async fn send_request_to_usage_ledger(&self, request: Request) -> Result<Vec<u64>, Failure> {
         let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
@@ -307,7 +335,16 @@ impl Limiter {
         match request {
             Request::Report(from, counts) => self
                 .lock_tenant_usage_ledger()?
-                .replace_shard_series_counts(from, counts)?,
+                .replace_shard_series_counts(from, counts, self.clock.monotonic_time())?,
+            Request::CountAge(tenant) => {
+                let ledger = self.lock_tenant_usage_ledger()?;
+                let age = ledger.age_of_oldest_count(&tenant, self.clock.monotonic_time());
+                return Ok(vec![age.as_millis() as u64]);
+            }
+            Request::FailedScrapes(keys) => self
+                .failed_scrapes
+                .lock()
+                .insert(&keys, self.clock.monotonic_time()),
             Request::Reserve(reservation) => {
                 return self.reserve_capacity_for_new_series(&reservation).await;
             }

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 use model::limits::ACTIVE_MS;
-use model::seam::{BoxFuture, ShardBatch};
+use model::seam::{BoxFuture, ShardBatch, WriteOrigin};
 use model::{Failure, TenantId};
 use replication::{Exclusions, RejectedSeries, SeriesAdmission};
 use storage::Shard;
 
 use super::Limiter;
+use super::backlog::{BacklogBatch, is_backlog};
 use super::candidates::{Candidate, ResolvedBatch};
 use super::claims::Scope;
 use super::growth::GrowthSketch;
@@ -55,8 +56,14 @@ impl Limiter {
             let led = self.get_or_create_shard_leader_state(shard.id());
             resolved.record_series_write_origins(&led.known);
             resolved.record_empty_scrape(&led.known);
-            let returning =
-                resolved.find_reactivated_series(&led.known, term, self.clock.now_ms() - ACTIVE_MS);
+            let failed = resolved.find_first_failed_scrapes(&led.known);
+            if !failed.is_empty() {
+                let now = self.clock.monotonic_time();
+                self.failed_scrapes.lock().insert_and_share(&failed, now);
+            }
+            let now_ms = self.clock.now_ms();
+            let since = now_ms - ACTIVE_MS;
+            let returning = resolved.find_reactivated_series(&led.known, term, since);
             // Reactivated series are admitted before new ones, because dashboards and alerts rely
             // on their history.
             let candidates = returning
@@ -65,8 +72,13 @@ impl Limiter {
                 .filter(|series| !rejections.positions.contains(&series.position));
             let candidates: Vec<_> = candidates.collect();
             if !candidates.is_empty() {
+                let has_failed = |time| self.failed_scrapes.lock().contains(tenant, time);
+                let backlog = is_backlog(batch, now_ms).then(|| BacklogBatch {
+                    is_scrape: batch.origin == WriteOrigin::Scrape,
+                    ending_series: resolved.find_ending_series(&candidates, since, has_failed),
+                });
                 let exceeded = self
-                    .reserve_series_capacity(&led, shard, term, tenant, candidates)
+                    .reserve_series_capacity(&led, shard, term, tenant, candidates, backlog)
                     .await?;
                 self.reject_series_over_limits(tenant, exceeded, &mut rejections);
             }

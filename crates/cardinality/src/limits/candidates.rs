@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use hashbrown::HashSet;
+use hashbrown::{HashMap, HashSet};
 use model::limits::ACTIVE_MS;
 use model::seam::{ShardBatch, ShardSeries, WriteOrigin};
 use model::{Labels, METRIC_NAME, SCRAPE_REPORT_NAMES, TenantId, is_stale};
@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use roaring::RoaringTreemap;
 use storage::Shard;
 
+use super::failed_scrapes::scrape_key;
 use super::origins::SeriesOrigins;
 use super::reserves::Reserve;
 
@@ -55,6 +56,10 @@ pub(super) struct KnownSeries {
     /// The timestamps of recent scrapes that sent this shard no more than the report series (`up`,
     /// `scrape_*`), as failed scrapes do.
     pub(super) empty_scrapes: BTreeSet<i64>,
+    /// The refs of the series named `up` that were active at the last recount.
+    pub(super) up_series: RoaringTreemap,
+    /// Those of `up_series` whose last value from a sender was 0.
+    pub(super) down_targets: RoaringTreemap,
     /// The tenants that have used up the series quota reserved for the output of rules. Existing
     /// series that their rules write to keep counting against the tenant's regular limits.
     pub(super) full_reserves: HashSet<TenantId>,
@@ -195,6 +200,83 @@ impl<'a> ResolvedBatch<'a> {
         {
             known.lock().empty_scrapes.insert(mark.timestamp);
         }
+    }
+
+    /// Returns the keys of a sender's scrapes with which a target went down. Only these write
+    /// staleness markers.
+    pub(super) fn find_first_failed_scrapes(&self, known: &Mutex<KnownSeries>) -> Vec<u64> {
+        let mut keys = Vec::new();
+        if self.batch.origin != WriteOrigin::External {
+            return keys;
+        }
+
+        let mut known = known.lock();
+        let mut from = 0;
+        for (reference, (until, _)) in self.refs.iter().zip(&self.batch.ends) {
+            let range = from..*until as usize;
+            from = range.end;
+            let Some(up) = reference.filter(|series| known.up_series.contains(*series)) else {
+                continue;
+            };
+            for sample in self.batch.samples.get(range).unwrap_or_default() {
+                if sample.value != 0.0 {
+                    known.down_targets.remove(up);
+                } else if known.down_targets.insert(up) {
+                    keys.push(scrape_key(self.tenant, sample.timestamp));
+                }
+            }
+        }
+        keys
+    }
+
+    /// Returns the series whose last sample in the batch is a staleness marker, if they are among
+    /// the `candidates` or were written after `since` (ms) and have not ended. Omits those for whose
+    /// marker's timestamp `keeps_room` holds.
+    pub(super) fn find_ending_series(
+        &self,
+        candidates: &[&Candidate],
+        since: i64,
+        keeps_room: impl Fn(i64) -> bool,
+    ) -> Vec<Labels> {
+        // A sender may list a series once for each of its samples.
+        let mut last_samples = HashMap::new();
+        for (position, (series, reference)) in self.batch.series.iter().zip(&self.refs).enumerate()
+        {
+            let new_labels = match (series, reference) {
+                (ShardSeries::New { labels, .. }, None) => Some(labels),
+                _ => None,
+            };
+            let last = last_samples.entry((*reference, new_labels)).or_insert(None);
+            *last = self
+                .sample_times_in_accepted_range(position, i64::MIN)
+                .max()
+                .max(*last);
+        }
+
+        let candidates: HashSet<_> = candidates.iter().map(|series| &series.labels).collect();
+        let inactive_since = |reference, since| {
+            self.shard
+                .labels_and_last_timestamp_of_inactive_series(self.tenant, &[reference], since)
+                .pop()
+                .flatten()
+        };
+        let ending = last_samples
+            .into_iter()
+            .filter_map(|((reference, new_labels), last)| {
+                let (ended_at, _) =
+                    last.filter(|(time, is_marker)| *is_marker && !keeps_room(*time))?;
+                let Some(reference) = reference else {
+                    return new_labels
+                        .filter(|labels| candidates.contains(labels))
+                        .cloned();
+                };
+                // No series was written after the end of time, so this finds any series.
+                let (labels, last_ms) = inactive_since(reference, i64::MAX)?;
+                let has_room =
+                    candidates.contains(&labels) || inactive_since(reference, since).is_none();
+                (has_room && ended_at > last_ms).then_some(labels)
+            });
+        ending.collect()
     }
 
     /// Records that the batch's existing series are written by a rule or by the scraper. Such

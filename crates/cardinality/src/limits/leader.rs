@@ -12,8 +12,10 @@ use roaring::RoaringTreemap;
 use storage::Shard;
 use tokio::sync::OwnedMutexGuard;
 
+use super::backlog::{BacklogBatch, BacklogWait};
 use super::candidates::{Candidate, KnownSeries};
 use super::claims::{Claims, Scope};
+use super::failed_scrapes::FailedScrapes;
 use super::ledger::Reservation;
 use super::origins::SeriesOrigins;
 use super::reserves::{Reserve, ReserveScope};
@@ -67,6 +69,7 @@ impl ShardAccount {
         &mut self,
         shard: &Shard,
         known: &Mutex<KnownSeries>,
+        failed_scrapes: &Mutex<FailedScrapes>,
         now_ms: i64,
         now: Duration,
     ) {
@@ -102,6 +105,8 @@ impl ShardAccount {
             next_ref,
             origins,
             empty_scrapes,
+            failed_scrapes,
+            up_series: RoaringTreemap::new(),
             missing,
             inactive,
         };
@@ -124,6 +129,8 @@ impl ShardAccount {
         // created during the recount is still in `admitted`, from which its origin is restored.
         let mut known = known.lock();
         known.origins.remove_series_write_origins(&recount.missing);
+        known.down_targets &= &recount.up_series;
+        known.up_series = recount.up_series;
         (known.term, known.inactive, known.full_reserves) =
             (*term, recount.inactive, full_reserves);
     }
@@ -160,11 +167,12 @@ impl Limiter {
 
         let shard = Arc::clone(shard);
         let known = Arc::clone(known);
+        let failed_scrapes = Arc::clone(&self.failed_scrapes);
         let clock = Arc::clone(&self.clock);
         let led_shard_count = self.led_shards.lock().len() as u32;
         run_on_blocking_thread(move || {
             (account.limits, account.reported_to) = (limits, None);
-            account.recount_series_per_tenant(&shard, &known, clock.now_ms(), now);
+            account.recount_series_per_tenant(&shard, &known, &failed_scrapes, clock.now_ms(), now);
             let elapsed = clock.monotonic_time().saturating_sub(now);
             account.next_recount = now
                 + (elapsed * 100 * led_shard_count)
@@ -273,6 +281,7 @@ impl Limiter {
         term: u64,
         tenant: &TenantId,
         mut series: Vec<&Candidate>,
+        backlog: Option<BacklogBatch>,
     ) -> Result<Vec<(usize, Scope, u64)>, Failure> {
         let account = Arc::clone(&led.account).lock_owned().await;
         let mut account = self
@@ -285,10 +294,15 @@ impl Limiter {
         let usage = account.tenants.entry(tenant.clone()).or_default();
         series.retain(|candidate| !usage.admitted.contains_key(&candidate.labels));
 
-        let (claims, units) =
+        let (mut claims, units) =
             Claims::from_candidate_series(limits.for_tenant(tenant.as_str()), &series);
         if claims.scopes.is_empty() {
             return Ok(Vec::new());
+        }
+
+        let configured_limits: Vec<u64> = claims.scopes.iter().map(|(_, limit)| *limit).collect();
+        if let Some(backlog) = &backlog {
+            backlog.add_room_of_ending_series(&mut claims, limits.for_tenant(tenant.as_str()));
         }
 
         let counts = claims
@@ -360,8 +374,8 @@ impl Limiter {
         ) in series.into_iter().zip(units)
         {
             if let Some(exceeded_scope) = decision.exceeded_scopes[unit] {
-                let (scope, limit) = claims.scopes[exceeded_scope].clone();
-                exceeded.push((*position, scope, limit));
+                let scope = claims.scopes[exceeded_scope].0.clone();
+                exceeded.push((*position, scope, configured_limits[exceeded_scope]));
             } else {
                 usage.admitted.insert(
                     labels.clone(),
@@ -373,7 +387,54 @@ impl Limiter {
                 );
             }
         }
+
+        // No recount frees room under a daily limit.
+        if exceeded
+            .iter()
+            .any(|(_, scope, _)| !scope.is_daily_series_limit())
+        {
+            if let Some(backlog) = backlog {
+                // The buffers of all targets are stored in parallel, so the target that this one
+                // replaced may end only after the next recount.
+                let ends_at_recount = !backlog.is_scrape && outage.is_none();
+                self.defer_backlog(&mut usage.backlog, tenant, ends_at_recount)
+                    .await?;
+            }
+            usage.backlog.record_rejection(now);
+        } else if backlog.is_some() {
+            usage.backlog.record_progress();
+        }
         Ok(exceeded)
+    }
+
+    /// Fails with a retryable error if a backlog that does not fit may yet get room.
+    async fn defer_backlog(
+        &self,
+        wait: &mut BacklogWait,
+        tenant: &TenantId,
+        ends_at_recount: bool,
+    ) -> Result<(), Failure> {
+        let now = self.clock.monotonic_time();
+        if wait.is_tenant_at_limit(now) {
+            return Ok(());
+        }
+
+        let mut count_age = None;
+        if ends_at_recount {
+            match self
+                .send_request_to_usage_ledger(Request::CountAge(tenant.to_string()))
+                .await
+            {
+                Ok(age) => count_age = age.first().copied().map(Duration::from_millis),
+                Err(error) => tracing::debug!(%error, "the age of the series counts is unknown"),
+            }
+        }
+        if !wait.should_defer(now, count_age) {
+            return Ok(());
+        }
+        let reason =
+            format!("tenant {tenant} is at a series limit; its ended series are being counted");
+        Err(Failure::unavailable(reason, RETRY_AFTER))
     }
 }
 

@@ -57,6 +57,8 @@ pub(super) struct Ledger {
     pub(super) term: u64,
     started_at: Duration,
     shard_terms: HashMap<u32, u64>,
+    /// When each shard last reported its counts.
+    reported_at: HashMap<u32, Duration>,
     pub(super) tenants: HashMap<String, TenantAccount>,
 }
 
@@ -74,6 +76,7 @@ impl Ledger {
     pub(super) fn remove_split_shards(&mut self, is_split: impl Fn(u32) -> bool, now: Duration) {
         for (shard, _) in self.shard_terms.extract_if(|shard, _| is_split(*shard)) {
             self.started_at = now;
+            self.reported_at.remove(&shard);
             for account in self.tenants.values_mut() {
                 account.shards.remove(&shard);
             }
@@ -99,8 +102,10 @@ impl Ledger {
         &mut self,
         from: ShardTerm,
         counts: ShardCounts,
+        now: Duration,
     ) -> Result<(), Failure> {
         self.reject_stale_shard_leader_term(from)?;
+        self.reported_at.insert(from.0, now);
         self.tenants
             .values_mut()
             .for_each(|account| drop(account.shards.remove(&from.0)));
@@ -112,6 +117,14 @@ impl Ledger {
                 .insert(from.0, counts.into_iter().collect());
         }
         Ok(())
+    }
+
+    /// Returns the age of the oldest report among the shards that have series of `tenant`.
+    pub(super) fn age_of_oldest_count(&self, tenant: &str, now: Duration) -> Duration {
+        let account = self.tenants.get(tenant);
+        let shards = account.iter().flat_map(|account| account.shards.keys());
+        let oldest = shards.filter_map(|shard| self.reported_at.get(shard)).min();
+        oldest.map_or(Duration::ZERO, |at| now.saturating_sub(*at))
     }
 
     /// Reserves capacity for the requested series that fit within the tenant's series limits.
@@ -293,10 +306,10 @@ mod tests {
         let mut ledger = Ledger::default();
         let now = Duration::ZERO;
         ledger
-            .replace_shard_series_counts((1, 1), Vec::new())
+            .replace_shard_series_counts((1, 1), Vec::new(), Duration::ZERO)
             .unwrap();
         ledger
-            .replace_shard_series_counts((2, 1), build_shard_series_counts(10))
+            .replace_shard_series_counts((2, 1), build_shard_series_counts(10), Duration::ZERO)
             .unwrap();
 
         assert_eq!(
@@ -309,11 +322,11 @@ mod tests {
         );
 
         ledger
-            .replace_shard_series_counts((1, 2), build_shard_series_counts(60))
+            .replace_shard_series_counts((1, 2), build_shard_series_counts(60), Duration::ZERO)
             .unwrap();
         assert!(
             ledger
-                .replace_shard_series_counts((1, 1), build_shard_series_counts(0))
+                .replace_shard_series_counts((1, 1), build_shard_series_counts(0), Duration::ZERO)
                 .is_err()
         );
         assert_eq!(
@@ -330,7 +343,7 @@ mod tests {
     fn new_series_limit_ledger_waits_for_all_shard_counts_until_timeout() {
         let mut ledger = Ledger::default();
         ledger
-            .replace_shard_series_counts((1, 1), build_shard_series_counts(5))
+            .replace_shard_series_counts((1, 1), build_shard_series_counts(5), Duration::ZERO)
             .unwrap();
         assert_eq!(
             reserve_series_against_test_limit(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT / 2),

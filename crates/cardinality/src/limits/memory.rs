@@ -10,8 +10,8 @@ use std::time::Duration;
 use model::{Failure, NodeId, ShardId, size};
 use replication::Replication;
 
-use super::{Limiter, Request, TOPIC};
-use crate::{RETRY_AFTER, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
+use super::{Limiter, Request};
+use crate::{RETRY_AFTER, upgrade_weak_ref_unless_node_is_stopping};
 
 /// A memory pressure notification expires after this long unless it is repeated.
 const PRESSURE_TTL: Duration = Duration::from_secs(3);
@@ -73,22 +73,8 @@ impl Limiter {
             tracing::warn!("{description}; its shards accept no new series");
         }
 
-        let notification =
-            encode_json_message(&Request::Memory(replication.node_id().0, description))?;
-        for (node, _) in replication.member_names() {
-            let coordinator = replication.coordinator();
-            let notification = notification.clone();
-            // Ignore failures to send the memory pressure notification: it is repeated, and a node
-            // that is down leads no shards.
-            tokio::spawn(async move {
-                drop(
-                    coordinator
-                        .send_request_to_node(node, TOPIC, notification)
-                        .await,
-                )
-            });
-        }
-        Ok(())
+        let notification = Request::Memory(replication.node_id().0, description);
+        Self::notify_all_nodes(replication, &notification)
     }
 
     pub(super) fn record_memory_pressure(&self, node: NodeId, description: String) {

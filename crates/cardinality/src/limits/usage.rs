@@ -13,8 +13,10 @@ use roaring::RoaringTreemap;
 use storage::Shard;
 use storage::head::DAY_MS;
 
+use super::backlog::BacklogWait;
 use super::candidates::{KnownSeries, ReactivatedSeries};
 use super::claims::{Claims, Scope, limit_scopes_for_series};
+use super::failed_scrapes::FailedScrapes;
 use super::origins::SeriesOrigins;
 use super::reserves::{ALERT_NAME, Reserve};
 
@@ -46,6 +48,9 @@ pub(super) struct Recount<'a> {
     /// The timestamps of recent scrapes that yielded only report series such as `up`. See
     /// [`KnownSeries::empty_scrapes`].
     pub(super) empty_scrapes: BTreeSet<i64>,
+    pub(super) failed_scrapes: &'a Mutex<FailedScrapes>,
+    /// The active series named `up` that the recount has found.
+    pub(super) up_series: RoaringTreemap,
     /// The recorded write origins (rule, scrape or external) of the series that the recount of
     /// active series has not yet found in memory.
     pub(super) missing: SeriesOrigins,
@@ -61,6 +66,7 @@ pub(super) struct TenantUsage {
     pub(super) counts: HashMap<Scope, u64>,
     day: Option<i64>,
     pub(super) admitted: HashMap<Labels, AdmittedSeries>,
+    pub(super) backlog: BacklogWait,
     /// For each series limit, the remaining capacity that the cluster-wide usage ledger last
     /// reported, and the number of series admitted locally since then.
     headroom: HashMap<Scope, (u64, u64)>,
@@ -107,11 +113,15 @@ impl TenantUsage {
             next_ref,
             origins,
             empty_scrapes,
+            failed_scrapes,
+            up_series,
             missing,
             inactive,
             ..
         } = &mut *recount;
-        let was_failed_scrape = |time: i64| empty_scrapes.contains(&time);
+        let was_failed_scrape = |time: i64| {
+            empty_scrapes.contains(&time) || failed_scrapes.lock().contains(tenant, time)
+        };
         shard.visit_series_with_labels_if_active(
             tenant,
             (*now_ms - ACTIVE_MS, *next_ref),
@@ -121,6 +131,9 @@ impl TenantUsage {
                 let origin = origins.write_origin_of_series(reference);
                 if origin != WriteOrigin::External {
                     missing.set_series_origin(reference, WriteOrigin::External);
+                }
+                if labels.as_ref().map(Labels::metric_name) == Some("up") {
+                    up_series.insert(reference);
                 }
                 match labels {
                     Some(labels) => *group_counts.entry((labels, origin)).or_default() += 1,

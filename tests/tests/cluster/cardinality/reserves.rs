@@ -270,3 +270,52 @@ fn lagging_sender_keeps_its_series_quota_during_a_flood_after_a_restart() -> Res
     }
     Ok(())
 }
+
+#[test]
+fn backlog_with_churn_fits_and_an_honor_labels_target_keeps_its_room() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = start_node(dir.path(), &config_with_overrides("max_series: 20"), &[])?;
+    let api = ApiClient::for_tenant(&node, "a");
+    let start = now_ms() - 120_000;
+    let series = |instance: &str, step: i64, value| -> Vec<Series> {
+        let one = |id: u32| {
+            let id = id.to_string();
+            Series::from_labels(&[("__name__", "m"), ("instance", instance), ("id", &id)])
+                .with_float(start + step, value)
+        };
+        (0..10).map(one).collect()
+    };
+    let up = |step: i64, value| {
+        let labels = [("__name__", "up"), ("job", "pushgateway")];
+        vec![Series::from_labels(&labels).with_float(start + step, value)]
+    };
+    let write = |parts: &[Vec<Series>]| api.write_with_retry(&parts.concat());
+    let stale = model::stale_nan();
+
+    assert_eq!(
+        write(&[up(0, 1.0), series("pushed", 0, 1.0), series("v1", 0, 1.0)])?,
+        ""
+    );
+    assert_eq!(write(&[series("v1", 1, stale)])?, "");
+    assert_eq!(write(&[series("v2", 1, 1.0)])?, "");
+    // A pod that begins and ends within one request needs no room.
+    assert_eq!(
+        write(&[series("job", 2, 1.0), series("job", 3, stale)])?,
+        ""
+    );
+    // A rejection also shows that every shard has recounted, and so knows `up`.
+    assert!(write(&[series("excess", 4, 1.0)])?.contains("max_series of 20"));
+
+    assert_eq!(write(&[up(5, 0.0)])?, "");
+    assert_eq!(
+        write(&[series("pushed", 5, stale), series("v2", 6, stale)])?,
+        ""
+    );
+    eventually("the room of the removed pod is free", || {
+        ensure!(write(&[series("v3", 7, 1.0)])?.is_empty());
+        Ok(())
+    })?;
+    assert!(write(&[series("excess", 8, 1.0)])?.contains("(10 series_limit)"));
+    assert_eq!(write(&[series("pushed", 9, 1.0)])?, "");
+    Ok(())
+}
