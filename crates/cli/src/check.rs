@@ -200,6 +200,7 @@ fn check_config_file(
     }
 
     let mut rule_files = Vec::new();
+    let mut route = None;
     if !options.syntax_only {
         // A missing file is reported by `check_referenced_files`.
         let exists = |file: &&Path| file.try_exists().unwrap_or(true);
@@ -216,6 +217,7 @@ fn check_config_file(
                     for warning in &config.warnings {
                         report.add_output_line(&format!("  WARNING: {}:{warning}", file.display()));
                     }
+                    route = Some(config.route);
                 }
                 Err(error) => report.add_failure(&error),
             }
@@ -271,6 +273,11 @@ fn check_config_file(
     if report.is_valid && !options.syntax_only {
         match loaded.load_rules(parser) {
             Ok((_, groups)) => {
+                if let Some(mismatch) =
+                    route.and_then(|route| loaded.find_paging_mismatch(&route, &groups))
+                {
+                    report.add_output_line(&format!("  WARNING: {mismatch}"));
+                }
                 for warning in collect_rule_warnings(&loaded, groups, parser) {
                     report.add_output_line(&format!("  WARNING: {warning}"));
                 }
@@ -426,6 +433,45 @@ mod tests {
         std::fs::write(&path, text).unwrap();
         let options = Options::try_parse_from(["check", "prometheus.yml"]).unwrap();
         check_config_file(&path, &options, &ParseOptions::default(), &|_| None)
+    }
+
+    #[test]
+    fn check_config_warns_if_built_in_and_shipped_pages_reach_different_receivers() {
+        let dir = tempfile::tempdir().unwrap();
+        let shipped = concat!(
+            "rule_files: ['",
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../deploy/rules/isobar.yml']"
+        );
+        let relabel =
+            "alerting: {alert_relabel_configs: [{target_label: severity, replacement: page}]}";
+        let external = "global: {external_labels: {site: eu}}";
+        for (matchers, severity, more, warns) in [
+            ("severity=page", "critical", shipped, true),
+            ("severity=critical", "critical", shipped, true),
+            ("severity=~page|critical", "critical", shipped, false),
+            ("severity=page", "page", shipped, false),
+            ("severity=page", "critical", "", true),
+            ("severity=critical", "critical", "", false),
+            ("severity=page", "critical", relabel, false),
+            ("severity=page, site=eu", "critical", external, true),
+        ] {
+            let routing = format!(
+                "route: {{receiver: chat, routes: [{{matchers: [{matchers}], receiver: pager}}]}}\n\
+                 receivers: [{{name: chat}}, {{name: pager}}]"
+            );
+            std::fs::write(dir.path().join("am.yml"), routing).unwrap();
+            let text = format!(
+                "isobar: {{alertmanager_file: am.yml, built_in_alerts: {{severity: {severity}}}}}\n{more}"
+            );
+            let report = check_config_text(dir.path(), &text);
+            assert!(report.is_valid, "{report:?}");
+            assert_eq!(
+                report.stdout.contains("WARNING: built-in alerts"),
+                warns,
+                "{matchers}: {text}"
+            );
+        }
     }
 
     #[test]

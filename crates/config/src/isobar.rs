@@ -34,6 +34,8 @@ pub struct Isobar {
     pub alertmanager_file: Option<PathBuf>,
     /// Alerting settings that the Alertmanager file format lacks.
     pub alerting: alert::Extras,
+    /// The settings of the alerts that nodes send without rules.
+    pub built_in_alerts: crate::BuiltInAlerts,
     /// The regions that this node sends federated queries to.
     pub regions: Vec<RegionConfig>,
     /// The patterns of the rule files that are evaluated across regions.
@@ -156,6 +158,7 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
     isobar.alertmanager_file =
         block.read_file_path("alertmanager_file", "alertmanager configuration");
     isobar.alerting = crate::alerting::read_receiver_fallback_and_delivery_config(&mut block);
+    isobar.built_in_alerts = crate::built_in_alerts::read_built_in_alerts(&mut block);
 
     let effective = block.into_effective_config();
     top.record_effective_value("isobar", effective);

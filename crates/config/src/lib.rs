@@ -14,6 +14,7 @@ mod alerting;
 mod alerting_and_remote_read;
 pub mod alertmanager;
 pub mod backup;
+mod built_in_alerts;
 mod cloud_auth;
 mod cold_storage;
 mod effective;
@@ -48,6 +49,7 @@ use http_client::{ClientError, HttpConfig, RequestClient};
 use model::seam::SystemClock;
 use scrape::JobConfig;
 
+pub use built_in_alerts::{BuiltInAlerts, PagingMismatch};
 pub use engine::{FileRetention, Storage};
 pub use federation::validate_query_frontend_config;
 pub use isobar::{Isobar, RetentionRule};

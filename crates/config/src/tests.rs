@@ -1084,3 +1084,17 @@ fn zero_durations_of_isobar_keys_are_honoured_or_rejected_at_their_position() {
     let loaded = load_valid_config("global: {scrape_interval: 0s}");
     assert_eq!(loaded.global.scrape_interval, 60_000);
 }
+
+#[test]
+fn built_in_alerts_have_defaults_and_are_validated() {
+    let load = |keys: &str| {
+        let loaded = load_config_text(&format!("isobar: {{built_in_alerts: {{{keys}}}}}")).ok()?;
+        let settings = loaded.isobar.built_in_alerts;
+        Some((settings.severity, settings.for_duration))
+    };
+    assert_eq!(load(""), Some(("critical".into(), 60_000)));
+    assert_eq!(load("severity: page, for: 0s"), Some(("page".into(), 0)));
+    for invalid in ["severity: ''", "for: soon", "labels: {}"] {
+        assert_eq!(load(invalid), None, "{invalid}");
+    }
+}
