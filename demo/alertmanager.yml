@@ -9,7 +9,7 @@ route:
   group_wait: 5s
   group_interval: 20s
   routes:
-    - matchers: [severity="page"]
+    - matchers: [severity=~"page|critical"]
       receiver: on-call
 
 receivers:

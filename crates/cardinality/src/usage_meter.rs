@@ -3,6 +3,8 @@
 //! Each node counts the series of the shards that it leads and the samples that were written
 //! through it, so a tenant's usage is the sum over all nodes.
 
+mod ha_replicas;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,6 +22,7 @@ use replication::Replication;
 use replication::coordination::Responder;
 use tokio::time::Instant;
 
+use self::ha_replicas::ReplicaWrites;
 use crate::{
     RETRY_AFTER, decode_json_message, encode_json_message, run_on_blocking_thread,
     upgrade_weak_ref_unless_node_is_stopping,
@@ -40,6 +43,7 @@ struct Measurements {
     active_series: BTreeMap<ShardId, Vec<(TenantId, u64)>>,
     /// Readings of the counters of stored samples, oldest first.
     stored_samples: VecDeque<(Instant, CountsByTenant)>,
+    ha_replicas: ReplicaWrites,
 }
 
 /// Measures the usage of all tenants on one node, and collects that of one tenant from all nodes.
@@ -73,6 +77,9 @@ impl UsageMeter {
                 let Ok(duration) = background.count_active_series().await else {
                     return;
                 };
+                if background.measure_ha_replicas().await.is_err() {
+                    return;
+                }
                 let (shortest, longest) = INTERVAL_BOUNDS;
                 tokio::time::sleep((duration * 1000).clamp(shortest, longest)).await;
             }
@@ -110,6 +117,19 @@ impl UsageMeter {
         .await?;
         self.measurements.lock().active_series = counts;
         Ok(duration)
+    }
+
+    /// Reads the last writes of HA replicas, which waits for each shard's planner. Fails once the
+    /// node is stopping.
+    async fn measure_ha_replicas(&self) -> Result<(), Failure> {
+        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
+        let writes = run_on_blocking_thread(move || {
+            let now_ms = replication.cluster_wall_clock().now_ms();
+            ReplicaWrites::from_shard_statuses(&replication.ha_pair_statuses(), now_ms)
+        })
+        .await?;
+        self.measurements.lock().ha_replicas = writes;
+        Ok(())
     }
 
     /// Returns the active series by tenant. A shard that has a new leader is left to that node.
@@ -203,6 +223,6 @@ impl Collector for UsageMeter {
                 .encode_family(&[("tenant", tenant.as_str())])?
                 .encode_gauge(&(count as f64))?;
         }
-        Ok(())
+        self.measurements.lock().ha_replicas.encode(&mut encoder)
     }
 }

@@ -241,6 +241,11 @@ impl Ingest {
                 );
         }
 
+        if batch.is_remote_write && !batch.backfill {
+            let usage = &self.metrics.tenant_usage;
+            usage.record_remote_write(&batch.tenant, self.clock.now_ms());
+        }
+
         let settings = self.settings.load_full();
         let mut outcome = WriteOutcome::default();
         let parts = self.split_by_shard(&batch, &settings, &mut outcome)?;

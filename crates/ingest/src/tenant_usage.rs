@@ -17,6 +17,8 @@ struct SampleCounts {
     stored: u64,
     dropped_by_relabeling: u64,
     rejected: BTreeMap<RejectReason, u64>,
+    /// When a remote write request last arrived, in ms.
+    last_remote_write: Option<i64>,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +39,13 @@ impl TenantUsage {
                 *counts.rejected.entry(*reason).or_default() += count;
             }
         });
+    }
+
+    /// Records the arrival of a request, whatever becomes of it: a sender that Isobar fails to serve
+    /// has not stopped.
+    pub(crate) fn record_remote_write(&self, tenant: &TenantId, now_ms: i64) {
+        self.0
+            .update_counts(tenant, |counts| counts.last_remote_write = Some(now_ms));
     }
 
     pub(crate) fn stored_sample_counts(&self) -> Vec<(String, u64)> {
@@ -85,6 +94,20 @@ impl Collector for TenantUsage {
                 family
                     .encode_family(&[("tenant", tenant.as_str()), ("reason", reason.as_str())])?
                     .encode_counter::<NoLabelSet, _, f64>(count, None)?;
+            }
+        }
+
+        let mut family = encoder.encode_descriptor(
+            "isobar_tenant_last_remote_write_timestamp_seconds",
+            "When this node last received a remote write request of a tenant",
+            None,
+            MetricType::Gauge,
+        )?;
+        for (tenant, counts) in &tenants {
+            if let Some(time_ms) = counts.last_remote_write {
+                family
+                    .encode_family(&[("tenant", tenant.as_str())])?
+                    .encode_gauge(&(time_ms / 1000))?;
             }
         }
         Ok(())

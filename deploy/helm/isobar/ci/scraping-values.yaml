@@ -19,8 +19,12 @@ files:
       rules:
       - {alert: TargetDown, expr: up == 0, for: 5m, labels: {severity: page}}
   alertmanager.yml: |
-    route: {receiver: team}
+    route:
+      receiver: team
+      routes: [{matchers: [severity=~"page|critical"], receiver: pager}]
     receivers:
+    - name: pager
+      pagerduty_configs: [{routing_key_file: /etc/isobar/secrets/pagerduty-key}]
     - name: team
       slack_configs: [{api_url_file: /etc/isobar/secrets/slack-url, channel: '#alerts'}]
 filesSecret: alerting

@@ -4,10 +4,10 @@ groups:
 - name: isobar
   rules:
   - alert: IsobarWatchdog
-    expr: vector(1)
+    expr: vector(1) and on () count_over_time(up[3m])
     labels: {severity: none}
     annotations:
-      summary: Always firing; route it to an external dead man's switch
+      summary: Fires while samples are stored and rules are evaluated; route it to an external dead man's switch
       runbook_url: docs/operate/runbooks.md#isobarwatchdog
   - alert: IsobarNodeDown
     expr: up{job="isobar"} == 0
@@ -247,6 +247,67 @@ groups:
     annotations:
       summary: Two senders seem to write the same series, as seen on {{ $labels.instance }}
       runbook_url: docs/operate/runbooks.md#isobarsamplesinterleaved
+  # Ages are measured from the nodes' last scrape, so that senders are not blamed while the nodes are not scraped.
+  # The number of changes leaves out tenants that write only occasionally.
+  - alert: IsobarSenderStopped
+    expr: |
+      max by (sender_tenant) (label_replace(
+        scalar(max(timestamp(up{job="isobar"}) and up{job="isobar"} == 1))
+        - max by (tenant) (max_over_time(isobar_tenant_last_remote_write_timestamp_seconds[6h])) > 180
+        and max by (tenant) (changes(isobar_tenant_last_remote_write_timestamp_seconds[6h])) >= 60,
+      "sender_tenant", "$1", "tenant", "(.*)"))
+    for: 4m
+    labels: {severity: page}
+    annotations:
+      summary: All remote write senders of tenant {{ $labels.sender_tenant }} have stopped
+      runbook_url: docs/operate/runbooks.md#isobarsenderstopped
+  - alert: IsobarSenderStopped
+    expr: |
+      max by (sender_tenant, pair) (label_replace(
+        scalar(max(timestamp(up{job="isobar"}) and up{job="isobar"} == 1))
+        - max by (tenant, pair) (max_over_time(isobar_ha_last_write_timestamp_seconds[6h])) > 180,
+      "sender_tenant", "$1", "tenant", "(.*)"))
+    for: 4m
+    labels: {severity: ticket}
+    annotations:
+      summary: All replicas of the HA pair {{ $labels.pair }} of tenant {{ $labels.sender_tenant }} have stopped
+      runbook_url: docs/operate/runbooks.md#isobarsenderstopped
+  # A removed target gets a staleness marker, so only the `up` of a stopped sender grows old. The second term leaves out
+  # targets that have returned or were replaced.
+  - alert: IsobarTargetsStopped
+    expr: |
+      max_over_time((count by (job) (time() - timestamp(up) > 180))[1h:1m])
+      unless count by (job) (time() - timestamp(up) <= 180) >= min_over_time((
+        count by (job) (up offset 5m) and count by (job) (time() - timestamp(up) > 180)
+      )[1h:1m])
+    for: 4m
+    labels: {severity: ticket}
+    annotations:
+      summary: Samples of {{ $value }} targets of job {{ $labels.job }} have stopped, although the targets were not removed
+      runbook_url: docs/operate/runbooks.md#isobartargetsstopped
+  # The second term leaves out a single sender whose replica name changes at a restart.
+  - alert: IsobarPairHasOneReplica
+    expr: |
+      max by (sender_tenant, pair) (label_replace(
+        count by (tenant, pair) (time() - max by (tenant, pair, sender) (isobar_ha_last_write_timestamp_seconds) < 180) == 1
+        and max_over_time((count by (tenant, pair) (
+          time() - max by (tenant, pair, sender) (isobar_ha_last_write_timestamp_seconds) < 180
+          and max by (tenant, pair, sender) (isobar_ha_last_write_timestamp_seconds offset 5m)
+        ))[12h:5m]) > 1,
+      "sender_tenant", "$1", "tenant", "(.*)"))
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: Only one replica of the HA pair {{ $labels.pair }} of tenant {{ $labels.sender_tenant }} still writes
+      runbook_url: docs/operate/runbooks.md#isobarpairhasonereplica
+  # While targets churn, the lists of the nodes differ briefly.
+  - alert: IsobarTargetsNotScraped
+    expr: max without (instance, pod) (isobar_scrape_job_without_target_list == 1 or isobar_scrape_unscraped_targets > 0 unless min_over_time(isobar_scrape_unscraped_targets[1m]) == 0)
+    for: 3m
+    labels: {severity: page}
+    annotations:
+      summary: Targets of job {{ $labels.scrape_job }} are not scraped by any node
+      runbook_url: docs/operate/runbooks.md#isobartargetsnotscraped
   - alert: IsobarScrapesNotStored
     expr: rate(isobar_scrape_write_failures_total[5m]) > 0
     for: 5m
@@ -437,9 +498,16 @@ groups:
     annotations:
       summary: Rule group {{ $labels.rule_group }} takes longer than its interval
       runbook_url: docs/operate/runbooks.md#isobarruleslate
+  # A failed notification is repeated after its group_interval, so a lasting fault fails twice. The last term is a recovery.
   - alert: IsobarNotificationsFail
-    expr: sum by (integration) (rate(alertmanager_notifications_failed_total{job="isobar"}[15m])) > 0
-    for: 5m
+    expr: |
+      sum by (integration) (rate(alertmanager_notifications_failed_total{job="isobar"}[15m])) > 0
+      and sum by (integration) (increase(alertmanager_notifications_failed_total{job="isobar"}[1h])) > 1.5
+      unless (
+        sum by (integration) (increase(alertmanager_notifications_failed_total{job="isobar"}[6m])) == 0
+        and sum by (integration) (increase(alertmanager_notifications_total{job="isobar"}[15m]) - increase(alertmanager_notifications_failed_total{job="isobar"}[15m])) > 0.5
+      )
+    for: 8m
     labels: {severity: page}
     annotations:
       summary: Notifications to {{ $labels.integration }} are failing

@@ -443,3 +443,134 @@ tests:
       exp_annotations:
         summary: Node a:9090 does not trim the day files of a split shard
         runbook_url: docs/operate/runbooks.md#isobartrimmingstalled
+- name: the watchdog needs fresh samples
+  interval: 1m
+  input_series:
+  - {series: 'up{job="shop"}', values: '0x5'}
+  alert_rule_test:
+  - eval_time: 7m
+    alertname: IsobarWatchdog
+    exp_alerts:
+    - exp_labels: {severity: none}
+      exp_annotations:
+        summary: Fires while samples are stored and rules are evaluated; route it to an external dead man's switch
+        runbook_url: docs/operate/runbooks.md#isobarwatchdog
+  - eval_time: 8m
+    alertname: IsobarWatchdog
+- name: one failed message and a recovered receiver do not page, but a failure at every group interval does
+  interval: 1m
+  input_series:
+  - {series: 'alertmanager_notifications_failed_total{job="isobar", integration="slack"}', values: '0x9 1x20'}
+  - {series: 'alertmanager_notifications_total{job="isobar", integration="slack"}', values: '0x9 1x20'}
+  - {series: 'alertmanager_notifications_failed_total{job="isobar", integration="email"}', values: '0x9 1 3x20'}
+  - {series: 'alertmanager_notifications_total{job="isobar", integration="email"}', values: '0x9 1 3 4x20'}
+  - {series: 'alertmanager_notifications_failed_total{job="isobar", integration="pagerduty"}', values: '0x9 1x4 2x4 3x4 4x4'}
+  - {series: 'alertmanager_notifications_total{job="isobar", integration="pagerduty"}', values: '0+2x30'}
+  alert_rule_test:
+  - eval_time: 16m
+    alertname: IsobarNotificationsFail
+  - eval_time: 20m
+    alertname: IsobarNotificationsFail
+  - eval_time: 23m
+    alertname: IsobarNotificationsFail
+    exp_alerts:
+    - exp_labels: {integration: pagerduty, severity: page}
+      exp_annotations:
+        summary: Notifications to pagerduty are failing
+        runbook_url: docs/operate/runbooks.md#isobarnotificationsfail
+- name: a stopped sender pages, but not one that moves to another node or writes occasionally
+  interval: 1m
+  input_series:
+  - {series: 'up{job="isobar"}', values: '1x90'}
+  - {series: 'isobar_tenant_last_remote_write_timestamp_seconds{instance="a", tenant="dead"}', values: '0+60x70 stale'}
+  - {series: 'isobar_tenant_last_remote_write_timestamp_seconds{instance="a", tenant="moved"}', values: '0+60x70 4200x20'}
+  - {series: 'isobar_tenant_last_remote_write_timestamp_seconds{instance="b", tenant="moved"}', values: '_x73 4380+60x20'}
+  - {series: 'isobar_tenant_last_remote_write_timestamp_seconds{instance="a", tenant="hourly"}', values: '0x59 3600x30'}
+  alert_rule_test:
+  - eval_time: 77m
+    alertname: IsobarSenderStopped
+  - eval_time: 85m
+    alertname: IsobarSenderStopped
+    exp_alerts:
+    - exp_labels: {sender_tenant: dead, severity: page}
+      exp_annotations:
+        summary: All remote write senders of tenant dead have stopped
+        runbook_url: docs/operate/runbooks.md#isobarsenderstopped
+- name: senders are not blamed while the nodes are not scraped
+  interval: 1m
+  input_series:
+  - {series: 'up{job="isobar"}', values: '1x70 0x20'}
+  - {series: 'isobar_tenant_last_remote_write_timestamp_seconds{instance="a", tenant="shop"}', values: '0+60x70'}
+  alert_rule_test:
+  - eval_time: 80m
+    alertname: IsobarSenderStopped
+- name: pairs that lose one or both replicas, and senders that are only renamed
+  interval: 1m
+  input_series:
+  - {series: 'up{job="isobar"}', values: '1x40'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="half", sender="a"}', values: '0+60x40'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="half", sender="b"}', values: '0+60x10 600x9'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="dead", sender="a"}', values: '0+60x10 600x9'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="dead", sender="b"}', values: '0+60x10 600x9'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="rolled", sender="a"}', values: '0+60x40'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="rolled", sender="b"}', values: '0+60x10 600x9'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="rolled", sender="c"}', values: '_x10 600+60x30'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="single", sender="a"}', values: '0+60x10 600x9'}
+  - {series: 'isobar_ha_last_write_timestamp_seconds{tenant="t", pair="single", sender="b"}', values: '_x10 600+60x30'}
+  alert_rule_test:
+  - eval_time: 25m
+    alertname: IsobarPairHasOneReplica
+  - eval_time: 35m
+    alertname: IsobarPairHasOneReplica
+    exp_alerts:
+    - exp_labels: {sender_tenant: t, pair: half, severity: ticket}
+      exp_annotations:
+        summary: Only one replica of the HA pair half of tenant t still writes
+        runbook_url: docs/operate/runbooks.md#isobarpairhasonereplica
+  - eval_time: 35m
+    alertname: IsobarSenderStopped
+    exp_alerts:
+    - exp_labels: {sender_tenant: t, pair: dead, severity: ticket}
+      exp_annotations:
+        summary: All replicas of the HA pair dead of tenant t have stopped
+        runbook_url: docs/operate/runbooks.md#isobarsenderstopped
+- name: targets whose sender stops, and those that are removed, replaced or return
+  interval: 1m
+  input_series:
+  - {series: 'up{job="dead", instance="a"}', values: '1x10'}
+  - {series: 'up{job="shared", instance="a"}', values: '1x10'}
+  - {series: 'up{job="shared", instance="b"}', values: '1x30'}
+  - {series: 'up{job="removed", instance="a"}', values: '1x10 stale'}
+  - {series: 'up{job="back", instance="a"}', values: '1x10 _x8 1x20'}
+  - {series: 'up{job="replaced", instance="a"}', values: '1x10'}
+  - {series: 'up{job="replaced", instance="b"}', values: '_x11 1x20'}
+  alert_rule_test:
+  - eval_time: 25m
+    alertname: IsobarTargetsStopped
+    exp_alerts:
+    - exp_labels: {job: dead, severity: ticket}
+      exp_annotations:
+        summary: Samples of 1 targets of job dead have stopped, although the targets were not removed
+        runbook_url: docs/operate/runbooks.md#isobartargetsstopped
+    - exp_labels: {job: shared, severity: ticket}
+      exp_annotations:
+        summary: Samples of 1 targets of job shared have stopped, although the targets were not removed
+        runbook_url: docs/operate/runbooks.md#isobartargetsstopped
+- name: targets that no node scrapes
+  interval: 1m
+  input_series:
+  - {series: 'isobar_scrape_job_without_target_list{instance="a", scrape_job="shop"}', values: '1x5'}
+  - {series: 'isobar_scrape_job_without_target_list{instance="a", scrape_job="starting"}', values: '0 1 1 1 0'}
+  - {series: 'isobar_scrape_unscraped_targets{instance="a", scrape_job="files"}', values: '4x5'}
+  alert_rule_test:
+  - eval_time: 3m
+    alertname: IsobarTargetsNotScraped
+    exp_alerts:
+    - exp_labels: {scrape_job: shop, severity: page}
+      exp_annotations:
+        summary: Targets of job shop are not scraped by any node
+        runbook_url: docs/operate/runbooks.md#isobartargetsnotscraped
+    - exp_labels: {scrape_job: files, severity: page}
+      exp_annotations:
+        summary: Targets of job files are not scraped by any node
+        runbook_url: docs/operate/runbooks.md#isobartargetsnotscraped

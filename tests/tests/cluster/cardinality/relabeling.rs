@@ -51,6 +51,7 @@ fn relabelling_applies_per_tenant_to_storage_and_to_remote_write() -> Result<()>
     for line in [
         r#"isobar_relabel_dropped_samples_total{tenant="a"} 15"#,
         r#"isobar_tenant_samples_total{tenant="b"} 10"#,
+        r#"isobar_tenant_last_remote_write_timestamp_seconds{tenant="b"} "#,
         r#"isobar_tenant_queries_total{tenant="b"} 1"#,
     ] {
         ensure!(metrics.contains(line), "no {line}");
