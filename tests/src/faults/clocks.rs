@@ -63,6 +63,10 @@ pub(super) fn restart_nodes_with_clocks_ahead(s: &mut Scenario, first: usize) ->
                 (offset_ms - 40 * 24 * HOUR_MS).abs() < TOLERANCE_MS,
                 "node {node} started {offset_ms} ms ahead, not 40 days"
             );
+            ensure!(
+                nodes.len() > 1 || query_time_offset_ms(s, *node)?.abs() < TOLERANCE_MS,
+                "I18: the queries of node {node} must use the time of the other nodes"
+            );
             verified += 1;
         }
 
@@ -101,8 +105,19 @@ fn node_clocks(s: &Scenario) -> Result<&crate::clock::Clocks> {
         .context("the nodes have no fake clocks")
 }
 
-/// Measures how far a node's clock is ahead, in milliseconds.
+/// Measures how far a node's own wall clock is ahead, in milliseconds.
 fn clock_offset_ms(s: &Scenario, node: usize) -> Result<i64> {
+    let (_, metrics) = s.cluster.running_node(node)?.http_get("/metrics")?;
+    let seconds: f64 = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("isobar_cluster_clock_offset_seconds "))
+        .context("the clock's offset")?
+        .parse()?;
+    Ok((seconds * 1000.0) as i64 + query_time_offset_ms(s, node)?)
+}
+
+/// Measures how far the time of a node's queries is ahead, in milliseconds.
+fn query_time_offset_ms(s: &Scenario, node: usize) -> Result<i64> {
     let result = s
         .cluster
         .running_node(node)?

@@ -370,6 +370,17 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let config = write_shared_scrape_config(dir.path(), &stubs)?;
     let (mut stores, peer) =
         three_nodes::start_cluster(dir.path(), &["--role=store,rule,alert", &config])?;
+
+    // Mistakes in files that the scrapers do not use do not stop them.
+    let file = dir.path().join("scraper.yml");
+    let unused =
+        "rule_files: [bad.yml]\nisobar: {slo_files: [bad.yml], alertmanager_file: bad.yml}\n";
+    std::fs::write(
+        &file,
+        std::fs::read_to_string(dir.path().join("prometheus.yml"))? + unused,
+    )?;
+    std::fs::write(dir.path().join("bad.yml"), "[")?;
+    let config = format!("--config.file={}", file.display());
     let start_scraper = |name: &str| -> Result<Node> {
         let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(
             dir.path(),
@@ -380,7 +391,9 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
         node.wait_until_ready()?;
         Ok(node)
     };
-    let first = start_scraper("s1")?;
+    let mut first = start_scraper("s1")?;
+    let log = first.read_log().join("\n");
+    ensure!(log.contains("ignoring an invalid Alertmanager"), "{log}");
     let second = start_scraper("s2")?;
     let total_targets = STATIC_TARGETS + FILE_TARGETS;
     wait_for_balanced_targets(&mut stores[0], &["s1", "s2"], total_targets)?;
