@@ -22,6 +22,8 @@ bugs=(
     "restore-enforces-size-limit production restore I1.lost.history"
     "missing-split-filter production split I2.doubled.history"
     "lost-split-fence production split I21.doubled.by.a.former"
+    "held-watchdog production scrapers-die I31.the.watchdog"
+    "early-evaluation production storage-away I32.paged|I32.resolved"
     "unsynced-append lib simulated_clusters I1.lost|I8|log.reversion"
     "early-flushed lib simulated_clusters I1.lost|I8|log.reversion"
     "early-purge lib simulated_clusters I1.lost|I8|panic|all.nodes.are.ready"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Long runs of the fault scenarios, with the binary as released.
 # Usage: scripts/soak.sh [faults|production|failover|all]   (default: all)
-#   MINUTES=N  duration of the random faults, and of the production scenario (default 30)
+#   MINUTES=N  duration of the random faults, and of each stage of the production scenario (default 30)
 #   SEED=N     which faults, targets and moments (default: the time; it is printed)
 #   ISOBAR_BIN=FILE  another binary than the one built here
 #   ACTIONS=A,B  only these actions of the production scenario
@@ -31,7 +31,7 @@ if selected production; then
     ISOBAR_PROMETHEUS=${ISOBAR_PROMETHEUS:-$(scripts/prometheus3.sh prometheus)}
     export ISOBAR_PROMETHEUS ISOBAR_PRODUCTION_ACTIONS=${ACTIONS:-${ISOBAR_PRODUCTION_ACTIONS:-}}
     echo "production scenario: $ISOBAR_SOAK_MINUTES minutes, SEED=$ISOBAR_SOAK_SEED"
-    cargo test --locked -p tests --test faults -- production:: --nocapture
+    cargo test --locked -p tests --test faults -- production:: --nocapture --test-threads=1
 fi
 if selected failover; then
     export ISOBAR_FAILOVER_KILLS=${KILLS:-50} ISOBAR_BUSY_MINUTES=${BUSY:-10}

@@ -4,6 +4,8 @@
 //! Each feature is covered by a [`workloads::Workload`], which configures it, sends its input and
 //! checks its results. Each fault or operator procedure is an entry of [`ACTIONS`]. Every workload
 //! is checked during and after every action.
+//!
+//! [`tiers`] is a second stage, in which whole tiers of the installation of the [`guide`] fail.
 
 mod actions;
 mod backups;
@@ -12,6 +14,7 @@ mod cold_storage;
 mod config;
 mod expiry;
 mod frozen_scraper;
+pub mod guide;
 mod placement;
 mod recovery;
 mod region_link;
@@ -19,6 +22,7 @@ mod second_region;
 mod sender;
 mod size_limit;
 mod split;
+pub mod tiers;
 mod wait;
 mod workloads;
 

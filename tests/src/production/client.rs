@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::Value;
 use testkit::eventually;
-use testkit::http::{Client, percent_encode};
+use testkit::http::{Client, HttpResponse, percent_encode};
 
 use crate::cluster::Cluster;
 use crate::remote_write::{Series, encode_remote_write_v1};
@@ -103,17 +103,22 @@ impl Api {
 
     /// Sends a request once and returns the status and the body.
     pub(super) fn send_once(&self, request: &Request) -> Result<(u16, String)> {
+        let HttpResponse { status, body, .. } = self.fetch_response(request)?;
+        Ok((status, String::from_utf8_lossy(&body).into_owned()))
+    }
+
+    /// Sends a request once and returns the response with its headers.
+    pub(super) fn fetch_response(&self, request: &Request) -> Result<HttpResponse> {
         let mut headers = request.headers.clone();
         headers.push(("Authorization", self.user.authorization_header()));
         headers.extend(self.tenant.map(|tenant| ("X-Scope-OrgID", tenant)));
 
-        let (status, body) = Client::new(&self.address).fetch_status_and_body(
+        Client::new(&self.address).send_request(
             request.method,
             &request.path,
             &headers,
             &request.body,
-        )?;
-        Ok((status, String::from_utf8_lossy(&body).into_owned()))
+        )
     }
 
     /// Sends a request once and returns the status and the body. Fails only with a retryable error:

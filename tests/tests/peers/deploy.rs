@@ -18,6 +18,7 @@ use tests::history::WriterSpec;
 use tests::oracle::{Reader, Writer};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
+use tests::production::guide;
 
 /// The delay between removing a pod from its service and signalling it to stop. Real clusters use 5
 /// s.
@@ -510,6 +511,56 @@ fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()
         "the remaining three form a healthy cluster",
         is_healthy_with(3),
     )
+}
+
+#[test]
+fn the_chart_builds_the_installation_of_the_production_guide() -> Result<()> {
+    let binary = binary_path().display().to_string();
+    let Some(mut render) = build_helm_chart_check_command(&["pods", &binary])? else {
+        return Ok(());
+    };
+    let dir = tempfile::tempdir()?;
+    for file in ["values.yaml", "alertmanager.yml"] {
+        std::fs::write(dir.path().join(file), guide::code_block(file)?)?;
+    }
+    let mut flags = guide::command_flags("in each region")?;
+    flags.retain(|flag| flag.starts_with("--values") || flag.starts_with("--set"));
+    let rendered = run_command_and_capture_stdout(render.args(flags).current_dir(dir.path()))?;
+
+    let mut roles = Vec::new();
+    for pod in serde_json::from_str::<Vec<Value>>(&rendered)? {
+        let root = tempfile::tempdir()?;
+        let in_pod = |path: &str| root.path().join(path.trim_start_matches('/'));
+        for (path, text) in pod["files"].as_object().context("files")? {
+            std::fs::create_dir_all(in_pod(path).parent().context("a directory")?)?;
+            std::fs::write(in_pod(path), text.as_str().context("a text")?)?;
+        }
+        let flag = |name: &'static str| {
+            let mut arguments = pod["arguments"].as_array().into_iter().flatten();
+            arguments
+                .find_map(|it| it.as_str()?.strip_prefix(name))
+                .context(name)
+        };
+        roles.push(flag("--role=")?.to_owned());
+
+        let config = in_pod(flag("--config.file=")?);
+        let output = Command::new(&binary)
+            .args(["check", "config"])
+            .arg(config)
+            .output()?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(
+            output.status.success() && !text.to_lowercase().contains("warning"),
+            "{}: {text}",
+            pod["name"]
+        );
+    }
+    roles.sort();
+    assert_eq!(
+        roles.join(" "),
+        "query query rule,alert rule,alert scrape scrape store store store"
+    );
+    Ok(())
 }
 
 #[test]
