@@ -4,6 +4,7 @@ import { aboutNodes, moment, roughly, summaryOf, weight } from "./alert.js";
 import { quorumIsLost } from "./banner.js";
 import { alertmanager, api, el, note, regions } from "./base.js";
 import { externalAlertmanagers, externalNote } from "./external.js";
+import { describeHeldRules } from "./held.js";
 import { pageOf } from "./link.js";
 import { live } from "./live.js";
 import { alertTest, filterOf, matchersOf, parseMatchers } from "./matchers.js";
@@ -70,8 +71,9 @@ function lastTold(journal) {
 }
 
 async function load(filters) {
-  const [rules, receivers, journal, external] = await Promise.all([
-    api("alerts", inRegions()), alertmanager("receivers"), api("notification_log", { ...inRegions(), limit: JOURNAL }), externalAlertmanagers(), loadUser(api),
+  const [rules, receivers, journal, external, definitions] = await Promise.all([
+    api("alerts", inRegions()), alertmanager("receivers"), api("notification_log", { ...inRegions(), limit: JOURNAL }), externalAlertmanagers(),
+    api("rules", { ...inRegions(), type: "alert", exclude_alerts: true }), loadUser(api),
   ]);
   const alerts = rules.data.alerts;
   const selected = alerts.filter(alertTest(filters.filter.join(",")));
@@ -86,6 +88,7 @@ async function load(filters) {
   return {
     groups: sorted(groups),
     external,
+    holds: describeHeldRules(definitions.data.groups),
     pending: selected.filter(({ state }) => state === "pending"),
     ofRules: Map.groupBy(alerts, ({ labels }) => labels.alertname),
     tells,
@@ -125,12 +128,20 @@ function severityOf(labels) {
 
 const sinceCell = (time) => cell(el("b", {}, roughly(Date.now() - new Date(time))), el("div", { class: "soft" }, moment(time)));
 
+/** A sent alert also has the external labels. */
+const isSameAlert = (ofRule, sent) => Object.entries(ofRule.labels).every(([name, value]) => sent.labels[name] === value);
+
+/** Why an alert keeps its state, if it is held. */
+function heldNode(alert, ofRules) {
+  const reason = alert.held ?? ofRules.get(alert.labels.alertname)?.find((ofRule) => ofRule.held && isSameAlert(ofRule, alert))?.held;
+  return reason ? el("div", { class: "soft" }, pill("warn", "held"), " ", reason) : null;
+}
+
 /** What an alert says; one that says nothing shows its value, where a rule of this server (`ofRules`) gives it. */
 function says(alert, ofRules) {
   const summary = summaryOf(alert);
   if (summary) return summary;
-  // Those that are told may have more labels: external ones.
-  const found = ofRules.get(alert.labels.alertname)?.find(({ labels }) => Object.entries(labels).every(([name, value]) => alert.labels[name] === value));
+  const found = ofRules.get(alert.labels.alertname)?.find((ofRule) => isSameAlert(ofRule, alert));
   return found ? `value ${formatNumber(numberOf(found.value))}` : "";
 }
 
@@ -149,7 +160,7 @@ function groupCard(group, { told, ofRules }, { silence, opened, redraw }) {
   const [shown, more] = some(alerts, FEW, key, opened, redraw);
   const rows = shown.map((alert) => [
     sinceCell(alert.startsAt),
-    el("td", { class: "what" }, mutedPills(alert), el("div", {}, says(alert, ofRules)), about(ownSaid({ ...alert.annotations, generatorURL: alert.generatorURL }), alert), badges(own(alert.labels))),
+    el("td", { class: "what" }, mutedPills(alert), el("div", {}, says(alert, ofRules)), heldNode(alert, ofRules), about(ownSaid({ ...alert.annotations, generatorURL: alert.generatorURL }), alert), badges(own(alert.labels))),
     tells ? el("td", { class: "buttons" }, alert.status.silencedBy?.length ? null : el("button", { type: "button", class: "small", "data-key": alert.fingerprint + key, onclick: () => silence(matchersOf(alert.labels)), ...disabledWithout("silence") }, "Silence")) : null,
   ].filter(Boolean));
   const all = tells && alerts.length > 1
@@ -166,7 +177,7 @@ function pendingCard(alerts, ofRules) {
   const rows = alerts.map((alert) => {
     const { alertname, ...rest } = alert.labels;
     const [severity, labels] = severityOf(rest);
-    return [sinceCell(alert.activeAt), el("td", { class: "what" }, el("b", {}, alertname), " ", severity, el("div", {}, says(alert, ofRules)), aboutNodes(alert, summaryOf(alert)), badges(labels))];
+    return [sinceCell(alert.activeAt), el("td", { class: "what" }, el("b", {}, alertname), " ", severity, el("div", {}, says(alert, ofRules)), heldNode(alert, ofRules), aboutNodes(alert, summaryOf(alert)), badges(labels))];
   });
   return el("section", { class: "card alerts stack" }, el("h2", {}, "Pending: these fire if their condition keeps holding"), table(["Since", "Alert"], rows));
 }
@@ -191,10 +202,10 @@ export async function alertsPage(main) {
   const title = document.title;
 
   const draw = (known) => {
-    const { groups, pending, tells, ofRules, external } = known;
+    const { groups, pending, tells, ofRules, external, holds } = known;
     const fits = alertTest(search.value);
     const distinct = (wanted) => new Set(groups.flatMap(({ alerts }) => alerts.filter(wanted).map(({ fingerprint }) => fingerprint))).size;
-    const [firing, held] = [distinct((alert) => !isMuted(alert)), distinct(isMuted)];
+    const [firing, mutedCount] = [distinct((alert) => !isMuted(alert)), distinct(isMuted)];
     document.title = firing ? `(${firing}) ${title}` : title;
     let room = MAX_ROWS;
     const cards = groups.flatMap((group) => {
@@ -205,11 +216,13 @@ export async function alertsPage(main) {
     });
     const soon = pending.filter(fits).slice(0, MAX_ROWS);
     const nothing = firing || narrowed.length ? "No alerts match." : quorumIsLost() ? "Unknown: rules are not evaluated without a quorum."
+      : holds.length ? "No alerts are firing, but held rules may hide some."
       : regions.missing().length ? "No alerts are firing in the regions that responded." : "No alerts are firing.";
     return [
       externalNote(external),
+      ...holds.map((text) => note("warn", text, " ", el("a", { href: "rules?problems=1" }, "Show rules"))),
       tells || external.length ? null : note("warn", "No notifications are sent by Isobar itself: the configuration has no ", el("code", {}, "isobar: {alertmanager_file: …}"), ". This node knows no external Alertmanager either."),
-      el("p", { class: "figures-line" }, pill(firing ? "bad" : quorumIsLost() || regions.missing().length ? "warn" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${held.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
+      el("p", { class: "figures-line" }, pill(firing ? "bad" : quorumIsLost() || holds.length || regions.missing().length ? "warn" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${mutedCount.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
       ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),
       room > 0 ? null : note("info", "Not all groups are shown: search for the others."),
       soon.length ? pendingCard(soon, ofRules) : null,

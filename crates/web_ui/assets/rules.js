@@ -16,7 +16,7 @@ const linkTo = (expr, ...children) => el("a", { class: "plain", href: pageOf(exp
 const seconds = (value) => formatDuration(value * 1000);
 const ago = (time) => `${roughly(Date.now() - Date.parse(time))} ago`;
 const took = (value) => `${value < 1 ? (value * 1000).toFixed(1) + " ms" : value.toFixed(1) + " s"}`;
-const isWell = (rule) => rule.health !== "err" && !rule.alerts?.length;
+const isWell = (rule) => rule.health !== "err" && !rule.held && !rule.alerts?.length;
 const isGlobal = ({ labels }) => labels?.__scope__ === "global";
 /** The labels by which a query finds the series of a rule. Those of a global rule have no region. */
 const queried = (rule) => (isGlobal(rule) ? { ...rule.labels, __scope__: "", __region__: "" } : rule.labels ?? {});
@@ -66,7 +66,7 @@ function alertsNode({ name, alerts = [] }) {
 function stateOf(rule) {
   if (rule.health === "err") return pill("bad", "fails");
   if (rule.health === "unknown") return pill("", "not evaluated yet");
-  return { firing: pill("bad", "firing"), pending: pill("warn", "pending") }[rule.state] ?? pill("good", "ok");
+  return { firing: pill("bad", "firing"), pending: pill("warn", "pending") }[rule.state] ?? (rule.held ? null : pill("good", "ok"));
 }
 
 function rowsOf(rule, values) {
@@ -79,12 +79,13 @@ function rowsOf(rule, values) {
       summary ? el("div", { class: "soft" }, summary) : null,
       aboutNodes({ annotations: rule.annotations ?? {} }, summary),
       Object.keys(rule.labels ?? {}).length ? badges(rule.labels) : null),
-    cell(stateOf(rule)),
+    cell(stateOf(rule), rule.held ? [" ", pill("warn", "held")] : null),
     el("td", { class: "num" }, rule.type === "recording" ? recordedNode(rule.name, queried(rule), values) : alertsNode(rule)),
     number(rule.health === "unknown" ? "" : took(rule.evaluationTime)),
   ];
   const said = [
     rule.lastError && note("bad", rule.lastError),
+    rule.held && note("warn", `Held: ${rule.held}`),
     !isGlobal(rule) && rule.query.includes("__region__") && note("warn", "This rule names __region__, but reads only its own cluster. List its file in isobar.federation.rule_files to read all regions."),
   ].filter(Boolean);
   return said.length ? [row, [el("td", { class: "said", colspan: 4 }, said)]] : [row];
@@ -127,7 +128,7 @@ export async function rulesPage(main) {
   const draw = (groups) => {
     const rules = groups.flatMap((group) => group.rules);
     const count = (wanted) => rules.filter(wanted).length;
-    const figures = [[count(({ health }) => health === "err"), "bad", "failing"], [count(({ state }) => state === "firing"), "bad", "firing"], [count(({ state }) => state === "pending"), "warn", "pending"]];
+    const figures = [[count(({ health }) => health === "err"), "bad", "failing"], [count(({ state }) => state === "firing"), "bad", "firing"], [count(({ state }) => state === "pending"), "warn", "pending"], [count(({ held }) => held), "warn", "held"]];
     const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
     let room = MAX_ROWS;
     const cards = groups.flatMap((group) => {

@@ -89,6 +89,9 @@ fn push_alert_json(out: &mut String, alert: &AlertView) {
         push_json_string_field(out, "keepFiringSince", &time::format_rfc3339(since));
     }
     push_json_string_field(out, "value", &format_scientific(alert.value));
+    if !alert.held.is_empty() {
+        push_json_string_field(out, "held", &alert.held);
+    }
     out.push('}');
 }
 
@@ -132,6 +135,9 @@ fn push_rule_json(out: &mut String, rule: &RuleView, with_alerts: bool) {
     push_json_string_field(out, "health", rule.health.as_str());
     if !rule.last_error.is_empty() {
         push_json_string_field(out, "lastError", &rule.last_error);
+    }
+    if !rule.held.is_empty() {
+        push_json_string_field(out, "held", &rule.held);
     }
     push_json_seconds_field(out, "evaluationTime", rule.evaluation_time);
     push_json_string_field(
@@ -434,4 +440,47 @@ fn push_notification_attempt_json(out: &mut String, delivery: &Delivery) {
     push_json_string_field(out, "error", &delivery.error);
     push_json_string_field(out, "insteadOf", &delivery.instead_of);
     out.push('}');
+}
+
+#[cfg(test)]
+mod tests {
+    use model::Labels;
+    use ruler::{AlertState, Health};
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn only_held_rules_and_alerts_have_the_field_held() {
+        for reason in [None, Some("waiting for \"shop\"")] {
+            let held = reason.unwrap_or_default().to_owned();
+            let alert = AlertView {
+                labels: Labels::empty(),
+                annotations: Labels::empty(),
+                state: AlertState::Firing,
+                active_at: 0,
+                keep_firing_since: None,
+                value: 1.0,
+                held: held.clone(),
+            };
+            let rule = RuleView {
+                name: "a".into(),
+                query: "up".into(),
+                labels: [].into(),
+                health: Health::Ok,
+                last_error: String::new(),
+                last_evaluation: 0,
+                evaluation_time: 0.0,
+                alerting: None,
+                held,
+            };
+            let mut texts = [String::new(), String::new()];
+            push_alert_json(&mut texts[0], &alert);
+            push_rule_json(&mut texts[1], &rule, true);
+            for text in texts {
+                let json: Value = serde_json::from_str(&text).unwrap();
+                assert_eq!(json["held"].as_str(), reason);
+            }
+        }
+    }
 }

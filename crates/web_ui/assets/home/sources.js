@@ -3,6 +3,7 @@
 
 import { quorumIsLost } from "../banner.js";
 import { alertmanager, api, clock, regions } from "../base.js";
+import { describeHeldRules } from "../held.js";
 import { inRegions } from "../region_filter.js";
 import { loadRoutes } from "../routes.js";
 import { queryAt } from "../services/queries.js";
@@ -105,6 +106,7 @@ export async function loadAlerts() {
   const sent = isRouted ? await attempt(alertmanager("alerts", { params: inRegions() })) : [];
   if (quorumIsLost()) gaps.add("Rules are not evaluated without a quorum.");
   if (!gaps.size) regions.missing().forEach((/** @type {string} */ name) => gaps.add(`region ${name} is not available`));
+  for (const text of describeHeldRules(groups?.data.groups ?? [])) gaps.add(text);
 
   /** @type {{type: string, health: string, alerts?: Parameters<typeof mergeAlerts>[1]}[]} */
   const rules = groups?.data.groups.flatMap((/** @type {{rules: unknown[]}} */ group) => group.rules) ?? [];
