@@ -7,6 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::{self, labels};
 
+/// The names of the alerts that feed a dead man's switch: Isobar's own and those of kube-prometheus.
+/// They always expire, so that the switch trips when rules are no longer evaluated.
+pub const WATCHDOG_NAMES: &[&str] = &["IsobarWatchdog", "Watchdog", "DeadMansSwitch"];
+
 /// The maximum size in bytes of an alert's labels and generator URL together.
 const MAX_LABELS_BYTES: usize = 64 << 10;
 /// The maximum size in bytes of one annotation; a longer one is truncated.

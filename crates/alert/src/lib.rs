@@ -57,7 +57,9 @@ mod tenants;
 mod yaml_reader;
 
 pub use address::{EmailAddress, parse_email_address_list};
-pub use alert::{Alert, Evidence, Expiry, build_annotations, fingerprint_alert_labels};
+pub use alert::{
+    Alert, Evidence, Expiry, WATCHDOG_NAMES, build_annotations, fingerprint_alert_labels,
+};
 pub use config::{
     Config, ConfigError, Extras, HttpConfigYaml, InhibitRule, Integration, Receiver, Service,
 };

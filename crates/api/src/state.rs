@@ -9,7 +9,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -281,7 +281,7 @@ pub enum ReadyState {
 
 /// The shared readiness state of this node, initially [`ReadyState::NotReady`].
 #[derive(Debug, Default)]
-pub struct Readiness(AtomicU8, ArcSwap<TenancyConflict>);
+pub struct Readiness(AtomicU8, ArcSwap<TenancyConflict>, AtomicBool);
 
 /// The requests that a node rejects because its tenancy settings differ from its cluster's, each
 /// with the reason.
@@ -318,6 +318,15 @@ impl Readiness {
 
     pub(crate) fn tenancy_conflict(&self) -> arc_swap::Guard<Arc<TenancyConflict>> {
         self.1.load()
+    }
+
+    /// Sets whether the cluster fails to scrape or store samples, for the rules of other regions.
+    pub fn set_has_outage(&self, has_outage: bool) {
+        self.2.store(has_outage, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_outage(&self) -> bool {
+        self.2.load(Ordering::Relaxed)
     }
 
     /// Sets the lifecycle state of the node.

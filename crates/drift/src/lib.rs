@@ -44,6 +44,17 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
 /// to acknowledge them.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// What the published settings of the members say about their roles.
+#[derive(Clone, Debug, Default)]
+pub struct RoleStatus {
+    /// The roles with configured work that no running node does. `None` until all members have
+    /// published their settings, which the earliest versions never do.
+    pub unassigned: Option<Vec<&'static str>>,
+    /// The members with an Alertmanager configuration, in the order in which they are chosen to
+    /// send built-in alerts.
+    pub notifiers: Vec<NodeId>,
+}
+
 /// The roles of a node. They determine which of its settings are compared.
 #[derive(Clone, Copy, Debug)]
 pub struct Roles {
@@ -83,7 +94,7 @@ pub struct ConfigComparison {
     last_comparison: Mutex<(ComparisonResult, Vec<Member>, bool)>,
     may_alert: watch::Sender<bool>,
     suspended: watch::Sender<bool>,
-    rules_unassigned: watch::Sender<bool>,
+    role_status: watch::Sender<RoleStatus>,
     readiness: Arc<Readiness>,
     notifications: Arc<Notifications>,
     clock: Arc<dyn Clock>,
@@ -187,7 +198,7 @@ impl ConfigComparison {
             last_comparison: Mutex::default(),
             may_alert: watch::Sender::new(false),
             suspended: watch::Sender::new(false),
-            rules_unassigned: watch::Sender::new(false),
+            role_status: watch::Sender::default(),
             readiness,
             notifications,
             clock,
@@ -206,9 +217,9 @@ impl ConfigComparison {
         self.suspended.subscribe()
     }
 
-    /// Subscribes to whether the cluster has rule groups but no running node that evaluates them.
-    pub fn watch_rules_unassigned(&self) -> watch::Receiver<bool> {
-        self.rules_unassigned.subscribe()
+    /// Subscribes to which work is not done, and which nodes can notify of that.
+    pub fn watch_role_status(&self) -> watch::Receiver<RoleStatus> {
+        self.role_status.subscribe()
     }
 
     /// Publishes this node's multi-tenancy settings to the cluster. On return, this node and the
@@ -560,10 +571,30 @@ impl ConfigComparison {
         for (sender, value) in [
             (&self.may_alert, verdict.may_alert),
             (&self.suspended, verdict.conflict.default.is_some()),
-            (&self.rules_unassigned, verdict.unassigned.contains(&"rule")),
         ] {
             sender.send_if_modified(|current| std::mem::replace(current, value) != value);
         }
+        let mut notifiers = Vec::from_iter(
+            members
+                .iter()
+                .filter(|it| it.settings.work.contains("alert")),
+        );
+        notifiers.sort_by_key(|it| {
+            (
+                !it.settings.roles.contains("alert"),
+                !it.is_storage_node,
+                &it.name,
+            )
+        });
+        self.role_status.send_modify(|status| {
+            status.notifiers = notifiers.iter().map(|member| member.node).collect();
+            if is_complete {
+                status.unassigned = Some(verdict.unassigned.clone());
+            } else if let Some(unassigned) = &mut status.unassigned {
+                // A node that is starting, or failing to, has not taken over any work yet.
+                *unassigned = compare_node_settings_for_drift(me, &members, true).unassigned;
+            }
+        });
         *last = (verdict, members, is_complete);
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use model::scope::REGION_LABEL;
 use model::{Labels, LabelsBuilder, METRIC_NAME};
 
+use crate::catch_up::Hold;
 use crate::global::{Coverage, Evidence, Outages};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::{Sample, SampleValue};
@@ -65,6 +66,8 @@ pub struct Alert {
     /// The regions whose data the alert depends on. Set for alerts of global rules, unless the
     /// alert was restored without its record in the coordination store.
     pub evidence: Option<Evidence>,
+    /// Whether the last evaluation left the alert's state unchanged because of a [`Hold`].
+    pub is_held: bool,
 }
 
 impl Alert {
@@ -80,6 +83,7 @@ impl Alert {
             last_sent_at: None,
             keep_firing_since: None,
             evidence: None,
+            is_held: false,
         }
     }
 }
@@ -102,6 +106,8 @@ pub struct RuleState {
     pub coverage: Coverage,
     /// For a global rule: the outages of regions that may still lack recent samples.
     pub outages: Outages,
+    /// The reason for the [`Hold`] of the last evaluation, or empty.
+    pub held: String,
 }
 
 /// An alert to be sent to Alertmanagers. Times are in ms.
@@ -136,6 +142,8 @@ pub struct EvaluationTime<'c> {
     pub resend_delay: i64,
     /// For a global rule: the regions that the evaluation read, and those that were missing.
     pub coverage: Option<&'c Coverage>,
+    /// What must not change, because samples are missing.
+    pub hold: Option<&'c Hold>,
 }
 
 /// The result of one attempt to evaluate a rule.
@@ -183,7 +191,7 @@ pub fn evaluate_rule(
     template_results: &TemplateQueryResults,
 ) -> Step {
     let timestamp = timing.eval_time - group.query_offset;
-    let (state, samples, alerts_to_send) = match &rule.kind {
+    let (mut state, mut samples, alerts_to_send) = match &rule.kind {
         RuleKind::Recording => match build_recording_rule_samples(rule, result, group.limit) {
             Ok(samples) => (state.clone(), samples, Vec::new()),
             Err(error) => return failed_rule_evaluation_result(state.clone(), timestamp, error),
@@ -216,11 +224,12 @@ pub fn evaluate_rule(
                     timing,
                     *for_duration,
                     *keep_firing_for,
+                    group.interval,
                 );
                 let active_count = state
                     .alerts
                     .values()
-                    .filter(|alert| alert.state != AlertState::Inactive)
+                    .filter(|alert| alert.state != AlertState::Inactive && !alert.is_held)
                     .count();
                 if active_count > group.limit {
                     state.alerts.clear();
@@ -246,12 +255,22 @@ pub fn evaluate_rule(
         }
     };
 
+    state.held = timing
+        .hold
+        .map(|hold| hold.reason.clone())
+        .unwrap_or_default();
+    let is_held = |labels: &Labels| {
+        timing
+            .hold
+            .is_some_and(|hold| hold.blocks_recording(labels))
+    };
+    samples.retain(|(labels, _)| !is_held(labels));
     let stale_series = {
         let current: BTreeSet<&Labels> = samples.iter().map(|(labels, _)| labels).collect();
         state
             .series
             .iter()
-            .filter(|labels| !current.contains(labels))
+            .filter(|labels| !current.contains(labels) && !is_held(labels))
             .cloned()
             .collect()
     };
@@ -392,10 +411,12 @@ fn update_alert_states(
     EvaluationTime {
         eval_time,
         coverage,
+        hold,
         ..
     }: EvaluationTime<'_>,
     for_duration: i64,
     keep_firing_for: i64,
+    interval: i64,
 ) {
     let in_result: BTreeSet<Labels> = new_alerts.keys().cloned().collect();
     for (labels, new) in new_alerts {
@@ -411,7 +432,26 @@ fn update_alert_states(
     }
 
     alerts.retain(|labels, alert| {
-        if in_result.contains(labels) {
+        let is_in_result = in_result.contains(labels);
+        alert.is_held = hold.is_some_and(|hold| match (alert.state, is_in_result) {
+            (AlertState::Pending, true) => hold.blocks_start(labels),
+            // An alert that has only ever been pending under a hold has no progress to keep.
+            (AlertState::Pending, false) => {
+                hold.blocks_resolution(labels) && alert.active_at + interval < eval_time
+            }
+            (AlertState::Firing, false) => hold.blocks_resolution(labels),
+            _ => false,
+        });
+        if alert.is_held {
+            if alert.state == AlertState::Pending {
+                // The time without data does not count towards `for`.
+                alert.active_at = eval_time.min(alert.active_at + interval);
+            }
+            alert.mark_alert_state_unconfirmed();
+            return true;
+        }
+
+        if is_in_result {
             alert.keep_firing_since = None;
         } else {
             let is_active = alert.state != AlertState::Inactive;
@@ -419,6 +459,7 @@ fn update_alert_states(
                 && coverage
                     .is_some_and(|coverage| !alert.try_confirm_alert_resolved(coverage, eval_time))
             {
+                alert.is_held = true;
                 return true;
             }
 

@@ -58,6 +58,7 @@ impl Fixture {
             eval_time: minute * 60_000,
             resend_delay: 60_000,
             coverage: None,
+            hold: None,
         };
         let rule = &self.group.rules[0];
         let step_result = evaluate_rule(

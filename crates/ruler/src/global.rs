@@ -3,7 +3,6 @@
 //! | module | job |
 //! |---|---|
 //! | `region_coverage` | which regions an evaluation read, and which an alert depends on |
-//! | `sources` | the series behind the recorded ones that a rule reads |
 //! | `outages` | regions that have recovered, but may still be receiving their backlog |
 //! | `evaluate` | one rule at one evaluation time |
 //! | `schedule` | runs the rules of a group so that none waits for a region that only another rule reads |
@@ -16,10 +15,8 @@ mod region_coverage;
 mod schedule;
 #[cfg(test)]
 mod simulation;
-mod sources;
 
 pub use self::outages::Outages;
 pub(crate) use self::records::key_of_all_regions_evaluated_marker;
 pub use self::region_coverage::{Coverage, Evidence};
 pub(crate) use self::schedule::ScheduledRule;
-pub(crate) use self::sources::GlobalRecordingRules;

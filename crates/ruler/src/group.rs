@@ -2,7 +2,6 @@
 //! module schedules its evaluations, and the `output` module applies their effects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,8 +14,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::RulerMembership;
+use crate::catch_up::{Hold, RecordingRules, Recovery};
 use crate::evaluation::{AlertState, EvaluationTime, Outcome, RuleState, Step, evaluate_rule};
-use crate::global::{Coverage, GlobalRecordingRules, ScheduledRule};
+use crate::global::{Coverage, ScheduledRule};
 use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{
     GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, alerts_for_state_matchers,
@@ -49,6 +49,13 @@ pub struct Settings {
     /// The maximum number of concurrent rule evaluations (`--rules.max-concurrent-evals`). Must be
     /// positive.
     pub concurrency: usize,
+    /// The longest wait for senders after an outage of this cluster, in ms
+    /// (`--rules.catch-up-timeout`).
+    pub catch_up_timeout: i64,
+    /// The lookback delta of queries, in ms.
+    pub lookback: i64,
+    /// The names of the alerts that feed a dead man's switch.
+    pub watchdog_names: &'static [&'static str],
     /// Whether tenancy is enabled.
     pub tenancy: bool,
     /// A seeded bug, to prove that tests detect it: a node that resumes a group loses the start
@@ -65,6 +72,9 @@ impl Default for Settings {
             outage_tolerance: OUTAGE_TOLERANCE,
             grace_period: GRACE_PERIOD,
             concurrency: 4,
+            catch_up_timeout: 600_000,
+            lookback: 300_000,
+            watchdog_names: &[],
             tenancy: false,
             #[cfg(feature = "seeded_bugs")]
             loses_alert_start_times: false,
@@ -86,11 +96,11 @@ pub(crate) struct Shared {
     pub(crate) template_env: RwLock<Arc<TemplateEnvironment>>,
     /// The metrics that each tenant's recording rules write.
     pub(crate) recorded_names: RwLock<BTreeMap<TenantId, Arc<BTreeSet<String>>>>,
-    pub(crate) global_recordings: RwLock<GlobalRecordingRules>,
+    pub(crate) recording_rules: RwLock<RecordingRules>,
     /// Limits concurrent evaluations of local rules. Global rules take no permit, because they may
     /// wait long for a region.
     pub(crate) eval_permits: FairSemaphore,
-    /// Makes SLO backfills run one query at a time.
+    /// Makes SLO backfills and the filling of gaps run one query at a time.
     pub(crate) backfill_lock: tokio::sync::Mutex<()>,
     /// Whether retention rules select series by their labels.
     pub(crate) has_selective_retention: AtomicBool,
@@ -155,8 +165,8 @@ pub(crate) struct RunningGroup {
     pub(crate) is_evaluated_locally: AtomicBool,
     pub(crate) stop: CancellationToken,
     pub(crate) label: GroupLabel,
-    /// For a global group: the last period in which this cluster accepted no samples, in ms.
-    pub(crate) own_outage: Mutex<Option<Range<i64>>>,
+    pub(crate) recovery: Mutex<Recovery>,
+    pub(crate) evaluation_finished: tokio::sync::Notify,
     pub(crate) aggregation_cache: tokio::sync::Mutex<crate::aggregation::AggregationCache>,
 }
 
@@ -214,7 +224,8 @@ impl RunningGroup {
             is_evaluated_locally: AtomicBool::new(false),
             stop: shared.shutdown.child_token(),
             label,
-            own_outage: Mutex::default(),
+            recovery: Mutex::default(),
+            evaluation_finished: tokio::sync::Notify::new(),
             aggregation_cache: tokio::sync::Mutex::default(),
         }
     }
@@ -286,6 +297,10 @@ impl RunningGroup {
             },
         };
 
+        let holds = match global_rules {
+            [] => Box::pin(self.compute_holds(eval_time)).await,
+            _ => Vec::new(),
+        };
         for batch in batches {
             if shared.shutdown.is_cancelled() {
                 // On shutdown, the rule group's evaluation is left incomplete. Another node
@@ -296,7 +311,13 @@ impl RunningGroup {
             let query_results = self.run_queries_of_rule_batch(batch, due).await;
             let rules = batch.iter().zip(query_results);
             let results = rules.map(|(index, query_result)| {
-                self.evaluate_local_rule(*index, due, &template_env, query_result)
+                self.evaluate_local_rule(
+                    *index,
+                    due,
+                    &template_env,
+                    query_result,
+                    holds[*index].as_ref(),
+                )
             });
             let results = join_all(results).await;
 
@@ -311,6 +332,7 @@ impl RunningGroup {
 
         self.mark_removed_rule_series_stale(eval_time).await;
         self.record_keep_firing_alerts().await;
+        self.finish_recovery_step(eval_time).await;
 
         let duration = shared.clock.monotonic_time().saturating_sub(started);
         {
@@ -368,6 +390,7 @@ impl RunningGroup {
         due: DueEvaluation,
         template_env: &TemplateEnvironment,
         (first_result, query_duration): TimedQueryResult,
+        hold: Option<&Hold>,
     ) -> RuleResult {
         let shared = &self.shared;
         let started = shared.clock.monotonic_time();
@@ -387,8 +410,14 @@ impl RunningGroup {
             .await;
         let outcome = match result {
             Ok(result) => {
-                self.compute_rule_outcome(rule, &previous_state, due, template_env, (&result, None))
-                    .await
+                self.compute_rule_outcome(
+                    rule,
+                    &previous_state,
+                    due,
+                    template_env,
+                    (&result, None, hold),
+                )
+                .await
             }
             Err(failure) => Err(failure.message),
         };
@@ -441,6 +470,7 @@ impl RunningGroup {
             eval_time: due.eval_time,
             resend_delay: self.shared.settings.resend_delay,
             coverage,
+            hold: None,
         }
     }
 
@@ -452,11 +482,19 @@ impl RunningGroup {
         previous_state: &RuleState,
         due: DueEvaluation,
         template_env: &TemplateEnvironment,
-        (result, coverage): (&[Sample], Option<&Coverage>),
+        (result, coverage, hold): (&[Sample], Option<&Coverage>, Option<&Hold>),
     ) -> Result<Outcome, String> {
         let group = &self.group;
         let eval_time = due.eval_time;
-        let timing = self.eval_time_with_resend_delay(due, coverage);
+        let timing = EvaluationTime {
+            hold,
+            ..self.eval_time_with_resend_delay(due, coverage)
+        };
+        let result = if self.is_stopped_watchdog(rule, eval_time) {
+            &[]
+        } else {
+            result
+        };
         let mut template_results = TemplateQueryResults::new();
 
         loop {
@@ -564,6 +602,7 @@ impl RunningGroup {
         self.delete_slo_backfill_state().await;
         self.delete_keep_firing_records().await;
         self.delete_firing_alerts().await;
+        self.delete_recovery().await;
 
         let state = self.snapshot_state();
         let mut series: BTreeSet<Labels> = state.removed_rule_series;
@@ -782,7 +821,7 @@ fn build_rule_api_view(rule: &Rule, (state, report): &(RuleState, EvaluationRepo
                 keep_firing_for: *keep_firing_for as f64 / 1000.0,
                 annotations: builder.build().unwrap_or_else(|_| Labels::empty()),
                 alerts: active
-                    .map(|(labels, alert)| AlertView::from_alert(labels, alert))
+                    .map(|(labels, alert)| AlertView::from_alert(labels, alert, &state.held))
                     .collect(),
             })
         }
@@ -793,6 +832,7 @@ fn build_rule_api_view(rule: &Rule, (state, report): &(RuleState, EvaluationRepo
         query: rule.expr.clone(),
         labels: rule.configured_labels(),
         health: report.health,
+        held: state.held.clone(),
         last_error: if report.error.is_empty() {
             state.describe_missing_regions()
         } else {

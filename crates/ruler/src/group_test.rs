@@ -99,8 +99,8 @@ impl CoordinationStore for EmptyCoordinationStore {
         watch::channel(0).1
     }
 
-    fn was_cluster_ingesting_at(&self, _: i64) -> BoxFuture<'_, bool> {
-        Box::pin(async { true })
+    fn outages_since<'a>(&'a self, _: &'a TenantId, _: i64) -> BoxFuture<'a, Vec<crate::Outage>> {
+        Box::pin(async { Vec::new() })
     }
 
     fn fetch_rule_group_statuses(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {

@@ -55,14 +55,21 @@ impl RunningGroup {
         &self,
         last_eval_time: i64,
     ) -> Vec<BTreeMap<Labels, Alert>> {
+        let prefix = keep_firing_alerts_key_prefix(&self.group);
+        self.read_alert_records(&prefix, |rule| rule.keep_firing_for() > 0, last_eval_time)
+    }
+
+    /// Reads, for each rule, the alerts that [`Self::encode_alert_records`] has encoded.
+    pub(crate) fn read_alert_records(
+        &self,
+        prefix: &str,
+        has_records: fn(&Rule) -> bool,
+        last_eval_time: i64,
+    ) -> Vec<BTreeMap<Labels, Alert>> {
         let mut kept = vec![BTreeMap::new(); self.group.rules.len()];
-        for (index, prefix) in alert_record_key_prefix_per_rule(
-            &self.group,
-            &keep_firing_alerts_key_prefix(&self.group),
-            |rule| rule.keep_firing_for() > 0,
-        ) {
+        for (index, prefix) in alert_record_key_prefix_per_rule(&self.group, prefix, has_records) {
             let records = self.shared.coordination.records().list_prefix(&prefix).unwrap_or_else(|error| {
-                tracing::error!(group = %self.group.name, %error, "failed to restore keep_firing_for deadlines; they restart");
+                tracing::error!(group = %self.group.name, %error, "failed to read the records of firing alerts");
                 Vec::new()
             });
 
@@ -77,6 +84,7 @@ impl RunningGroup {
                     active_at,
                     keep_firing_since,
                     value,
+                    ..
                 } = view;
                 let fired_at = Some(
                     self.group
@@ -95,6 +103,7 @@ impl RunningGroup {
                     last_sent_at,
                     keep_firing_since,
                     evidence: None,
+                    is_held: false,
                 };
                 kept[index].insert(labels, alert);
             }
@@ -105,29 +114,32 @@ impl RunningGroup {
     /// Updates the records in the coordination store to match the alerts that `keep_firing_for`
     /// keeps firing.
     pub(crate) async fn record_keep_firing_alerts(&self) {
+        let prefix = keep_firing_alerts_key_prefix(&self.group);
+        let is_kept =
+            |alert: &Alert| alert.state == AlertState::Firing && alert.keep_firing_since.is_some();
+        let records =
+            self.encode_alert_records(&prefix, |rule| rule.keep_firing_for() > 0, is_kept);
+        self.replace_stored_alert_records(&prefix, records, <[u8]>::eq)
+            .await;
+    }
+
+    /// Returns a record under `prefix` for each selected alert of the selected rules.
+    pub(crate) fn encode_alert_records(
+        &self,
+        prefix: &str,
+        has_records: fn(&Rule) -> bool,
+        is_recorded: fn(&Alert) -> bool,
+    ) -> BTreeMap<String, Vec<u8>> {
         let mut records = BTreeMap::new();
-        for (index, prefix) in alert_record_key_prefix_per_rule(
-            &self.group,
-            &keep_firing_alerts_key_prefix(&self.group),
-            |rule| rule.keep_firing_for() > 0,
-        ) {
+        for (index, prefix) in alert_record_key_prefix_per_rule(&self.group, prefix, has_records) {
             let rule = self.rules[index].lock();
-            for (labels, alert) in &rule.0.alerts {
-                if alert.state == AlertState::Firing && alert.keep_firing_since.is_some() {
-                    let key = format!("{prefix}{:032x}", labels.hash128());
-                    records.insert(
-                        key,
-                        wire::encode_versioned_rule_status(&AlertView::from_alert(labels, alert)),
-                    );
-                }
+            for (labels, alert) in rule.0.alerts.iter().filter(|(_, alert)| is_recorded(alert)) {
+                let key = format!("{prefix}{:032x}", labels.hash128());
+                let view = AlertView::from_alert(labels, alert, "");
+                records.insert(key, wire::encode_versioned_rule_status(&view));
             }
         }
-        self.replace_stored_alert_records(
-            &keep_firing_alerts_key_prefix(&self.group),
-            records,
-            <[u8]>::eq,
-        )
-        .await;
+        records
     }
 
     /// Deletes the `keep_firing_for` records of a removed group.
@@ -141,13 +153,14 @@ impl RunningGroup {
     }
 
     /// Replaces the alert records under the key `prefix` in the coordination store with `records`.
-    /// A record that `is_same` considers equal to the stored one is not written.
+    /// A record that `is_same` considers equal to the stored one is not written. Returns whether
+    /// nothing had to change.
     pub(crate) async fn replace_stored_alert_records(
         &self,
         prefix: &str,
         mut records: BTreeMap<String, Vec<u8>>,
         is_same: fn(&[u8], &[u8]) -> bool,
-    ) {
+    ) -> bool {
         let coordination = &self.shared.coordination;
         let write = async {
             let mut changes = Vec::new();
@@ -174,7 +187,7 @@ impl RunningGroup {
             join_all(changes)
                 .await
                 .into_iter()
-                .try_for_each(|changed| changed.map(drop))
+                .try_fold(true, |_, changed| changed.map(|_| false))
         };
 
         let timeout_error = |_| {
@@ -183,11 +196,10 @@ impl RunningGroup {
                 WRITE_TIMEOUT,
             ))
         };
-        if let Err(error) = tokio::time::timeout(WRITE_TIMEOUT, write)
-            .await
-            .unwrap_or_else(timeout_error)
-        {
+        let outcome = tokio::time::timeout(WRITE_TIMEOUT, write).await;
+        outcome.unwrap_or_else(timeout_error).unwrap_or_else(|error| {
             tracing::warn!(group = %self.group.name, %error, "the state of firing alerts is not recorded yet");
-        }
+            false
+        })
     }
 }

@@ -18,8 +18,12 @@
 //! evaluation is caught up only if some node saw ingestion available at that time
 //! (`server/src/role/availability.rs`).
 //!
-//! [`identity`] determines which rule files are the same file on all nodes. [`quorum_alert`]
-//! defines the alert that is sent while the cluster has no quorum and so evaluates no rules.
+//! [`identity`] determines which rule files are the same file on all nodes.
+//!
+//! # Outages
+//!
+//! `catch_up` holds the alerts and recordings that missing samples could change, and fills the gap
+//! afterwards. [`built_in`] defines the alerts for failures that no rule could report.
 //!
 //! # Global rules
 //!
@@ -44,6 +48,8 @@
 mod aggregation;
 mod assignment;
 mod batching;
+pub mod built_in;
+mod catch_up;
 mod check;
 mod evaluation;
 mod file;
@@ -56,7 +62,6 @@ mod metrics;
 pub mod notifier;
 mod output;
 mod preview;
-pub mod quorum_alert;
 mod resend;
 mod restore;
 mod resume;
@@ -75,6 +80,7 @@ mod yaml_output;
 
 pub use aggregation::{Aggregation, AggregationOutput, warnings_for_rules_reading_expired_inputs};
 pub use assignment::Peer;
+pub use catch_up::{Hold, Outage, OutageCause, read_missing_senders};
 pub use check::{CheckReport, check_rule_file_text, check_rule_files, lint_duplicate_rules};
 pub use evaluation::{
     Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, evaluate_rule,

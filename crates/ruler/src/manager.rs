@@ -20,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 use crate::assignment::{
     Progress, RulerMembership, encode_loaded_rule_groups_of_node, rule_group_progress_key,
 };
-use crate::global::{GlobalRecordingRules, key_of_all_regions_evaluated_marker};
+use crate::catch_up::RecordingRules;
+use crate::global::key_of_all_regions_evaluated_marker;
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
 use crate::restore::GroupState;
@@ -105,7 +106,7 @@ impl Manager {
             metrics: Metrics::new(registry),
             template_env: RwLock::default(),
             recorded_names: RwLock::default(),
-            global_recordings: RwLock::default(),
+            recording_rules: RwLock::default(),
             backfill_lock: tokio::sync::Mutex::default(),
             shutdown: CancellationToken::new(),
         };
@@ -161,7 +162,7 @@ impl Manager {
 
         *self.shared.template_env.write() = Arc::new(template_env);
         *self.shared.recorded_names.write() = recorded_metric_names_by_tenant(&groups);
-        *self.shared.global_recordings.write() = GlobalRecordingRules::new(&groups);
+        *self.shared.recording_rules.write() = RecordingRules::new(&groups);
         for warning in crate::warnings_for_rules_reading_expired_inputs(&groups) {
             tracing::warn!("{warning}");
         }
@@ -329,17 +330,14 @@ impl Manager {
     }
 
     /// Encodes the views of the groups that this node evaluates, for
-    /// [`Manager::cluster_group_views`] on other nodes.
-    pub fn encode_owned_group_views(&self) -> Vec<u8> {
+    /// [`Manager::cluster_group_views`] on other nodes. Earlier versions cannot read holds.
+    pub fn encode_owned_group_views(&self, with_holds: bool) -> Vec<u8> {
         let running = self.running_groups();
         let owned = running
             .iter()
             .filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed));
-        wire::encode_versioned_rule_status(
-            &owned
-                .map(|group| group.to_rules_api_view())
-                .collect::<Vec<_>>(),
-        )
+        let views = owned.map(|group| group.to_rules_api_view());
+        wire::encode_group_views(views.collect(), with_holds)
     }
 
     /// Returns the groups of all nodes, sorted by tenant, file and name, each as reported by its
@@ -363,7 +361,7 @@ impl Manager {
             };
             let groups = response
                 .unwrap_or_else(timeout_error)
-                .map(|bytes| wire::decode_versioned_rule_status::<Vec<GroupView>>(&bytes));
+                .map(|bytes| wire::decode_group_views(&bytes));
             match groups {
                 Ok(Some(groups)) => Ok(groups),
                 Ok(None) => Err("the response has an unsupported version".to_owned()),
@@ -418,6 +416,12 @@ impl Manager {
         self.shared.shutdown.cancel();
         let groups = std::mem::take(&mut *self.groups.lock());
         let deadline = tokio::time::Instant::now() + SHUTDOWN_GRACE;
+        if groups
+            .values()
+            .any(|(group, _)| group.is_evaluated_locally.load(Ordering::Relaxed))
+        {
+            self.shared.record_stop().await;
+        }
         for (group, mut task) in groups.into_values() {
             match tokio::time::timeout_at(deadline, &mut task).await {
                 Ok(Ok(())) => {}

@@ -32,6 +32,7 @@ pub(crate) struct Metrics {
     pub(crate) revised_outputs: Family<GroupLabel, Counter>,
     pub(crate) retained_days: Family<GroupLabel, Gauge>,
     pub(crate) unconfirmed_alerts: Family<GroupLabel, Gauge>,
+    pub(crate) held_rules: Family<GroupLabel, Gauge>,
     pub(crate) interval: Family<GroupLabel, FloatGauge>,
     pub(crate) last_evaluation: Family<GroupLabel, FloatGauge>,
     pub(crate) last_duration: Family<GroupLabel, FloatGauge>,
@@ -40,6 +41,8 @@ pub(crate) struct Metrics {
     pub(crate) duration: Histogram,
     pub(crate) retries: Counter,
     pub(crate) renewed: Counter,
+    pub(crate) filled: Counter,
+    pub(crate) unfilled: Counter,
     pub(crate) backfill_failures: Counter,
 }
 
@@ -57,6 +60,7 @@ impl Metrics {
             revised_outputs: Family::default(),
             retained_days: Family::default(),
             unconfirmed_alerts: Family::default(),
+            held_rules: Family::default(),
             interval: Family::default(),
             last_evaluation: Family::default(),
             last_duration: Family::default(),
@@ -65,6 +69,8 @@ impl Metrics {
             duration: Histogram::new([0.01, 0.1, 1.0, 10.0]),
             retries: Counter::default(),
             renewed: Counter::default(),
+            filled: Counter::default(),
+            unfilled: Counter::default(),
             backfill_failures: Counter::default(),
         };
 
@@ -178,6 +184,17 @@ impl Metrics {
             "Firing alerts that were resent unchanged because their rule could not be evaluated",
             metrics.renewed.clone(),
         );
+        registry.register(
+            "isobar_rule_held_rules",
+            "Rules with results that are held because samples are missing after an outage",
+            metrics.held_rules.clone(),
+        );
+        registry.register(
+            "isobar_rule_filled_samples",
+            "Samples that recording rules wrote into the gap of an outage",
+            metrics.filled.clone(),
+        );
+        registry.register("isobar_rule_unfilled_evaluations", "Evaluations of recording rules in the gap of an outage that failed or were too old to be filled", metrics.unfilled.clone());
 
         metrics
     }
@@ -201,6 +218,7 @@ impl Metrics {
         }
         self.retained_days.remove(label);
         self.unconfirmed_alerts.remove(label);
+        self.held_rules.remove(label);
         self.rules.remove(label);
         self.samples.remove(label);
     }

@@ -214,14 +214,14 @@ impl RunningGroup {
             };
             match outcome {
                 Ok(rejected) => {
-                    // Series that the rule no longer produces stay in its list of written series
-                    // until their staleness markers are stored.
-                    let series = output
-                        .samples
-                        .iter()
-                        .map(|(labels, _)| labels)
-                        .chain(&output.stale_series);
-                    self.rules[output.index].lock().0.series = Arc::new(series.cloned().collect());
+                    // Series that are held or no longer produced stay in the list until their
+                    // staleness markers are stored.
+                    let series = &mut self.rules[output.index].lock().0.series;
+                    for (labels, _) in &output.samples {
+                        if !series.contains(labels) {
+                            Arc::make_mut(series).insert(labels.clone());
+                        }
+                    }
                     output.error = rejected.unwrap_or_default();
                 }
                 // After a failed write, the rule's list of previously written series stays

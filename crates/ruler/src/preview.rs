@@ -359,6 +359,7 @@ impl Replay {
             eval_time,
             resend_delay: self.group.interval,
             coverage: None,
+            hold: None,
         };
         let Step::Done(outcome) = evaluate_rule(
             &self.group,

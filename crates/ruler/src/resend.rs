@@ -50,6 +50,9 @@ impl RunningGroup {
         let template_env = Arc::clone(&self.shared.template_env.read());
         let mut overdue = Vec::new();
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
+            if self.is_watchdog(rule) {
+                continue;
+            }
             let state = &mut state.lock().0;
             // Stamp resent alerts with the last evaluation time, not the current time, so that a
             // later resolution by another node takes precedence.

@@ -4,7 +4,7 @@
 //! A rule's state follows from its output: `ALERTS` and `ALERTS_FOR_STATE` contain the active
 //! alerts and their start times. Repeating the last evaluation without effects yields the rest:
 //! values, annotations and the series that the rule wrote. Only alerts that fire because of
-//! `keep_firing_for` need separate records (`keep_firing`).
+//! `keep_firing_for` or a hold need separate records (`keep_firing`, `catch_up`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, TimeRange, is_stale};
 
+use crate::catch_up::Hold;
 use crate::evaluation::{Alert, AlertState, Outcome, RuleState};
 use crate::group::{DueEvaluation, EvaluationReport, RunningGroup};
 use crate::restore::{GroupState, LastSample};
@@ -92,7 +93,10 @@ impl RunningGroup {
         let rules = rules.map(|(rule, kept)| {
             self.restore_rule_state_by_reevaluation(rule, kept, &alert_samples, due)
         });
-        let (rules, reports): (Vec<_>, Vec<_>) = join_all(rules).await.into_iter().unzip();
+        let (mut rules, reports): (Vec<_>, Vec<_>) = join_all(rules).await.into_iter().unzip();
+        for (rule, held) in rules.iter_mut().zip(self.read_held_alerts(last_eval_time)) {
+            rule.alerts.extend(held);
+        }
         self.set_state(GroupState {
             rules,
             last_eval_time: Some(last_eval_time),
@@ -130,6 +134,8 @@ impl RunningGroup {
         let mut stored_state =
             rule_state_from_alert_series(group, rule, last_eval_time, alert_samples);
         stored_state.alerts.extend(kept);
+        // The evaluation that is repeated may have been held.
+        let hold = (!self.recovery.lock().outages().is_empty()).then(Hold::of_all_starts);
 
         let evaluated = async {
             let query_result = self
@@ -143,7 +149,13 @@ impl RunningGroup {
                 .await;
             let mut result = query_result.map_err(|failure| failure.message)?;
             let first_outcome = self
-                .compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None))
+                .compute_rule_outcome(
+                    rule,
+                    &stored_state,
+                    due,
+                    &template_env,
+                    (&result, None, hold.as_ref()),
+                )
                 .await?;
 
             let lost =
@@ -165,8 +177,14 @@ impl RunningGroup {
             if result.len() == original_len {
                 Ok(first_outcome)
             } else {
-                self.compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None))
-                    .await
+                self.compute_rule_outcome(
+                    rule,
+                    &stored_state,
+                    due,
+                    &template_env,
+                    (&result, None, hold.as_ref()),
+                )
+                .await
             }
         };
 
@@ -196,36 +214,18 @@ impl RunningGroup {
         )
     }
 
-    /// Resumes a group after an outage that is too long to continue from `last_eval_time`. Restores
-    /// only the alerts whose `keep_firing_for` outlasts the outage, and global alerts, which may
-    /// have kept firing in other regions.
-    pub(crate) async fn restore_alerts_after_long_outage(
-        &self,
-        last_eval_time: i64,
-        outage_ms: i64,
-    ) {
+    /// Resumes a group after an outage that is too long to continue from `last_eval_time`. Firing
+    /// alerts stay firing; pending ones are restored later, as in Prometheus.
+    pub(crate) async fn restore_alerts_after_long_outage(&self, last_eval_time: i64) {
+        self.restore_rule_group_state(last_eval_time).await;
+        let restored = self.snapshot_state();
         let mut state = GroupState::new(&self.group, false);
-        let is_kept = |rule: &Rule| {
-            rule.keep_firing_for() > outage_ms || rule.is_global && rule.is_alerting()
-        };
-        if self.group.rules.iter().any(is_kept) {
-            self.restore_rule_group_state(last_eval_time).await;
-            for ((rule, new), old) in self
-                .group
-                .rules
-                .iter()
-                .zip(&mut state.rules)
-                .zip(self.snapshot_state().rules)
-            {
-                if is_kept(rule) {
-                    (new.last_eval_time, new.outages) = (old.last_eval_time, old.outages);
-                    new.alerts.extend(
-                        old.alerts
-                            .into_iter()
-                            .filter(|(_, alert)| alert.state == AlertState::Firing),
-                    );
-                }
-            }
+        state.unread_eval_time = restored.unread_eval_time;
+        for (new, old) in state.rules.iter_mut().zip(restored.rules) {
+            (new.last_eval_time, new.outages) = (old.last_eval_time, old.outages);
+            new.alerts = old.alerts;
+            new.alerts
+                .retain(|_, alert| alert.state == AlertState::Firing);
         }
         self.set_state(state);
     }
@@ -425,6 +425,7 @@ pub(crate) fn rule_state_from_alert_series(
             last_sent_at: None,
             keep_firing_since: None,
             evidence: None,
+            is_held: false,
         };
         state.alerts.insert(labels, alert);
     }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::assignment::{Progress, rule_group_progress_key};
+use crate::catch_up::{Outage, OutageCause};
 use crate::group::{DueEvaluation, RunningGroup};
 use crate::rule::Group;
 
@@ -80,6 +81,7 @@ impl RunningGroup {
             tokio::select! {
                 () = self.run_evaluation_loop(start) => {}
                 never = self.run_alert_resend_loop() => match never {},
+                never = Box::pin(self.fill_gaps()) => match never {},
                 never = self.backfill_slo() => match never {},
             }
 
@@ -118,6 +120,7 @@ impl RunningGroup {
         loop {
             changes.borrow_and_update();
             let stored_progress = self.read_evaluation_progress();
+            self.load_recovery(stored_progress.map(|progress| progress.eval_time));
             let first_future_time = group.eval_time_at_or_before(clock.now_ms()) + group.interval;
             let fresh_start = StartPoint {
                 progress: stored_progress,
@@ -165,11 +168,7 @@ impl RunningGroup {
             let had_live_peer = first_missed > live_since;
             let last_eval_time = first_missed - group.interval;
             if !had_live_peer && first_future_time - first_missed > SHORT_OUTAGE {
-                self.restore_alerts_after_long_outage(
-                    last_eval_time,
-                    first_future_time - first_missed,
-                )
-                .await;
+                self.restore_alerts_after_long_outage(last_eval_time).await;
                 return Some(fresh_start);
             }
 
@@ -235,6 +234,7 @@ impl RunningGroup {
         let local_peer = self.shared.coordination.local_peer();
         let mut completed = 0u64;
         let mut skipped = 0u64;
+        let mut is_takeover = true;
         let mut global_rules = self.init_global_rule_schedule();
 
         loop {
@@ -255,6 +255,8 @@ impl RunningGroup {
                 }
             }
 
+            self.detect_outages(eval_time, std::mem::take(&mut is_takeover))
+                .await;
             let is_resumed = progress
                 .is_some_and(|progress| progress.eval_time == eval_time && !progress.is_done);
             let retry_until = eval_time.max(clock.now_ms()) + interval;
@@ -348,12 +350,15 @@ impl RunningGroup {
     /// now would miss the samples that senders have yet to deliver, and a gap is better than a
     /// wrong value.
     pub(crate) async fn is_in_ingestion_outage(&self, eval_time: i64) -> bool {
+        let coordination = &self.shared.coordination;
+        let covers =
+            |outage: &Outage| outage.cause == OutageCause::Storage && outage.start < eval_time;
         self.shared.clock.now_ms() - eval_time > CATCH_UP_THRESHOLD
-            && !self
-                .shared
-                .coordination
-                .was_cluster_ingesting_at(eval_time)
+            && coordination
+                .outages_since(&self.group.tenant, eval_time)
                 .await
+                .iter()
+                .any(covers)
     }
 
     /// Claims `eval_time` unless it fell into an ingestion outage. Checks again afterwards, because

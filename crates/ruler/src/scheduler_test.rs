@@ -25,6 +25,8 @@ use crate::{
     Settings, TemplateEnvironment,
 };
 
+#[path = "catch_up/tests.rs"]
+mod catch_up;
 #[path = "outage_test.rs"]
 mod outage;
 
@@ -47,7 +49,7 @@ impl Clock for RuntimeClock {
 /// The state that all nodes share: the series, the coordination table and the live peers.
 struct World {
     data: Mutex<MemorySource>,
-    /// How often each sample was written.
+    /// How often each sample was written by a regular evaluation.
     write_counts: Mutex<BTreeMap<(String, i64), usize>>,
     sent_alerts: Mutex<Vec<(i64, OutgoingAlert)>>,
     /// A delay that applies only to the next query, to simulate a hang.
@@ -67,20 +69,100 @@ struct World {
     lost_response: Mutex<Option<(u64, &'static str, bool)>>,
     /// The period in which the cluster accepted no samples, in ms.
     outage: Mutex<Range<i64>>,
+    outage_cause: Mutex<OutageCause>,
     /// The time until which instant queries fail, in ms.
     failing_until: Mutex<i64>,
     resend_delay: Mutex<i64>,
+}
+
+impl World {
+    fn select(&self, matchers: Vec<Matcher>, range: TimeRange) -> Vec<SeriesData> {
+        let request = SelectRequest {
+            tenant: TenantId::anonymous(),
+            matchers,
+            range,
+            budget: QueryBudget::unlimited(),
+        };
+        let data = self.data.lock();
+        let mut series = data.select(&request).unwrap();
+        Vec::from_iter(std::iter::from_fn(|| {
+            let mut next = SeriesData::default();
+            series.next_series(&mut next).unwrap().then_some(next)
+        }))
+    }
+
+    fn insert_out_of_order(&self, samples: Vec<(Labels, i64, f64)>) {
+        let mut all = BTreeMap::<Labels, BTreeMap<i64, f64>>::new();
+        for series in self.select(
+            Vec::new(),
+            TimeRange {
+                after: 0,
+                until: 2 * START,
+            },
+        ) {
+            all.insert(
+                series.labels,
+                series.timestamps.into_iter().zip(series.values).collect(),
+            );
+        }
+        for (labels, at, value) in samples {
+            assert_eq!(
+                all.entry(labels).or_default().insert(at, value),
+                None,
+                "a sample was overwritten"
+            );
+        }
+        let mut data = MemorySource::new();
+        for (labels, samples) in all {
+            for (at, value) in samples {
+                data.push(&labels, at, value);
+            }
+        }
+        *self.data.lock() = data;
+    }
 }
 
 impl Queries for World {
     fn scan_series<'a>(
         &'a self,
         _: &'a TenantId,
-        _: Vec<Vec<Matcher>>,
-        _: TimeRange,
-        _: crate::SeriesVisitor,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        mut visit: crate::SeriesVisitor,
     ) -> BoxFuture<'a, Result<(), Failure>> {
-        unreachable!("only aggregations scan")
+        for (index, matchers) in selectors.into_iter().enumerate() {
+            for series in self.select(matchers, range) {
+                visit(index, &series);
+            }
+        }
+        Box::pin(async { Ok(()) })
+    }
+
+    fn range_query<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        expr: &'a str,
+        grid: model::StepGrid,
+    ) -> BoxFuture<'a, Result<Vec<engine::Series>, Failure>> {
+        Box::pin(async move {
+            let mut series = Vec::new();
+            for timestamp in (0..grid.count).map(|step| grid.time_at_step(step)) {
+                for Sample { labels, value } in
+                    self.instant_query(tenant, expr, timestamp, "").await?
+                {
+                    let floats = vec![engine::Point {
+                        timestamp,
+                        value: value.float_or_zero(),
+                    }];
+                    series.push(engine::Series {
+                        labels,
+                        floats,
+                        histograms: Vec::new(),
+                    });
+                }
+            }
+            Ok(series)
+        })
     }
 
     fn instant_query<'a>(
@@ -114,26 +196,12 @@ impl Queries for World {
             return Box::pin(async { Err(Failure::unavailable("no leader", SECOND)) });
         }
 
-        let request = SelectRequest {
-            tenant: TenantId::anonymous(),
-            matchers,
-            range,
-            budget: QueryBudget::unlimited(),
-        };
-
-        let data = self.data.lock();
-        let mut last_samples = Vec::new();
-        let mut series = data.select(&request).unwrap();
-        let mut current = SeriesData::default();
-        while series.next_series(&mut current).unwrap() {
-            last_samples.extend(
-                current
-                    .timestamps
-                    .last()
-                    .zip(current.values.last())
-                    .map(|(at, value)| (current.labels.clone(), *at, *value)),
-            );
-        }
+        let last = |it: SeriesData| Some((it.labels, *it.timestamps.last()?, *it.values.last()?));
+        let last_samples = self
+            .select(matchers, range)
+            .into_iter()
+            .filter_map(last)
+            .collect();
         Box::pin(async move { Ok(last_samples) })
     }
 }
@@ -141,6 +209,10 @@ impl Queries for World {
 impl SampleSink for World {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         let mut report = WriteReport::default();
+        if batch.backfill {
+            self.insert_out_of_order(RecordingSink::float_samples(&batch));
+            return Box::pin(async move { Ok(report) });
+        }
         for (labels, at, value) in RecordingSink::float_samples(&batch) {
             let text = format_series_as_promql(&labels);
             let times = self
@@ -236,8 +308,15 @@ impl CoordinationStore for NodeCoordination {
         self.0.version.subscribe()
     }
 
-    fn was_cluster_ingesting_at(&self, at: i64) -> BoxFuture<'_, bool> {
-        Box::pin(async move { !self.0.outage.lock().contains(&at) })
+    fn outages_since<'a>(&'a self, _: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>> {
+        let (Range { start, end }, now) = (self.0.outage.lock().clone(), self.0.clock.now_ms());
+        let outage = Outage {
+            cause: self.0.outage_cause.lock().clone(),
+            start,
+            confirmed_at: start,
+            end: (end <= now).then_some(end),
+        };
+        Box::pin(async move { Vec::from_iter((start <= now && since < end).then_some(outage)) })
     }
 
     fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
@@ -246,7 +325,7 @@ impl CoordinationStore for NodeCoordination {
             .managers
             .lock()
             .get(&peer.node)
-            .map(|manager| manager.encode_owned_group_views());
+            .map(|manager| manager.encode_owned_group_views(true));
         Box::pin(async move { views.ok_or_else(|| Failure::unavailable("gone", SECOND)) })
     }
 }
@@ -272,6 +351,7 @@ impl World {
             query_latency: Mutex::new(Duration::from_millis(5)),
             lost_response: Mutex::default(),
             outage: Mutex::default(),
+            outage_cause: Mutex::new(OutageCause::Storage),
             failing_until: Mutex::default(),
             resend_delay: Mutex::new(3_600_000),
         })
@@ -291,6 +371,7 @@ impl World {
         };
         let settings = Settings {
             resend_delay: *self.resend_delay.lock(),
+            watchdog_names: alert::WATCHDOG_NAMES,
             ..Settings::default()
         };
         let this = || Arc::clone(self);

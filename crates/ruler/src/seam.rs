@@ -9,6 +9,7 @@ use model::{Failure, Matcher, StepGrid, TenantId, TimeRange};
 use tokio::sync::watch;
 
 use crate::assignment::Peer;
+use crate::catch_up::Outage;
 use crate::evaluation::OutgoingAlert;
 use crate::global::Coverage;
 use crate::restore::LastSample;
@@ -158,9 +159,9 @@ pub trait CoordinationStore: Send + Sync {
     /// may have changed.
     fn watch_changes(&self) -> watch::Receiver<u64>;
 
-    /// Returns whether the cluster accepted samples at time `at` (ms), as far as this or another
-    /// node has observed. If not, senders may still be buffering the samples of that time.
-    fn was_cluster_ingesting_at(&self, at: i64) -> BoxFuture<'_, bool>;
+    /// Returns the outages of this cluster that affect `tenant` and had not ended at `since` (ms),
+    /// as far as running nodes have observed them.
+    fn outages_since<'a>(&'a self, tenant: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>>;
 
     /// Requests the status of the rule groups that `peer` evaluates, as encoded by
     /// [`crate::Manager::encode_owned_group_views`].

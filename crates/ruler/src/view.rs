@@ -66,6 +66,8 @@ pub struct RuleView {
     /// The error of the rule's last evaluation, a description of the regions missing from its
     /// result, or empty.
     pub last_error: String,
+    /// Why some results of the rule are held during or after an outage, or empty.
+    pub held: String,
     /// When the rule was last evaluated, in ms, or 0 if never.
     pub last_evaluation: i64,
     /// The duration of the last evaluation, in seconds.
@@ -105,10 +107,12 @@ pub struct AlertView {
     pub keep_firing_since: Option<i64>,
     /// The value of the rule's expression for this alert.
     pub value: f64,
+    /// Why the alert cannot resolve or start firing during or after an outage, or empty.
+    pub held: String,
 }
 
 impl AlertView {
-    pub(crate) fn from_alert(labels: &Labels, alert: &Alert) -> Self {
+    pub(crate) fn from_alert(labels: &Labels, alert: &Alert, hold_reason: &str) -> Self {
         Self {
             labels: labels.clone(),
             annotations: alert.annotations.clone(),
@@ -116,6 +120,7 @@ impl AlertView {
             active_at: alert.active_at,
             keep_firing_since: alert.keep_firing_since,
             value: alert.value,
+            held: if alert.is_held { hold_reason } else { "" }.to_owned(),
         }
     }
 }

@@ -13,7 +13,7 @@ use promql::{Expr, ExprKind};
 use crate::rule::{Group, Rule};
 
 /// The PromQL functions whose result grows with the part of the window that has samples.
-const ACCUMULATING: [&str; 7] = [
+pub(crate) const ACCUMULATING: [&str; 7] = [
     "rate",
     "increase",
     "delta",
@@ -107,7 +107,7 @@ impl RecordedWindows {
     fn false_firing_duration_after_sample_gap(&self, tenant: &TenantId, expr: &Expr) -> i64 {
         let operands = match &expr.kind {
             ExprKind::Binary(binary) => match binary.op {
-                BinaryOp::Lt | BinaryOp::Le => Some((&binary.lhs, &binary.rhs)),
+                BinaryOp::Lt | BinaryOp::Le | BinaryOp::Eq => Some((&binary.lhs, &binary.rhs)),
                 BinaryOp::Gt | BinaryOp::Ge => Some((&binary.rhs, &binary.lhs)),
                 _ => None,
             },
@@ -152,6 +152,7 @@ mod tests {
 
         for (query, false_resolution, false_firing) in [
             ("up == 0", 0, 0),
+            ("increase(jobs[10m]) == 0", 600_000, 600_000),
             ("sum(rate(errors[10m])) > 5", 600_000, 0),
             ("sum(rate(requests[10m])) < 5", 600_000, 600_000),
             ("up and 5 > increase(requests[1m])", 60_000, 60_000),

@@ -8,16 +8,18 @@ use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
 
 /// The version of the encoding. Data with any other version is rejected.
 const VERSION: u8 = 1;
+/// The version of group views that are followed by the reasons for their holds.
+const VERSION_WITH_HOLDS: u8 = 2;
 
 macro_rules! structs {
-    ($($type:ident { $($field:ident),* })*) => {$(
+    ($($type:ident { $($field:ident),* $(; $omitted:ident)? })*) => {$(
         impl Wire for $type {
             fn write_to(&self, out: &mut Vec<u8>) {
                 $(self.$field.write_to(out);)*
             }
 
             fn read_from(input: &mut &[u8]) -> Option<Self> {
-                Some(Self { $($field: Wire::read_from(input)?),* })
+                Some(Self { $($field: Wire::read_from(input)?,)* $($omitted: String::new())? })
             }
         }
     )*};
@@ -25,9 +27,9 @@ macro_rules! structs {
 
 structs! {
     GroupView { tenant, name, file, token, interval, limit, rules, last_evaluation, evaluation_time }
-    RuleView { name, query, labels, health, last_error, last_evaluation, evaluation_time, alerting }
+    RuleView { name, query, labels, health, last_error, last_evaluation, evaluation_time, alerting; held }
     AlertingView { state, duration, keep_firing_for, annotations, alerts }
-    AlertView { labels, annotations, state, active_at, keep_firing_since, value }
+    AlertView { labels, annotations, state, active_at, keep_firing_since, value; held }
 }
 
 /// Implements [`Wire`] for fieldless enums, which are encoded as the index of the variant.
@@ -61,6 +63,33 @@ pub(crate) fn decode_versioned_rule_status<T: Wire>(bytes: &[u8]) -> Option<T> {
     model::wire::decode_with_version_byte(VERSION, bytes)
 }
 
+fn hold_reasons(groups: &mut [GroupView]) -> impl Iterator<Item = &mut String> {
+    let rules = groups.iter_mut().flat_map(|group| &mut group.rules);
+    rules.flat_map(|rule| {
+        let alerts = rule.alerting.iter_mut().flat_map(|view| &mut view.alerts);
+        alerts.map(|alert| &mut alert.held).chain([&mut rule.held])
+    })
+}
+
+pub(crate) fn encode_group_views(mut groups: Vec<GroupView>, with_holds: bool) -> Vec<u8> {
+    if !with_holds {
+        return encode_versioned_rule_status(&groups);
+    }
+    let reasons = Vec::from_iter(hold_reasons(&mut groups).map(std::mem::take));
+    model::wire::encode_with_version_byte(VERSION_WITH_HOLDS, &(groups, reasons))
+}
+
+pub(crate) fn decode_group_views(bytes: &[u8]) -> Option<Vec<GroupView>> {
+    decode_versioned_rule_status(bytes).or_else(|| {
+        let (mut groups, reasons): (Vec<_>, Vec<String>) =
+            model::wire::decode_with_version_byte(VERSION_WITH_HOLDS, bytes)?;
+        for (field, reason) in hold_reasons(&mut groups).zip(reasons) {
+            *field = reason;
+        }
+        Some(groups)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -79,6 +108,7 @@ mod tests {
             active_at: -5,
             keep_firing_since: Some(7),
             value: 1.5,
+            held: String::new(),
         };
         let alerting = AlertingView {
             state: Some(AlertState::Pending),
@@ -93,6 +123,7 @@ mod tests {
             labels: BTreeMap::from([("a".into(), String::new())]),
             health: Health::Err,
             last_error: "no".into(),
+            held: String::new(),
             last_evaluation: 5,
             evaluation_time: 0.25,
             alerting,
@@ -111,7 +142,16 @@ mod tests {
 
         let groups = vec![group.clone(), group];
         let bytes = encode_versioned_rule_status(&groups);
-        assert_eq!(decode_versioned_rule_status(&bytes), Some(groups));
+        let mut held = groups.clone();
+        hold_reasons(&mut held)
+            .enumerate()
+            .for_each(|(n, reason)| *reason = n.to_string());
+        assert_eq!(encode_group_views(held.clone(), false), bytes);
+        assert_eq!(
+            decode_group_views(&encode_group_views(held.clone(), true)),
+            Some(held)
+        );
+        assert_eq!(decode_group_views(&bytes), Some(groups));
 
         for cut in 0..bytes.len() {
             assert_eq!(

@@ -8,9 +8,9 @@
 //!
 //! - `rules.rs` runs a rule's queries over all shards or fails them, and passes alerts to the
 //!   holder of the alerting lease. `rules/file_aliases.rs` records the identities of rule files.
-//! - `rules/quorum_alert.rs` sends `IsobarQuorumLost` through a second dispatcher that needs
+//! - `rules/built_in_alerts.rs` sends the built-in alerts through a second dispatcher that needs
 //!   neither lease nor storage.
-//! - `availability.rs` records when ingestion was available, for missed rule evaluations.
+//! - `availability.rs` records the outages of this cluster, after which rules wait for senders.
 //! - `alerting/regions.rs` polls the notification logs and silences of other regions.
 //! - `restore_guard.rs` holds the notifications of a restored cluster.
 

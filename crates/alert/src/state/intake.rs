@@ -52,8 +52,9 @@ impl State {
         let mut firing_counts = HashMap::new();
         for alert in alerts {
             let mut alert = alert.with_truncated_annotations();
+            let name = alert.labels.get("alertname").unwrap_or_default();
             alert.expiry = match alert.expiry {
-                Expiry::Held => Expiry::Held,
+                Expiry::Held if !crate::WATCHDOG_NAMES.contains(&name) => Expiry::Held,
                 _ if alert.ends_at <= now => Expiry::Ended,
                 _ => Expiry::Open(alert.ends_at),
             };

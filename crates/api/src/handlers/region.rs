@@ -124,7 +124,18 @@ pub(crate) async fn serve_query_from_multi_region_frontend(
 /// parameters.
 pub(crate) async fn probe_region(State(state): SharedState, params: Params) -> Response {
     match select_query_frontend_for_federated_request(&state, &params) {
-        Ok(_) => ([(header::CONTENT_TYPE, "application/octet-stream")], "").into_response(),
+        Ok(_) => {
+            let outage = state
+                .readiness
+                .has_outage()
+                .then_some((headers::OUTAGE, "true"));
+            (
+                [(header::CONTENT_TYPE, "application/octet-stream")],
+                AppendHeaders(outage),
+                "",
+            )
+                .into_response()
+        }
         Err(error) => error.into_text_response(),
     }
 }

@@ -642,22 +642,23 @@ impl RegionLink for Link {
     fn probe_region_endpoints<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
         let probe_endpoint_status = move |endpoint: usize| async move {
             let started = Instant::now();
+            let mut has_outage = None;
             let outcome = match self.probe_endpoint(endpoint, tenant).await {
-                Ok(OutboundResponse { status: 200, .. }) => Ok(started.elapsed()),
+                Ok(response @ OutboundResponse { status: 200, .. }) => {
+                    has_outage = Some(response.headers.contains_key(headers::OUTAGE));
+                    Ok(started.elapsed())
+                }
                 Ok(response) => Err(self.failure_from_response(&response).message),
                 Err(failure) => Err(failure.message),
             };
-            (
-                http_client::redact_url(self.config.endpoints[endpoint].expose()),
-                outcome,
-            )
+            let url = http_client::redact_url(self.config.endpoints[endpoint].expose());
+            ((url, outcome), has_outage)
         };
 
         Box::pin(async move {
-            let mut endpoints = futures::future::join_all(
-                (0..self.config.endpoints.len()).map(probe_endpoint_status),
-            )
-            .await;
+            let probes = (0..self.config.endpoints.len()).map(probe_endpoint_status);
+            let (mut endpoints, outages): (Vec<_>, Vec<_>) =
+                futures::future::join_all(probes).await.into_iter().unzip();
             if let Err(error) = self.identity.ensure_region_maps_to_one_cluster() {
                 for (_, outcome) in endpoints.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
                     *outcome = Err(error.clone());
@@ -667,6 +668,8 @@ impl RegionLink for Link {
             LinkStatus {
                 kind: self.config.kind.config_name(),
                 endpoints,
+                // A single node that reports an outage may just be cut off from the others.
+                has_outage: outages.contains(&Some(true)) && !outages.contains(&Some(false)),
                 requests: self.counters.requests.get(),
                 failures: self.counters.failures.get(),
                 sent_bytes: self.counters.sent.get(),

@@ -25,6 +25,8 @@ pub mod headers {
     pub const NAMED: &str = "x-isobar-region-named";
     /// Response header: a warning from one of a federation's regions.
     pub const WARNING: &str = "x-isobar-warning";
+    /// In the response to a probe: the region serves queries, but fails to scrape or store samples.
+    pub const OUTAGE: &str = "x-isobar-outage";
 }
 
 /// Sends query fragments and label or metadata lookups to a region.
@@ -74,6 +76,8 @@ pub struct LinkStatus {
     pub kind: &'static str,
     /// The URL of each endpoint, without passwords, and its response time or error.
     pub endpoints: Vec<(String, Result<Duration, String>)>,
+    /// Whether the region responds, but reports that it fails to scrape or store samples.
+    pub has_outage: bool,
     /// The number of requests to the region since it was configured.
     pub requests: u64,
     /// The number of requests for which the region was unavailable or returned an error.

@@ -10,6 +10,7 @@ use model::seam::BoxFuture;
 use parking_lot::Mutex;
 
 use super::Coverage;
+use crate::catch_up::{Hold, Inputs, OutageCause};
 use crate::evaluation::{
     AlertState, Outcome, RuleState, VALID_PERIODS, global_rule_outcome_after_failed_query,
 };
@@ -41,14 +42,14 @@ impl RunningGroup {
         previous_state.last_eval_time = due.eval_time;
 
         let outcome = match result {
-            Ok((samples, coverage)) => {
+            Ok((samples, coverage, hold)) => {
                 let outcome = self
                     .compute_rule_outcome(
                         rule,
                         &previous_state,
                         due,
                         template_env,
-                        (&samples, Some(&coverage)),
+                        (&samples, Some(&coverage), hold.as_ref()),
                     )
                     .await;
                 outcome.map(|outcome| (outcome, coverage))
@@ -95,15 +96,11 @@ impl RunningGroup {
         rule: &Rule,
         due: DueEvaluation,
         state: &mut RuleState,
-    ) -> Result<(Vec<Sample>, Coverage), Failure> {
+    ) -> Result<(Vec<Sample>, Coverage, Option<Hold>), Failure> {
         let time = due.eval_time - self.group.query_offset;
         let is_strict = self.group.scope == RuleScope::Global;
-        let sources = self
-            .shared
-            .global_recordings
-            .read()
-            .find_transitive_input_series_of_rule(&self.group, rule);
-        self.mark_regions_caught_up_after_outage(&sources, state, time)
+        let sources = self.inputs_of(rule);
+        self.check_region_backlogs(&sources, state, due.eval_time)
             .await;
 
         let last_read = time - self.group.interval;
@@ -144,23 +141,22 @@ impl RunningGroup {
             ));
         }
 
-        self.record_region_outages_between_evaluations(state, &coverage);
-        let lagging = state
-            .outages
-            .lagging_regions(&sources, &coverage.regions, time);
-        if is_strict
-            && let Some(region) = self
-                .find_recovered_region_without_new_samples(&sources, &state.outages, time)
-                .await
-        {
-            let message = format!("region {region} has returned, but has no new samples yet");
-            return Err(Failure::unavailable(message, Duration::ZERO));
+        self.record_region_outages_between_evaluations(state, &sources, &coverage);
+        let hold = (state.outages).update_hold(rule, &sources, &coverage.regions, due.eval_time);
+        // The regions that an alert depends on decide whether it resolves.
+        let hold = hold.map(|hold| match is_strict {
+            true => hold.without_resolutions(),
+            false => Hold::of_nothing(hold.reason),
+        });
+        if let Some(start) = state.outages.earliest_start().filter(|_| is_strict) {
+            self.extend_gap(&mut self.recovery.lock(), start, due.eval_time);
         }
 
+        let lagging = state.outages.regions();
         coverage.degraded.retain(|region| !lagging.contains(region));
         coverage.gaps.retain(|region| !lagging.contains(region));
         coverage.missing.extend(lagging);
-        Ok((samples, coverage))
+        Ok((samples, coverage, hold))
     }
 
     /// Records the region outages since the rule's last evaluation that none of the rule's queries
@@ -168,6 +164,7 @@ impl RunningGroup {
     fn record_region_outages_between_evaluations(
         &self,
         state: &mut RuleState,
+        sources: &Inputs,
         coverage: &Coverage,
     ) {
         let evidence = state
@@ -178,12 +175,25 @@ impl RunningGroup {
             evidence.flat_map(|evidence| &evidence.regions).collect();
         read_regions.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
 
-        let own_outage = self.own_outage.lock().clone();
-        for (region, time) in coverage
-            .past_outages
-            .iter()
-            .chain(coverage.own_region.iter().zip(&own_outage))
-        {
+        // A region whose outage goes on has stopped returning data.
+        let awaited = state.outages.regions();
+        read_regions.extend(&awaited);
+
+        // Queries cannot detect that this cluster fails to scrape or to store.
+        let mut own_outages = self.recovery.lock().outages();
+        own_outages.retain(|outage| outage.cause != OutageCause::Rules);
+        for outage in own_outages {
+            let end = outage.end.unwrap_or_else(|| self.shared.clock.now_ms());
+            if end > state.last_eval_time || state.coverage.regions.is_empty() {
+                let own = coverage.own_region.as_ref();
+                state.outages.record_outage(
+                    own.filter(|own| sources.may_depend_on_region(own)),
+                    &(outage.start..end),
+                );
+            }
+        }
+
+        for (region, time) in &coverage.past_outages {
             if time.end > state.last_eval_time
                 && state.last_eval_time > 0
                 && read_regions.contains(region)

@@ -8,8 +8,9 @@ use std::ops::Range;
 use engine::distribute::RegionMask;
 use model::Labels;
 use model::scope::REGION_LABEL;
-use promql::{Expr, ExprKind};
+use promql::Expr;
 
+use crate::catch_up::keeps_label_separate;
 use crate::evaluation::{Alert, AlertState};
 
 /// The regions that contributed to one query result, and those that are missing from it.
@@ -85,7 +86,7 @@ impl Coverage {
         eval_time: i64,
     ) -> Evidence {
         let sole_region = labels.get(REGION_LABEL).filter(|region| {
-            self.with_data.contains(*region) && expression_keeps_regions_separate(expr)
+            self.with_data.contains(*region) && keeps_label_separate(expr, REGION_LABEL)
         });
         let regions = sole_region.map_or_else(
             || self.with_data.clone(),
@@ -192,31 +193,6 @@ impl Alert {
                 .as_ref()
                 .is_some_and(|evidence| !evidence.is_current)
     }
-}
-
-/// Returns whether each sample of the result depends only on the series of the region in its label.
-fn expression_keeps_regions_separate(expr: &Expr) -> bool {
-    let has_region = |names: &[String]| names.iter().any(|name| name == REGION_LABEL);
-    let is_per_region = match &expr.kind {
-        ExprKind::Aggregate(aggregate) => has_region(&aggregate.grouping) != aggregate.without,
-        ExprKind::Binary(binary) => binary
-            .matching
-            .as_ref()
-            .is_none_or(|matching| has_region(&matching.labels) == matching.on),
-        ExprKind::Call(call) => !matches!(
-            call.function.name,
-            "scalar" | "absent" | "absent_over_time" | "info"
-        ),
-        // A string argument may be the name of the region label, which `label_replace` or
-        // `count_values` would then overwrite.
-        ExprKind::String(text) => text != REGION_LABEL,
-        _ => true,
-    };
-    is_per_region
-        && expr
-            .children()
-            .into_iter()
-            .all(expression_keeps_regions_separate)
 }
 
 #[cfg(test)]

@@ -63,7 +63,6 @@ impl RunningGroup {
         due: DueEvaluation,
         template_env: &Arc<TemplateEnvironment>,
     ) -> Option<usize> {
-        self.detect_local_ingestion_outage(due.eval_time).await;
         let now = self.shared.clock.now_ms();
         let next_eval_time = Some(due.eval_time + self.group.interval)
             .filter(|next| *next > now)

@@ -191,6 +191,7 @@ impl MemoryStore {
                 eval_time: time,
                 resend_delay: 0,
                 coverage: None,
+                hold: None,
             };
             let mut template_results = TemplateQueryResults::new();
             let outcome = loop {

@@ -412,6 +412,7 @@ impl<'a> TestRunner<'a> {
             eval_time: time,
             resend_delay: 0,
             coverage: None,
+            hold: None,
         };
         let mut template_results = TemplateQueryResults::new();
         let outcome = loop {

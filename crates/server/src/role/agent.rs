@@ -56,6 +56,8 @@ impl Mode for Agent {
         self.remote_write
             .activate_remote_write_endpoints(endpoints)
             .await?;
+        // Only the first configuration finds saved scrapes.
+        self.scraper.restore_buffered_scrapes().await;
         self.scraper
             .apply_config(loaded.scrape.clone())
             .await
@@ -102,6 +104,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
         offset_seed: scrape::Options::seed_from_node_name(&super::alerting::external_url(&flags)),
         external_url: external_url_for_targets_page(&flags),
         features: enabled.scrape,
+        state_dir: Some(flags.agent_dir.join("scrape")),
         ..scrape::Options::default()
     };
     let scraper = Arc::new(scrape::Manager::new(

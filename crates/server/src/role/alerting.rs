@@ -42,8 +42,8 @@ pub(super) struct Alerting {
     stop: CancellationToken,
     /// Whether this node has the `alert` role.
     pub(super) has_role: bool,
-    /// The configured `global.external_labels`; `None` until the first configuration is applied.
-    pub(super) external_labels: Arc<ArcSwapOption<Labels>>,
+    /// `None` until the first configuration is applied.
+    pub(super) built_in: Arc<ArcSwapOption<ruler::built_in::Settings>>,
     /// Cancelled when the node begins to stop, so that a cluster shutdown is not reported as a lost
     /// quorum.
     pub(super) stopping: CancellationToken,
@@ -58,7 +58,13 @@ pub(super) struct PreparedAlerting {
     /// none.
     pub(super) digest: Option<String>,
     pub(super) limits: Arc<model::LimitTable>,
-    external_labels: Labels,
+    built_in: ruler::built_in::Settings,
+}
+
+impl PreparedAlerting {
+    pub(super) fn route(&self) -> &alert::Route {
+        &self.config.route
+    }
 }
 
 impl Alerting {
@@ -106,7 +112,6 @@ impl Alerting {
             tracing::warn!(links = %external_url(flags), "--web.external-url is not a URL; links use a corrected one");
         }
 
-        let external_labels = Arc::default();
         let stopping = stop.child_token();
         let tenants = tenants::TenantConfigs::new(
             coordinator.clone(),
@@ -128,7 +133,7 @@ impl Alerting {
             config_hash,
             stop,
             has_role,
-            external_labels,
+            built_in: Arc::default(),
             stopping,
         }
     }
@@ -219,7 +224,11 @@ impl Alerting {
             clients,
             digest,
             limits: Arc::clone(&loaded.isobar.limits),
-            external_labels,
+            built_in: ruler::built_in::Settings {
+                labels: external_labels
+                    .with_label("severity", &loaded.isobar.built_in_alerts.severity),
+                for_duration: loaded.isobar.built_in_alerts.for_duration,
+            },
         })
     }
 
@@ -237,8 +246,7 @@ impl Alerting {
         self.senders.set_notification_http_clients(prepared.clients);
         self.alerting
             .apply_config(prepared.config, prepared.templates);
-        self.external_labels
-            .store(Some(Arc::new(prepared.external_labels)));
+        self.built_in.store(Some(Arc::new(prepared.built_in)));
     }
 
     /// Activates a validated alerting configuration for Isobar's built-in alerts only, without
@@ -249,8 +257,7 @@ impl Alerting {
         self.senders.set_notification_http_clients(prepared.clients);
         self.alerting
             .apply_config_for_built_in_alerts(prepared.config, prepared.templates);
-        self.external_labels
-            .store(Some(Arc::new(prepared.external_labels)));
+        self.built_in.store(Some(Arc::new(prepared.built_in)));
     }
 
     /// Serves alerts and silences from this node's replica of the meta group.
@@ -273,6 +280,11 @@ impl Alerting {
             .load_read_only_alerting_state(Some(records))
             .await;
         Ok(())
+    }
+
+    /// Returns the last known holder of the alerting lease.
+    pub(super) fn lease_holder(&self) -> Option<NodeId> {
+        self.coordinator.lease_holder(state_store::LEASE_NAME)
     }
 
     /// Returns whether one of `nodes` is a candidate for the alerting lease.

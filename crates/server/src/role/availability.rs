@@ -1,32 +1,35 @@
-//! Tracks when the cluster accepted samples, and provides the banner for a lost quorum.
+//! Tracks the outages of this cluster for rules and other regions, and provides the banner for a
+//! lost quorum.
 //!
-//! Each node records when it was running and could store samples of every shard. Ingestion was
+//! Each node records when it was running and could store samples of every shard. Storage was
 //! available at a given time if any node recorded that: losing one node is not an outage, but a
-//! frozen single node or a lost quorum is.
+//! frozen single node or a lost quorum is. Scraping is judged by each node alone, because a scraper
+//! that is cut off sees itself running.
 
-use std::collections::VecDeque;
+mod periods;
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use api::Notifications;
+use api::{Notifications, Readiness};
+use drift::RoleStatus;
 use futures::future::join_all;
-use model::Failure;
 use model::seam::{BoxFuture, Clock};
+use model::{Failure, TenantId};
 use parking_lot::Mutex;
 use replication::Replication;
 use replication::coordination::Responder;
+use ruler::{Outage, OutageCause};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
-/// The name of the RPC handler through which nodes request each other's periods of ingestion
-/// availability.
+use self::periods::Periods;
+use super::restore_guard::RestoreGuard;
+
+/// The name of the RPC handler through which nodes request each other's periods of availability.
 const HANDLER_NAME: &str = "availability";
-/// The interval between two checks of whether ingestion is available.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest gap in ingestion availability that does not count as an outage, in ms. Remote-write
-/// senders wait this long for a leader election.
-const TOLERATED_GAP_MS: i64 = 3_000;
-/// The maximum number of availability periods (spans) that a node keeps.
-const MAX_SPANS: usize = 64;
-/// The timeout for fetching the availability periods of another node.
+/// The timeout for fetching the periods of another node.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of consecutive observations without a quorum after which the web UI shows the banner.
 const BANNER_AFTER: u32 = 4;
@@ -35,200 +38,169 @@ const BANNER_AFTER: u32 = 4;
 const QUORUM_LOST: &str = "Quorum lost: this node cannot reach a quorum of the replicas. Writes, queries and rule evaluations fail, and alerts are \
      shown in their last known state. See the Cluster page.";
 
-/// The periods in which one node observed that ingestion was available: first and last time of
-/// each, in ms, oldest first.
-#[derive(Debug, Default)]
-struct Spans(VecDeque<(i64, i64)>);
-
-impl Spans {
-    /// Returns whether the last availability period is still ongoing at `now`, allowing for the
-    /// tolerated gap.
-    fn is_last_availability_period_ongoing(&self, now: i64) -> bool {
-        self.0
-            .back()
-            .is_some_and(|(_, last)| (now - last).abs() <= TOLERATED_GAP_MS)
-    }
-
-    /// Records that ingestion is available at `now`.
-    fn record_ingestion_available(&mut self, now: i64) {
-        match self
-            .is_last_availability_period_ongoing(now)
-            .then(|| self.0.back_mut())
-            .flatten()
-        {
-            Some((_, last)) => *last = now.max(*last),
-            None => {
-                // Discard availability periods that lie in the future: they were recorded while the
-                // clock was wrong.
-                self.0.retain(|(_, last)| *last < now);
-                self.0.push_back((now, now));
-                self.0.drain(..self.0.len().saturating_sub(MAX_SPANS));
-            }
-        }
-    }
-
-    /// Returns the availability periods as of `now`. An ongoing period is assumed to continue.
-    fn availability_periods_as_of(&self, now: i64) -> Vec<(i64, i64)> {
-        let mut spans = Vec::from(self.0.clone());
-        if let Some((_, last)) = spans
-            .last_mut()
-            .filter(|_| self.is_last_availability_period_ongoing(now))
-        {
-            *last = now + TOLERATED_GAP_MS;
-        }
-        spans
-    }
-}
-
-fn any_period_contains_time(spans: &[(i64, i64)], time: i64) -> bool {
-    spans
-        .iter()
-        .any(|(first, last)| (*first..=*last).contains(&time))
-}
-
-/// The periods of ingestion availability that this node has observed, and those that the other
-/// nodes last reported.
+/// The periods in which the cluster stored and scraped samples.
 pub(super) struct Availability {
-    replication: Weak<Replication>,
+    pub(super) replication: Weak<Replication>,
+    pub(super) roles: watch::Receiver<RoleStatus>,
     clock: Arc<dyn Clock>,
-    local_spans: Mutex<Spans>,
-    /// The availability periods of all other nodes, and the time at which they were fetched, in ms.
-    peer_spans: tokio::sync::Mutex<(Vec<(i64, i64)>, i64)>,
+    restore_guard: Arc<RestoreGuard>,
+    /// The tenant of scraped samples.
+    default_tenant: TenantId,
+    storing: Mutex<Periods>,
+    scraping: Mutex<ScrapingHistory>,
+    /// When the periods of the other nodes were last added to `storing`.
+    fetched_at: tokio::sync::Mutex<Option<Instant>>,
+}
+
+/// The periods in which scraping is not known to have failed.
+#[derive(Default)]
+struct ScrapingHistory {
+    periods: Periods,
+    /// The start of the current period, if the last observation found a scraper.
+    since: Option<i64>,
+    is_observed: bool,
 }
 
 impl Availability {
-    /// Starts tracking whether ingestion is available, until the node stops. Must be called inside
-    /// a Tokio runtime.
-    pub(super) fn start_tracking_ingestion_availability(
+    /// Tracks the availability until the node stops. Must be called inside a Tokio runtime.
+    pub(super) fn start_tracking(
         replication: &Arc<Replication>,
-        notifications: Arc<Notifications>,
+        roles: watch::Receiver<RoleStatus>,
+        restore_guard: Arc<RestoreGuard>,
+        default_tenant: TenantId,
+        (readiness, notifications): (Arc<Readiness>, Arc<Notifications>),
     ) -> Arc<Self> {
         let availability = Arc::new(Self {
             replication: Arc::downgrade(replication),
+            roles,
             clock: replication.cluster_wall_clock(),
-            local_spans: Mutex::default(),
-            peer_spans: tokio::sync::Mutex::default(),
+            restore_guard,
+            default_tenant,
+            storing: Mutex::default(),
+            scraping: Mutex::default(),
+            fetched_at: tokio::sync::Mutex::default(),
         });
         replication
             .coordinator()
             .register_peer_request_handler(HANDLER_NAME, Arc::clone(&availability) as _);
-        tokio::spawn(Arc::clone(&availability).poll_ingestion_availability(notifications));
+        tokio::spawn(Arc::clone(&availability).observe_periodically(readiness, notifications));
         availability
     }
 
-    async fn poll_ingestion_availability(self: Arc<Self>, notifications: Arc<Notifications>) {
+    async fn observe_periodically(
+        self: Arc<Self>,
+        readiness: Arc<Readiness>,
+        notifications: Arc<Notifications>,
+    ) {
         let mut checks_without_quorum = 0u32;
-        while let Some(replication) = self.replication.upgrade() {
-            let now = self.clock.now_ms();
-            let is_open = self
-                .local_spans
-                .lock()
-                .is_last_availability_period_ongoing(now);
-            // After an outage, a new availability period starts only once the shards have leaders.
-            if replication.can_ingest() && (is_open || replication.is_caught_up()) {
-                self.local_spans.lock().record_ingestion_available(now);
-            }
-
-            checks_without_quorum = if replication.has_lost_quorum() {
-                checks_without_quorum.saturating_add(1)
-            } else {
-                0
+        let mut has_history = false;
+        while let Some(has_lost_quorum) = self.replication.upgrade().map(|it| it.has_lost_quorum())
+        {
+            let now = self.observe();
+            checks_without_quorum = match has_lost_quorum {
+                true => checks_without_quorum.saturating_add(1),
+                false => 0,
             };
             notifications.set_banner_active(
                 QUORUM_LOST,
                 checks_without_quorum >= BANNER_AFTER,
                 now,
             );
-            drop(replication);
+            let outages = self.known_outages(&self.default_tenant, now, now);
+            readiness.set_has_outage(outages.iter().any(|outage| outage.end.is_none()));
+
+            // Otherwise the past would look like an outage after a rolling restart.
+            if !has_history && self.storing.lock().is_ongoing(now) {
+                has_history = true;
+                let this = Arc::clone(&self);
+                tokio::spawn(async move { this.fetch_periods_of_peers().await });
+            }
             tokio::time::sleep(OBSERVE_INTERVAL).await;
         }
     }
 
-    fn local_availability_periods(&self) -> Vec<(i64, i64)> {
-        self.local_spans
-            .lock()
-            .availability_periods_as_of(self.clock.now_ms())
+    /// Records what works now, and returns the time.
+    fn observe(&self) -> i64 {
+        let (can_store, is_caught_up) = self.replication.upgrade().map_or((false, false), |it| {
+            (
+                !it.has_lost_quorum() && it.write_obstacle().is_none(),
+                it.is_caught_up(),
+            )
+        });
+        let mut storing = self.storing.lock();
+        let now = self.clock.now_ms();
+        // After an outage, a new period starts only once the shards have leaders.
+        if can_store && (is_caught_up || storing.is_ongoing(now)) {
+            storing.add([(now, now)], now);
+        }
+
+        let mut scraping = self.scraping.lock();
+        let unassigned = self.roles.borrow().unassigned.clone();
+        if let Some(unassigned) = unassigned {
+            let start = if scraping.is_observed { now } else { 0 };
+            scraping.since =
+                (!unassigned.contains(&"scrape")).then(|| scraping.since.unwrap_or(start));
+            scraping.is_observed = true;
+        }
+        let current = scraping.since.map(|since| (since.min(now), now));
+        scraping.periods.add(current, now);
+        now
     }
 
-    /// Returns whether any node observed that ingestion was available at `time`, in ms.
-    pub(super) async fn was_ingestion_available_at(&self, time: i64) -> bool {
-        if any_period_contains_time(&self.local_availability_periods(), time) {
-            return true;
+    fn known_outages(&self, tenant: &TenantId, since: i64, now: i64) -> Vec<Outage> {
+        let mut outages = self.storing.lock().outages(&OutageCause::Storage, now);
+        let scraping = self.scraping.lock();
+        if scraping.is_observed && tenant.members().any(|it| it == self.default_tenant) {
+            outages.extend(scraping.periods.outages(&OutageCause::Scraping, now));
         }
+        outages.extend(self.restore_guard.outage_of(tenant));
+        outages.retain(|outage| outage.end.is_none_or(|end| end > since));
+        outages
+    }
 
-        let mut peer_spans = self.peer_spans.lock().await;
-        if (time > peer_spans.1 || peer_spans.1 > self.clock.now_ms())
-            && let Some(replication) = self.replication.upgrade()
-        {
-            let coordinator = replication.coordinator();
-            let members = replication
-                .member_names()
-                .into_iter()
-                .filter(|(node, _)| *node != replication.node_id());
-            // A node that does not respond contributes no availability periods.
-            let responses = members.map(|(node, _)| {
-                let response = tokio::time::timeout(
-                    TIMEOUT,
-                    coordinator.send_request_to_node(node, HANDLER_NAME, Vec::new()),
-                );
-                async {
-                    serde_json::from_slice::<Vec<(i64, i64)>>(&response.await.ok()?.ok()?).ok()
-                }
-            });
-            let spans = join_all(responses.collect::<Vec<_>>())
-                .await
-                .into_iter()
-                .flatten()
-                .flatten()
-                .collect();
-            *peer_spans = (spans, self.clock.now_ms());
+    /// Returns the outages that affect `tenant` and had not ended at `since`, in ms.
+    pub(super) async fn outages_since(&self, tenant: &TenantId, since: i64) -> Vec<Outage> {
+        let outages = self.known_outages(tenant, since, self.observe());
+        if outages.iter().all(|it| it.cause != OutageCause::Storage) {
+            return outages;
         }
+        self.fetch_periods_of_peers().await;
+        self.known_outages(tenant, since, self.observe())
+    }
 
-        any_period_contains_time(&peer_spans.0, time)
+    async fn fetch_periods_of_peers(&self) {
+        let mut fetched_at = self.fetched_at.lock().await;
+        let is_due = fetched_at.is_none_or(|at| at.elapsed() >= OBSERVE_INTERVAL);
+        let Some(replication) = self.replication.upgrade().filter(|_| is_due) else {
+            return;
+        };
+        // Stateless nodes of earlier versions do not notice full disks.
+        let mut nodes =
+            Vec::from_iter(replication.member_names().into_iter().map(|(node, _)| node));
+        nodes.retain(|node| *node != replication.node_id() && replication.is_storage_node(*node));
+        let coordinator = replication.coordinator();
+        drop(replication);
+
+        // A node that does not respond contributes no periods, so rules rather wait.
+        let responses = nodes.into_iter().map(|node| {
+            let response = coordinator.send_request_to_node(node, HANDLER_NAME, Vec::new());
+            async {
+                let response = tokio::time::timeout(TIMEOUT, response).await.ok()?.ok()?;
+                serde_json::from_slice::<Vec<(i64, i64)>>(&response).ok()
+            }
+        });
+        let periods = join_all(Vec::from_iter(responses)).await;
+        (self.storing.lock()).add(periods.into_iter().flatten().flatten(), self.clock.now_ms());
+        *fetched_at = Some(Instant::now());
     }
 }
 
 impl Responder for Availability {
     fn respond(&self, _request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async {
-            serde_json::to_vec(&self.local_availability_periods())
+            self.observe();
+            serde_json::to_vec(self.storing.lock().as_slice())
                 .map_err(|error| Failure::internal(error.to_string()))
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_gap_longer_than_an_election_is_an_outage() {
-        let mut spans = Spans::default();
-        [1_000, 1_500, 4_000]
-            .into_iter()
-            .for_each(|now| spans.record_ingestion_available(now));
-        assert!(any_period_contains_time(
-            &spans.availability_periods_as_of(6_000),
-            5_500
-        ));
-        // A process that resumes after a freeze reports the outage even before its next
-        // observation.
-        assert!(!any_period_contains_time(
-            &spans.availability_periods_as_of(40_000),
-            5_500
-        ));
-        spans.record_ingestion_available(40_000);
-        let seen = [500, 3_000, 39_000, 40_500]
-            .map(|at| any_period_contains_time(&spans.availability_periods_as_of(41_000), at));
-        assert_eq!(seen, [false, true, false, true]);
-    }
-
-    #[test]
-    fn availability_periods_are_bounded_and_future_ones_are_dropped() {
-        let mut spans = Spans::default();
-        (1..1_000).for_each(|n| spans.record_ingestion_available(n * 10_000));
-        assert_eq!(spans.0.len(), MAX_SPANS);
-        spans.record_ingestion_available(5_000);
-        assert_eq!(spans.0, [(5_000, 5_000)]);
     }
 }

@@ -49,6 +49,7 @@ pub(super) mod retention;
 mod rule_sink;
 mod shutdown;
 mod statistics;
+mod unused_files;
 mod usage;
 
 /// The active configuration, and the components to which a reload applies a new one.
@@ -56,6 +57,8 @@ struct RunningNode {
     flags: ServeFlags,
     roles: Roles,
     current: ArcSwap<LoadedConfig>,
+    /// On a node that ignores mistakes in rule and alerting files, the last configuration without any.
+    last_valid_rules: parking_lot::Mutex<Option<LoadedConfig>>,
     /// The lock that ensures that only one configuration is applied at a time.
     apply_lock: tokio::sync::Mutex<()>,
     config_comparison: Arc<ConfigComparison>,
@@ -89,6 +92,9 @@ pub(super) const RELOAD_FAILED: &str = "Configuration reload has failed.";
 
 /// The web UI banner that is shown while the node is stopping.
 pub(super) const STOPPING: &str = "Isobar is shutting down and gracefully stopping all operations.";
+
+/// How long a node that has caught up waits for the cluster's time before it starts without it.
+const CLUSTER_TIME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason for a clean shutdown of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +141,9 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
 
     // From here on, a stop signal leads to a clean shutdown.
     let signals = Signals::install_handlers()?;
-    let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
+    let replication = Replication::open(config, peering, clock, &mut registry).await?;
+    // Everything else uses the cluster's clock, so that samples, rules and queries agree on the time.
+    let clock = replication.cluster_wall_clock();
 
     let queries = query_config_from_flags(&flags, enabled);
     tokio::spawn(queries.memory.clone().watch_memory_pressure());
@@ -215,6 +223,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         offset_seed: scrape::Options::seed_from_node_name(&replication.node_id().to_string()),
         external_url: external_url_for_targets_page(&flags),
         features: enabled.scrape,
+        state_dir: Some(flags.data_dir.join("scrape")),
         ..scrape::Options::default()
     };
     let scrape_sink = restore_guard.wrap_sink_to_detect_new_samples(Arc::clone(&ingest) as _);
@@ -254,14 +263,16 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         federation: regions.shard_reader(),
         coordinator: replication.coordinator(),
         clock: replication.cluster_wall_clock(),
-        availability: Availability::start_tracking_ingestion_availability(
+        availability: Availability::start_tracking(
             &replication,
-            Arc::clone(&notifications),
+            config_comparison.watch_role_status(),
+            Arc::clone(&restore_guard),
+            settings.default_tenant.clone(),
+            (Arc::clone(&readiness), Arc::clone(&notifications)),
         ),
         restore_guard: Arc::clone(&restore_guard),
         may_alert: config_comparison.watch_alerting_lease_eligibility(),
         suspended: config_comparison.watch_scrape_and_rule_suspension(),
-        rules_unassigned: config_comparison.watch_rules_unassigned(),
     };
 
     let tenant = settings.default_tenant.clone();
@@ -298,6 +309,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
             &mut registry,
         ),
         current: ArcSwap::from_pointee(loaded),
+        last_valid_rules: parking_lot::Mutex::default(),
         apply_lock: tokio::sync::Mutex::default(),
         ingest: Arc::clone(&ingest),
         statistics: statistics::CardinalityStatistics::start(
@@ -414,11 +426,13 @@ async fn serve_until_exit(
     let started = async {
         tokio::select! {
             () = wait_until_raft_groups_catch_up(replication) => {}
-            never = rules.enable_quorum_loss_alert_if_startup_is_slow(&node.current, &node.scraper) => match never {},
+            never = rules.enable_built_in_alerts_if_startup_is_slow(&node.current, &node.scraper) => match never {},
         }
         node.config_comparison
             .publish_tenancy_settings_at_startup()
             .await;
+        wait_for_cluster_time(replication).await;
+        node.scraper.restore_buffered_scrapes().await;
         node.apply_config_at_startup().await?;
         if tokio::time::timeout(retention::HORIZON_TIMEOUT, horizon_known)
             .await
@@ -466,15 +480,18 @@ async fn serve_until_exit(
             tracing::error!(%reason, "the database is corrupt, and other nodes have all its data; restarting this node without it");
             Ok(ExitReason::Restart)
         }
-        reason = replication.wait_until_removed() => Err(anyhow::Error::msg(reason)),
+        reason = replication.wait_until_removed() => {
+            tracing::warn!(%reason, "restarting to join the cluster again");
+            Ok(ExitReason::Restart)
+        }
         error = run_until_failure => Err(error),
     };
 
     readiness.set_lifecycle_state(ReadyState::Stopping);
-    rules.stop_quorum_alert();
+    rules.stop_built_in_alerts();
     let will_restart = matches!(outcome, Ok(ExitReason::Restart));
     match node.shut_down(server, &drained, will_restart).await {
-        // A corrupt database cannot be flushed, and its data is not needed.
+        // The database of a corrupt or removed node cannot be flushed, and its data is not needed.
         Err(error) if will_restart => {
             tracing::warn!(error = %format!("{error:#}"), "shutdown was not clean")
         }
@@ -507,6 +524,20 @@ async fn wait_until_raft_groups_catch_up(replication: &Replication) {
             // loop.
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
+    }
+}
+
+/// Waits until this node knows the cluster's time, so that its first scrape has the right timestamp.
+async fn wait_for_cluster_time(replication: &Replication) {
+    let deadline = tokio::time::Instant::now() + CLUSTER_TIME_TIMEOUT;
+    while !replication.knows_cluster_time() {
+        if tokio::time::Instant::now() >= deadline {
+            tracing::warn!(
+                "too few storage nodes report their time; using this node's clock until they do"
+            );
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
@@ -931,6 +962,10 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         (
             "rules.max-concurrent-evals",
             flags.rules_concurrency.to_string(),
+        ),
+        (
+            "rules.catch-up-timeout",
+            duration(flags.rules_catch_up_timeout),
         ),
         ("agent", flags.agent.to_string()),
         ("region", flags.region.clone().unwrap_or_default()),

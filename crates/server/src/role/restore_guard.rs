@@ -26,6 +26,7 @@ use prometheus_client::registry::Registry;
 use replication::data_dir::MembershipState;
 use replication::{Operator, Replication, RestoreMode};
 use ruler::notifier::Alertmanagers;
+use ruler::{Outage, OutageCause};
 
 use self::hold::{AlertFacts, NotificationHold};
 
@@ -97,6 +98,20 @@ impl RestoreGuard {
 
     fn is_restore_drill(&self) -> bool {
         self.restore_mode() == Some(RestoreMode::Drill)
+    }
+
+    /// Returns the time from the backup until the samples of `tenant` arrived again.
+    pub(super) fn outage_of(&self, tenant: &TenantId) -> Option<Outage> {
+        (self.restore_mode() == Some(RestoreMode::Hold)).then(|| {
+            let resumed_at = &self.hold.read().resumed_at;
+            let latest = |latest: i64, member| Some(latest.max(*resumed_at.get(&member)?));
+            Outage {
+                cause: OutageCause::Restore,
+                start: Outage::UNKNOWN_START,
+                confirmed_at: Outage::UNKNOWN_START,
+                end: tenant.members().try_fold(0, latest),
+            }
+        })
     }
 
     /// Removes remote write and backups from a configuration if this cluster is a restore drill.

@@ -4,10 +4,10 @@
 //! `crates/ruler` evaluates rules; this module connects it to queries, storage and peers
 //! (`coordination`).
 
+mod built_in_alerts;
 pub(super) mod coordination;
 mod file_aliases;
 mod queries;
-mod quorum_alert;
 mod region_outages;
 mod stored;
 
@@ -59,8 +59,6 @@ pub(super) struct ClusterServices {
     /// Whether this node must not evaluate rule files, because its default tenant differs from the
     /// cluster's.
     pub(super) suspended: watch::Receiver<bool>,
-    /// Whether no running node evaluates the cluster's rules.
-    pub(super) rules_unassigned: watch::Receiver<bool>,
 }
 
 /// The rules of this node, and the destinations of their alerts.
@@ -239,6 +237,16 @@ pub(super) struct PreparedRules {
     alerting: alerting::PreparedAlerting,
 }
 
+impl PreparedRules {
+    /// Returns the receivers of built-in and shipped pages, if they differ.
+    pub(super) fn find_paging_mismatch(
+        &self,
+        loaded: &LoadedConfig,
+    ) -> Option<config::PagingMismatch> {
+        loaded.find_paging_mismatch(self.alerting.route(), &self.config.groups)
+    }
+}
+
 impl Rules {
     /// Sets up rules and alerting with `tenant` as the default tenant, without a configuration yet.
     /// Must be called inside a runtime.
@@ -259,16 +267,30 @@ impl Rules {
             restore_guard,
             may_alert,
             suspended,
-            rules_unassigned,
         } = cluster;
         let settings = Settings {
             resend_delay: flags.rules_resend_delay.0,
             outage_tolerance: flags.rules_outage_tolerance.0,
             grace_period: flags.rules_grace_period.0,
             concurrency: flags.rules_concurrency,
+            catch_up_timeout: flags.rules_catch_up_timeout.0,
+            lookback: flags.lookback.0,
+            watchdog_names: alert::WATCHDOG_NAMES,
             tenancy: flags.tenancy,
             #[cfg(feature = "seeded_bugs")]
             loses_alert_start_times: super::has_seeded_bug("forgotten-for"),
+        };
+        #[cfg(feature = "seeded_bugs")]
+        let settings = match super::seeded_bug_name().as_deref() {
+            Some("held-watchdog") => Settings {
+                watchdog_names: &[],
+                ..settings
+            },
+            Some("early-evaluation") => Settings {
+                catch_up_timeout: 0,
+                ..settings
+            },
+            _ => settings,
         };
 
         let external_url = external_url(flags);
@@ -296,14 +318,6 @@ impl Rules {
             Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
         restore_guard
             .install_notification_hold(&alerting.alerting_api_handle(), &external_alertmanagers);
-        quorum_alert::start_quorum_watcher(
-            &alerting,
-            &external_alertmanagers,
-            coordinator.clone(),
-            rules_unassigned,
-            &clock,
-            external_url.clone(),
-        );
 
         let forwarder = AlertForwarder {
             external_alertmanagers: Arc::clone(&external_alertmanagers),
@@ -314,6 +328,7 @@ impl Rules {
             RuleCoordination::new(coordinator.clone(), availability)
                 .map_err(|error| error.message)?,
         );
+        built_in_alerts::start_watching(&forwarder, &coordination, &clock, registry);
         let coordination_store = Arc::clone(&coordination) as _;
         let manager = ruler::Manager::new(
             settings,

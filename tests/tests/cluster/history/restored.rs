@@ -229,7 +229,7 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
     wait_for_ui_banner(&mut restored, "notifications are held")?;
     wait_for_ui_banner(&mut drill, "restore drill")?;
     restored.wait_for_some("the restored node has missed its samples for several evaluations", |node| {
-        node.query_value("count_over_time(ALERTS{alertname='NoSamples'}[15s]) >= 4 unless on () ALERTS{alertname='Outage'}", None)
+        node.query_value("count_over_time(ALERTS{alertname='NoSamples', alertstate='pending'}[15s]) >= 4 and on () ALERTS{alertname='Outage'}", None)
     })?;
     ensure!(is_quiet("/copy"));
     ensure!(

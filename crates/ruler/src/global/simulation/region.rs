@@ -364,7 +364,8 @@ impl Queries for Region {
         _: TimeRange,
         _: SeriesVisitor,
     ) -> BoxFuture<'a, Result<(), Failure>> {
-        unreachable!("only aggregations scan")
+        // Without staleness markers, rules wait the longest for series that have ended.
+        Box::pin(async { Ok(()) })
     }
 
     fn query_last_sample_per_series<'a>(
@@ -470,8 +471,19 @@ impl CoordinationStore for Region {
         self.changes.subscribe()
     }
 
-    fn was_cluster_ingesting_at(&self, at: i64) -> BoxFuture<'_, bool> {
-        Box::pin(async move { at >= self.peer.live_since })
+    fn outages_since<'a>(
+        &'a self,
+        _: &'a TenantId,
+        since: i64,
+    ) -> BoxFuture<'a, Vec<crate::Outage>> {
+        let start = crate::Outage::UNKNOWN_START;
+        let outage = crate::Outage {
+            cause: crate::OutageCause::Storage,
+            start,
+            confirmed_at: start,
+            end: Some(self.peer.live_since),
+        };
+        Box::pin(async move { Vec::from_iter((since < self.peer.live_since).then_some(outage)) })
     }
 
     fn fetch_rule_group_statuses(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {

@@ -86,7 +86,7 @@ impl RunningNode {
 
         let cold_storage = (loaded.isobar.cold_storage.clone()).filter(|_| self.roles.store);
         self.cold_storage.check_settings(cold_storage.as_ref())?;
-        let rules = self.rules.load_rule_and_alerting_config(&loaded)?;
+        let rules = self.prepare_rules(&loaded)?;
         let endpoints = self
             .remote_write
             .build_remote_write_transports(&loaded.remote_write)?;
@@ -120,6 +120,15 @@ impl RunningNode {
         self.scraping.join_distributed_scraping(&self.scraper);
         self.frontend
             .set_subquery_step(loaded.global.evaluation_interval);
+        let mismatch = rules.find_paging_mismatch(&loaded);
+        if let Some(mismatch) = &mismatch {
+            tracing::warn!("{mismatch}");
+        }
+        self.notifications.set_banner_active(
+            config::PagingMismatch::BANNER,
+            mismatch.is_some(),
+            self.clock.now_ms(),
+        );
         self.rules.apply_config(rules, &self.scraper).await;
 
         let retention_rules =

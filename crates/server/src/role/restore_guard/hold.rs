@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Labels, TenantId};
-use ruler::quorum_alert::NAME as QUORUM_ALERT;
+use ruler::built_in::QUORUM_LOST;
 use ruler::{Group, RecordedWindows, RuleKind};
 
 /// The number of scrape intervals after a tenant's first sample until all its series have the two
@@ -127,7 +127,7 @@ impl NotificationHold {
             } else {
                 alert.updated_at
             };
-        if name == QUORUM_ALERT
+        if name == QUORUM_LOST
             || (is_external || name.starts_with(SELF_MONITORING_PREFIX)) && is_current
         {
             return false;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::seam::{BoxFuture, KeyValueStore};
-use model::{Failure, NodeId};
+use model::{Failure, NodeId, TenantId};
 use replication::coordination::{Coordinator, Participant, Responder};
-use ruler::Peer;
+use ruler::{Outage, Peer};
 use tokio::sync::watch;
 
 use crate::role::availability::Availability;
@@ -16,11 +16,13 @@ use crate::role::records::ReplicatedRecords;
 pub(super) const LEASE_NAME: &str = "rules";
 /// The key prefix of the ruler's records in the coordination store.
 pub(in crate::role) const PREFIX: &str = "rules/";
+/// The request for group views with their holds. Earlier versions ignore it, and send an empty one.
+const WITH_HOLDS: &[u8] = b"holds";
 
 /// The ruler's view of this cluster's coordination store.
 pub(super) struct RuleCoordination {
     coordinator: Coordinator,
-    availability: Arc<Availability>,
+    pub(super) availability: Arc<Availability>,
     me: Peer,
     peers: watch::Receiver<Vec<Participant>>,
     records: ReplicatedRecords,
@@ -92,15 +94,16 @@ impl ruler::CoordinationStore for RuleCoordination {
         self.coordinator.watch_coordination_store_changes()
     }
 
-    fn was_cluster_ingesting_at(&self, at: i64) -> BoxFuture<'_, bool> {
-        Box::pin(self.availability.was_ingestion_available_at(at))
+    fn outages_since<'a>(&'a self, tenant: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>> {
+        Box::pin(self.availability.outages_since(tenant, since))
     }
 
     fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(
-            self.coordinator
-                .send_request_to_node(NodeId(peer.node), LEASE_NAME, Vec::new()),
-        )
+        Box::pin(self.coordinator.send_request_to_node(
+            NodeId(peer.node),
+            LEASE_NAME,
+            WITH_HOLDS.to_vec(),
+        ))
     }
 }
 
@@ -108,14 +111,14 @@ impl ruler::CoordinationStore for RuleCoordination {
 struct RulesResponder(std::sync::Weak<ruler::Manager>);
 
 impl Responder for RulesResponder {
-    fn respond(&self, _request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let stopping = || Failure::unavailable("the node is stopping", Duration::from_secs(1));
             Ok(self
                 .0
                 .upgrade()
                 .ok_or_else(stopping)?
-                .encode_owned_group_views())
+                .encode_owned_group_views(request == WITH_HOLDS))
         })
     }
 }

@@ -1,5 +1,6 @@
 //! Probes the regions while this node evaluates global rules, because even an outage between two
-//! evaluations leaves a backlog of samples.
+//! evaluations leaves a backlog of samples, and because a region that cannot scrape or store still
+//! responds to queries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,6 +26,8 @@ const TRUSTED_FOR_MS: i64 = 120_000;
 struct Outage {
     time: Range<i64>,
     is_over: bool,
+    /// Whether the region itself reported the outage to the last probe.
+    is_reported: bool,
 }
 
 /// The last outage of each region.
@@ -56,7 +59,9 @@ impl RegionOutages {
         *self.last_use.lock() = Some((tenant.clone(), self.clock.now_ms()));
         let outages = self.outages.lock();
         let trusted = outages.iter().filter(|(_, outage)| {
-            outage.is_over || outage.time.end - outage.time.start < TRUSTED_FOR_MS
+            outage.is_over
+                || outage.is_reported
+                || outage.time.end - outage.time.start < TRUSTED_FOR_MS
         });
         trusted
             .map(|(region, outage)| (region.clone(), outage.time.clone()))
@@ -88,7 +93,8 @@ impl RegionOutages {
     /// previous probe ended.
     async fn probe_region(&self, region: &Region, tenant: &TenantId, previous_probe_ms: i64) {
         let status = region.link.probe_region_endpoints(tenant).await;
-        let is_available = status.endpoints.iter().any(|(_, outcome)| outcome.is_ok());
+        let is_available =
+            !status.has_outage && status.endpoints.iter().any(|(_, outcome)| outcome.is_ok());
         let mut outages = self.outages.lock();
         let now = self.clock.now_ms();
         match outages
@@ -96,13 +102,14 @@ impl RegionOutages {
             .filter(|outage| !outage.is_over)
         {
             Some(outage) if is_available => outage.is_over = true,
-            Some(outage) => outage.time.end = now,
+            Some(outage) => (outage.time.end, outage.is_reported) = (now, status.has_outage),
             None if is_available => {}
             None => drop(outages.insert(
                 region.name.clone(),
                 Outage {
                     time: previous_probe_ms..now,
                     is_over: false,
+                    is_reported: status.has_outage,
                 },
             )),
         }

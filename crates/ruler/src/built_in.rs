@@ -1,0 +1,403 @@
+//! The built-in alerts: when they fire and what they say. They report the failures that keep rules
+//! from working, so they need neither samples nor rule files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use model::{Labels, TenantId};
+
+use crate::evaluation::OutgoingAlert;
+
+/// The name of the alert for a lost quorum.
+pub const QUORUM_LOST: &str = "IsobarQuorumLost";
+const CANNOT_STORE: &str = "IsobarCannotStore";
+const NO_NODE_FOR_ROLE: &str = "IsobarNoNodeForRole";
+const CLOCK_WRONG: &str = "IsobarClockWrong";
+const SENDERS_MISSING: &str = "IsobarSendersMissing";
+/// The names of all built-in alerts.
+pub const NAMES: [&str; 5] = [
+    QUORUM_LOST,
+    CANNOT_STORE,
+    NO_NODE_FOR_ROLE,
+    CLOCK_WRONG,
+    SENDERS_MISSING,
+];
+
+/// The number of senders that an alert names.
+const NAMED_SENDERS: usize = 20;
+/// The number of checks between two resends of an alert.
+pub const RESEND_AFTER_CHECKS: u32 = 120;
+/// The interval between two quorum checks. Durations are counted in checks instead of elapsed time,
+/// because a process that resumes after a freeze must first hear from its peers.
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of checks without a quorum after which the alert fires. This is longer than an
+/// election.
+const FIRE_AFTER_CHECKS: u32 = 20;
+/// The number of checks without a quorum after which the alert fires in a process that has never
+/// seen a quorum. It is higher than [`FIRE_AFTER_CHECKS`], because the nodes of a cluster do not
+/// all start at once.
+const STARTUP_FIRE_AFTER_CHECKS: u32 = 120;
+/// The number of consecutive checks with a quorum that end an outage.
+const RECOVER_AFTER_CHECKS: u32 = 6;
+/// How long a sent alert stays valid, in ms.
+pub const ALERT_VALIDITY_MS: i64 = 240_000;
+
+/// Tells a real loss of quorum apart from a leader election or a cluster that is still starting.
+#[derive(Default)]
+pub struct OutageDetector {
+    had_quorum: bool,
+    /// The number of checks without a quorum in the current outage; 0 outside an outage.
+    checks_without_quorum: u32,
+    healthy_checks: u32,
+}
+
+impl OutageDetector {
+    /// Records whether a periodic check found a quorum. Call this once per [`CHECK_INTERVAL`].
+    pub fn record_quorum_check(&mut self, has_quorum: bool) {
+        self.healthy_checks = if has_quorum {
+            self.healthy_checks.saturating_add(1)
+        } else {
+            0
+        };
+        self.checks_without_quorum = if self.healthy_checks >= RECOVER_AFTER_CHECKS {
+            0
+        } else {
+            self.checks_without_quorum
+                .saturating_add(u32::from(!has_quorum))
+        };
+        if has_quorum && !std::mem::replace(&mut self.had_quorum, true) {
+            self.checks_without_quorum = 0;
+        }
+    }
+
+    /// Returns the number of checks without a quorum in the current outage, or 0 outside an outage.
+    pub fn checks_without_quorum(&self) -> u32 {
+        self.checks_without_quorum
+    }
+
+    /// Returns whether the last check found no quorum, and the outage has lasted long enough for
+    /// the alert to fire.
+    pub fn should_fire_quorum_alert(&self) -> bool {
+        self.healthy_checks == 0
+            && self.checks_without_quorum
+                >= if self.had_quorum {
+                    FIRE_AFTER_CHECKS
+                } else {
+                    STARTUP_FIRE_AFTER_CHECKS
+                }
+    }
+}
+
+/// Describes which Raft groups have lost their quorum, as seen by one node.
+#[derive(Clone, Copy, Debug)]
+pub struct QuorumLoss<'a> {
+    /// Whether the meta group still has a quorum.
+    pub has_meta_quorum: bool,
+    /// The number of shards without a quorum.
+    pub lost_shards: usize,
+    /// The names of the storage nodes that the node cannot reach.
+    pub unreachable: &'a [String],
+    /// The name of the node that raises the alert.
+    pub node: &'a str,
+}
+
+/// A failure that a node sees. All nodes give it the same labels, so only the summary names nodes.
+#[derive(Clone, Debug)]
+pub struct Problem {
+    labels: Labels,
+    summary: String,
+    description: &'static str,
+}
+
+impl Problem {
+    fn new(name: &str, summary: String, description: &'static str) -> Self {
+        Self {
+            labels: Labels::empty().with_label("alertname", name),
+            summary,
+            description,
+        }
+    }
+
+    /// The meta group or a shard has no quorum.
+    pub fn quorum_lost(quorum: QuorumLoss<'_>) -> Self {
+        let problem = match (quorum.has_meta_quorum, quorum.lost_shards) {
+            (false, _) => "The Isobar cluster has lost its quorum".to_owned(),
+            (true, 1) => "A shard of the Isobar cluster has lost its quorum".to_owned(),
+            (true, count) => format!("{count} shards of the Isobar cluster have lost their quorum"),
+        };
+        let cause = match quorum.unreachable {
+            [] => "sees no leader".to_owned(),
+            names => format!("cannot reach {}", names.join(", ")),
+        };
+        let description = "Rules are not evaluated, so no new alert can fire; firing alerts stay firing. Writes and queries fail. \
+                           Restore the nodes or the network between them.";
+        Self::new(
+            QUORUM_LOST,
+            format!("{problem}: node {} {cause}.", quorum.node),
+            description,
+        )
+    }
+
+    /// Writes fail because of `obstacle`.
+    pub fn cannot_store(obstacle: &str) -> Self {
+        let description = "Rules see no new samples; firing alerts stay firing. Senders buffer their samples for a limited time. \
+                           Free or add disk space, or restart the nodes whose WAL has failed.";
+        Self::new(
+            CANNOT_STORE,
+            format!(
+                "Isobar cannot store samples: {}.",
+                obstacle.trim_end_matches('.')
+            ),
+            description,
+        )
+    }
+
+    /// Work is configured for `role`, and no running node does it.
+    pub fn no_node_for_role(role: &str) -> Self {
+        let summary = format!("No running Isobar node does the work of the role {role}.");
+        let description = "New incidents may go unnoticed; firing alerts stay firing. Start the nodes with that role, \
+                           or restore the network to them.";
+        let mut problem = Self::new(NO_NODE_FOR_ROLE, summary, description);
+        problem.labels = problem.labels.with_label("role", role);
+        problem
+    }
+
+    /// The clocks of `nodes` differ from the cluster's by so many ms.
+    pub fn clock_wrong(nodes: &[(String, i64)]) -> Self {
+        let offsets = nodes
+            .iter()
+            .map(|(name, ms)| format!("{name} ({:+.0} s)", *ms as f64 / 1000.0));
+        let summary = format!(
+            "Clocks differ from that of the Isobar cluster: {}.",
+            Vec::from_iter(offsets).join(", ")
+        );
+        let description = "Scrapes, rules and queries use the cluster's clock, which is right only while most clocks are. \
+                           Fix the time synchronization.";
+        Self::new(CLOCK_WRONG, summary, description)
+    }
+
+    /// Rules have stopped waiting for these senders of each tenant.
+    pub fn senders_missing(by_tenant: &BTreeMap<String, BTreeSet<String>>) -> Self {
+        let mut names = Vec::new();
+        for (tenant, senders) in by_tenant {
+            names.extend(senders.iter().map(|sender| match tenant.as_str() {
+                TenantId::ANONYMOUS => sender.clone(),
+                _ => format!("{sender} of tenant {tenant}"),
+            }));
+        }
+        let more = if names.len() > NAMED_SENDERS {
+            " and more"
+        } else {
+            ""
+        };
+        names.truncate(NAMED_SENDERS);
+        let summary = format!(
+            "Senders have not caught up after an outage of Isobar: {}{more}.",
+            names.join(", ")
+        );
+        let description = "Rules no longer wait for their samples, so alerts on them may resolve although the incident lasts. \
+                           Check these senders and their queues.";
+        Self::new(SENDERS_MISSING, summary, description)
+    }
+
+    fn name(&self) -> &str {
+        self.labels.get("alertname").unwrap_or_default()
+    }
+}
+
+/// The configuration of the built-in alerts.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The external labels and the severity.
+    pub labels: Labels,
+    /// How long a problem must last before its alert fires, in ms.
+    pub for_duration: i64,
+}
+
+#[derive(Debug)]
+struct Incident {
+    problem: Problem,
+    failed_checks: u32,
+    healthy_checks: u32,
+    /// The alert as last sent by this node, and `failed_checks` at that time.
+    sent: Option<(OutgoingAlert, u32)>,
+}
+
+/// The pending and firing built-in alerts of one node.
+#[derive(Debug, Default)]
+pub struct Incidents(BTreeMap<Labels, Incident>);
+
+impl Incidents {
+    /// Records the `problems` that one check has found, and returns the alerts to send. Only a
+    /// node that `is_sender` starts an alert, and it then sends it until it resolves.
+    pub fn update(
+        &mut self,
+        problems: Vec<Problem>,
+        settings: &Settings,
+        is_sender: bool,
+        now: i64,
+    ) -> Vec<OutgoingAlert> {
+        for incident in self.0.values_mut() {
+            incident.healthy_checks += 1;
+        }
+        for problem in problems {
+            let known = self.0.remove(&problem.labels);
+            let (failed_checks, sent) = known.map_or((0, None), |it| (it.failed_checks, it.sent));
+            let incident = Incident {
+                problem,
+                failed_checks: failed_checks.saturating_add(1),
+                healthy_checks: 0,
+                sent,
+            };
+            self.0.insert(incident.problem.labels.clone(), incident);
+        }
+
+        let mut outgoing = Vec::new();
+        self.0.retain(|_, incident| {
+            if incident.healthy_checks >= RECOVER_AFTER_CHECKS {
+                let resolve = |(alert, _)| OutgoingAlert {
+                    ends_at: now,
+                    evaluated_at: now,
+                    ..alert
+                };
+                outgoing.extend(incident.sent.take().map(resolve));
+                return false;
+            }
+            let is_due = match &incident.sent {
+                Some((_, checks)) => incident.failed_checks - checks >= RESEND_AFTER_CHECKS,
+                None => is_sender && incident.healthy_checks == 0 && incident.is_firing(settings),
+            };
+            if is_due {
+                outgoing.push(incident.send(settings, now));
+            }
+            true
+        });
+        outgoing
+    }
+
+    /// Returns the summary of the alert `name` if it fires, whichever node sends it.
+    pub fn summary_if_firing(&self, name: &str, settings: &Settings) -> Option<&str> {
+        let mut firing = self
+            .0
+            .values()
+            .filter(|incident| incident.is_firing(settings));
+        let incident = firing.find(|incident| incident.problem.name() == name)?;
+        Some(&incident.problem.summary)
+    }
+
+    /// Returns the other problems than a lost quorum for which this node has sent an alert.
+    pub fn reported_besides_quorum(&self) -> impl Iterator<Item = Problem> {
+        let reported = self.0.values().filter(|incident| incident.sent.is_some());
+        let problems = reported.map(|incident| incident.problem.clone());
+        problems.filter(|problem| problem.name() != QUORUM_LOST)
+    }
+}
+
+impl Incident {
+    fn is_firing(&self, settings: &Settings) -> bool {
+        // These two are reported only after a wait of their own.
+        [QUORUM_LOST, SENDERS_MISSING].contains(&self.problem.name())
+            || (CHECK_INTERVAL * self.failed_checks).as_millis() as i64 > settings.for_duration
+    }
+
+    fn send(&mut self, settings: &Settings, now: i64) -> OutgoingAlert {
+        // A firing alert keeps its labels, even if a reload has changed the settings.
+        let (labels, starts_at) = match self.sent.take() {
+            Some((alert, _)) => (alert.labels, alert.starts_at),
+            None => {
+                let add = |labels: Labels, (name, value)| labels.with_label(name, value);
+                (
+                    self.problem
+                        .labels
+                        .iter()
+                        .fold(settings.labels.clone(), add),
+                    now,
+                )
+            }
+        };
+        let alert = OutgoingAlert {
+            labels,
+            annotations: Labels::empty()
+                .with_label("summary", &self.problem.summary)
+                .with_label("description", self.problem.description),
+            starts_at,
+            ends_at: now + ALERT_VALIDITY_MS,
+            expr: String::new(),
+            evaluated_at: now,
+            owner: Some(TenantId::anonymous()),
+            evidence: None,
+        };
+        self.sent = Some((alert.clone(), self.failed_checks));
+        alert
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lasting_problem_is_one_alert_that_its_first_sender_renews_and_resolves() {
+        let settings = Settings {
+            labels: Labels::empty().with_label("severity", "high"),
+            for_duration: 60_000,
+        };
+        let (mut incidents, mut now) = (Incidents::default(), 0);
+        let mut run = |checks, is_failing: bool, is_sender| {
+            Vec::from_iter((0..checks).flat_map(|_| {
+                now += 500;
+                let problems =
+                    Vec::from_iter(is_failing.then(|| Problem::no_node_for_role("scrape")));
+                incidents.update(problems, &settings, is_sender, now)
+            }))
+        };
+
+        assert_eq!(run(120, true, true), []);
+        assert_eq!(run(RECOVER_AFTER_CHECKS, false, true), []);
+        assert_eq!(run(200, true, false), []);
+        let [firing] = run(1, true, true).try_into().unwrap();
+        let labels = [
+            ("alertname", "IsobarNoNodeForRole"),
+            ("role", "scrape"),
+            ("severity", "high"),
+        ];
+        assert_eq!(firing.labels, Labels::from_pairs(labels).unwrap());
+
+        assert_eq!(run(RECOVER_AFTER_CHECKS - 1, false, true), []);
+        let [renewed] = run(RESEND_AFTER_CHECKS, true, false).try_into().unwrap();
+        assert!(renewed.starts_at == firing.starts_at && renewed.evaluated_at < firing.ends_at);
+        let [resolved] = run(200, false, false).try_into().unwrap();
+        assert_eq!(
+            (resolved.labels, resolved.ends_at),
+            (firing.labels, resolved.evaluated_at)
+        );
+    }
+
+    #[test]
+    fn quorum_alert_ignores_elections_and_startup_and_survives_flapping() {
+        let mut detector = OutageDetector::default();
+        let mut state_after = |checks: u32, has_quorum: bool| {
+            (0..checks).for_each(|_| detector.record_quorum_check(has_quorum));
+            (
+                detector.should_fire_quorum_alert(),
+                detector.checks_without_quorum > 0,
+            )
+        };
+
+        assert_eq!(
+            state_after(STARTUP_FIRE_AFTER_CHECKS - 1, false),
+            (false, true)
+        );
+        assert_eq!(state_after(1, true), (false, false));
+
+        for _ in 0..3 {
+            assert_eq!(state_after(FIRE_AFTER_CHECKS - 1, false), (false, true));
+            assert_eq!(state_after(RECOVER_AFTER_CHECKS, true), (false, false));
+        }
+
+        assert_eq!(state_after(FIRE_AFTER_CHECKS, false), (true, true));
+        assert_eq!(state_after(RECOVER_AFTER_CHECKS - 1, true), (false, true));
+        assert_eq!(state_after(1, false), (true, true));
+        assert_eq!(state_after(RECOVER_AFTER_CHECKS, true), (false, false));
+    }
+}
