@@ -161,7 +161,7 @@ pids[new]=$!
 pids[old]=$!
 ready new 9493
 ready old 9494
-"${LOAD_BIN:-$target/cluster-load}" 200 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
+"${LOAD_BIN:-$target/cluster-load}" --stop-file="$folder/upgraded" 1800 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
 pids[load]=$!
 sleep 5
 
@@ -193,6 +193,7 @@ await "all nodes use format 4" use_format 4
 curl -fsS "http://127.0.0.1:9490/api/v1/query?query=old&time=$old_time" | grep '"42"' >/dev/null
 echo "all nodes use format 4, and the old version's day is read from the bucket"
 kill -0 "${pids[load]}" || { echo "the load ended before the last node was back"; exit 1; }
+touch "$folder/upgraded"
 wait "${pids[load]}"
 
 # The check above proves nothing unless it detects a real difference.

@@ -6,8 +6,8 @@
 //! query fails if it returns an error, or counts fewer samples than were acknowledged before it
 //! began. At the end, every acknowledged sample must be counted once.
 //!
-//! Usage: `cluster-load SECONDS HOST:PORT HOST:PORT HOST:PORT`. Exit code 1 when a query failed or
-//! a sample is missing.
+//! Usage: `cluster-load [--stop-file=FILE] SECONDS HOST:PORT...`. The load ends early once the file
+//! exists. Exit code 1 when a query failed or a sample is missing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use serde_json::Value;
 use testkit::http::{Client, percent_encode};
 
 const STEP: Duration = Duration::from_millis(500);
+const STOP_FLAG: &str = "--stop-file=";
 const SERIES: usize = 1000;
 /// How long a write is retried, across all nodes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -60,15 +61,17 @@ impl NodeClients {
     reason = "a benchmark reads the clock, sleeps and prints"
 )]
 fn main() -> Result<()> {
-    let mut args = std::env::args().skip(1);
+    let mut args = std::env::args().skip(1).peekable();
+    let stop_flag = args.next_if(|arg| arg.starts_with(STOP_FLAG));
+    let stop_file = stop_flag.as_deref().map(|arg| &arg[STOP_FLAG.len()..]);
     let seconds: u64 = args
         .next()
-        .context("usage: cluster-load SECONDS HOST:PORT...")?
+        .context("usage: cluster-load [--stop-file=FILE] SECONDS HOST:PORT...")?
         .parse()?;
     let addresses: Vec<String> = args.collect();
     ensure!(
         !addresses.is_empty(),
-        "usage: cluster-load SECONDS HOST:PORT..."
+        "usage: cluster-load [--stop-file=FILE] SECONDS HOST:PORT..."
     );
 
     let stats = LoadStats::default();
@@ -87,7 +90,7 @@ fn main() -> Result<()> {
             })
             .collect();
 
-        let write_result = generate_remote_write_load(&addresses, seconds, &stats);
+        let write_result = generate_remote_write_load(&addresses, seconds, stop_file, &stats);
         stats.is_done.store(true, Ordering::Relaxed);
         for reader in readers {
             reader
@@ -138,7 +141,12 @@ fn main() -> Result<()> {
     clippy::disallowed_methods,
     reason = "a benchmark reads the clock and sleeps"
 )]
-fn generate_remote_write_load(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<()> {
+fn generate_remote_write_load(
+    addresses: &[String],
+    seconds: u64,
+    stop_file: Option<&str>,
+    stats: &LoadStats,
+) -> Result<()> {
     let now_ms = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)?
         .as_millis() as i64;
@@ -198,6 +206,9 @@ fn generate_remote_write_load(addresses: &[String], seconds: u64, stats: &LoadSt
             );
         }
 
+        if stop_file.map(std::fs::exists).transpose()? == Some(true) {
+            break;
+        }
         let next_step_offset = STEP * (number + 1);
         std::thread::sleep(next_step_offset.saturating_sub(started.elapsed()));
     }
