@@ -265,7 +265,10 @@ pub fn evaluate_rule(
             .is_some_and(|hold| hold.blocks_recording(labels))
     };
     samples.retain(|(labels, _)| !is_held(labels));
-    let stale_series = {
+    let stale_series = if rule.is_alerting() && !state.restored {
+        // The stored series still have the `for` state.
+        Vec::new()
+    } else {
         let current: BTreeSet<&Labels> = samples.iter().map(|(labels, _)| labels).collect();
         state
             .series

@@ -223,7 +223,7 @@ impl RunningGroup {
         state.unread_eval_time = restored.unread_eval_time;
         for (new, old) in state.rules.iter_mut().zip(restored.rules) {
             (new.last_eval_time, new.outages) = (old.last_eval_time, old.outages);
-            new.alerts = old.alerts;
+            (new.alerts, new.series) = (old.alerts, old.series);
             new.alerts
                 .retain(|_, alert| alert.state == AlertState::Firing);
         }

@@ -81,6 +81,14 @@ impl BacklogCheck<'_> {
             return Ok(BTreeSet::new());
         }
 
+        if self.have_senders_retried {
+            // One instance has one sender. Series with timestamps of their own end without markers.
+            let active = self.count_series(&TARGET_LABELS, &fresh).await?;
+            lagging.retain(|target, _| {
+                target.get("instance").is_none() || !active.contains_key(target)
+            });
+        }
+
         let job_labels = &TARGET_LABELS[..2];
         let job = |target: &Labels| keep_labels(target, job_labels);
         let fresh = self.count_series(job_labels, &fresh).await?;

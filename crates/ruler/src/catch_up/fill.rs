@@ -58,7 +58,8 @@ impl RunningGroup {
         loop {
             self.evaluation_finished.notified().await;
             let gap = {
-                let recovery = self.recovery.lock();
+                let mut recovery = self.recovery.lock();
+                recovery.must_fill_again = false;
                 recovery.gap.filter(|_| recovery.has_caught_up)
             };
             let Some((gap, until)) = gap.zip(self.last_eval_time()) else {
@@ -72,6 +73,9 @@ impl RunningGroup {
             }
             backoff = new_backoff();
             let mut recovery = self.recovery.lock();
+            if recovery.must_fill_again {
+                continue;
+            }
             let rest = recovery
                 .gap
                 .filter(|gap| gap.until >= until + self.group.interval);
@@ -117,16 +121,16 @@ impl RunningGroup {
 
     /// Whether the other groups that a rule reads have filled what it needs up to `until`.
     fn are_inputs_filled(&self, inputs: &Inputs, until: i64) -> Result<bool, Failure> {
-        for &writer in inputs
+        let others = inputs
             .writers
             .iter()
-            .filter(|id| **id != self.group.id_hash())
-        {
+            .filter(|(id, _)| **id != self.group.id_hash());
+        for (&writer, interval) in others {
             let records = self.shared.coordination.records();
             let progress = records.get(&rule_group_progress_key(writer))?;
             // A group records its gap before it claims an evaluation.
             let progress = progress.as_deref().and_then(Progress::decode);
-            let is_behind = progress.is_some_and(|progress| progress.eval_time < until);
+            let is_behind = progress.is_some_and(|progress| progress.eval_time + interval <= until);
             let gap = self.read_gap_of(writer);
             let has_gap =
                 gap.is_some_and(|gap| gap.after < until && gap.filled_depth < inputs.depth);
@@ -186,19 +190,6 @@ impl RunningGroup {
         grid: StepGrid,
     ) -> Result<u64, Failure> {
         let mut computed = self.compute_samples(rule, grid).await?;
-        for wait in &self.recovery.lock().waits {
-            let period = wait.outage.start..=wait.outage.end.unwrap_or(i64::MAX);
-            let outputs = wait.outputs_without_data(inputs, self.shared.settings.lookback);
-            for (labels, samples) in &mut computed {
-                if outputs
-                    .as_ref()
-                    .is_some_and(|outputs| outputs.contains(labels))
-                {
-                    samples.retain(|time, _| !period.contains(time));
-                }
-            }
-        }
-
         let mut stored = self.read_stored_samples(rule, grid).await?;
         // Only series that are known to be this rule's get a staleness marker.
         let is_only_writer = self
@@ -209,6 +200,24 @@ impl RunningGroup {
         for labels in stored.keys().filter(|_| is_only_writer) {
             computed.entry(labels.clone()).or_default();
         }
+        for wait in &self.recovery.lock().waits {
+            if let Some((outputs, period)) =
+                wait.outputs_without_data(inputs, self.shared.settings.lookback)
+            {
+                for (_, samples) in computed
+                    .iter_mut()
+                    .filter(|(labels, _)| outputs.contains(labels))
+                {
+                    samples.retain(|time, _| !period.contains(time));
+                }
+            }
+            // These are filled when their senders return.
+            if wait.reports_missing_senders(self.shared.settings.catch_up_timeout) {
+                let incomplete = wait.outputs_of_lagging_targets(inputs);
+                computed.retain(|labels, _| !incomplete.contains(labels));
+            }
+        }
+
         let mut batch = WriteBatch {
             backfill: true,
             origin: WriteOrigin::Rule,

@@ -12,6 +12,9 @@ use crate::{Coverage, Group, RecordedWindows, Rule, RuleScope, WarmUp};
 
 /// The longest chain of recording rules that is followed. Only cycles should reach it.
 const MAX_DEPTH: usize = 12;
+/// The longest wait for recording rules, in ms. Slower ones are read through ranges, which bridge
+/// their gaps.
+const MAX_DELAY: i64 = 5 * 60_000;
 
 /// A rule, as the indexes of its group and of the rule in that group.
 type RuleId = (usize, usize);
@@ -37,8 +40,8 @@ pub(crate) struct Inputs {
     /// How long the recording rules in between can take to notice that senders have caught up, and
     /// to write their results.
     pub(super) delay: i64,
-    /// The ID hashes of their groups.
-    pub(super) writers: BTreeSet<u128>,
+    /// The intervals of their groups, by ID hash.
+    pub(super) writers: BTreeMap<u128, i64>,
     /// The length of their longest chain.
     pub(super) depth: usize,
     /// Whether the rule reads its own output.
@@ -135,9 +138,10 @@ impl RecordingRules {
         }
 
         let position = group.rules.iter().position(|other| other == rule);
-        let mut delays = BTreeMap::new();
+        let mut delays = BTreeMap::<_, i64>::new();
         while !level.is_empty() && inputs.depth < MAX_DEPTH {
             inputs.depth += 1;
+            let mut slowest = 0;
             for id in std::mem::take(&mut level) {
                 let (writer, written) = self.get(id);
                 let is_same_group = writer.id() == group.id();
@@ -150,13 +154,14 @@ impl RecordingRules {
                     None => writer.interval,
                 };
                 let longest = delays.entry(writer.id_hash()).or_default();
+                slowest = slowest.max(delay - *longest);
                 *longest = delay.max(*longest);
+                inputs.writers.insert(writer.id_hash(), writer.interval);
                 let next = self.add_inputs_of_rule(&mut inputs, writer, written);
                 level.extend(next.into_iter().filter(|next| *next != id));
             }
+            inputs.delay = MAX_DELAY.min(inputs.delay + slowest);
         }
-        inputs.delay = delays.values().sum();
-        inputs.writers = delays.into_keys().collect();
         inputs
     }
 

@@ -140,6 +140,11 @@ impl RunningGroup {
                 self.shared.settings.catch_up_timeout,
             );
         }
+        recovery.update_deadlines(self.shared.settings.catch_up_timeout);
+        for wait in &mut recovery.waits {
+            let is_past = claimed_at.is_some_and(|at| at - self.group.interval >= wait.deadline);
+            wait.had_caught_up = is_past && recovery.missing_senders.0.is_empty();
+        }
         *self.recovery.lock() = recovery;
     }
 

@@ -25,6 +25,8 @@ pub(crate) struct Recovery {
     /// The time until which outages have been looked for; `None` for a new group.
     pub(super) checked_at: Option<i64>,
     pub(super) gap: Option<Gap>,
+    /// Whether a missing sender has returned since the filling of the gap began.
+    pub(super) must_fill_again: bool,
     /// Whether the last evaluation of a local group no longer waited for any sender.
     pub(super) has_caught_up: bool,
     /// The senders that have missed their deadline, and the time until which that is reported.
@@ -170,13 +172,13 @@ impl RunningGroup {
             wait.check_backlogs(self, selectors.clone(), time).await;
             let is_in_effect = time - self.group.query_offset > wait.outage.start;
             let mut is_needed = wait.outage.end_before(time).is_none();
-            // After a brief outage, the wait is too short to hide a page.
-            let is_reported = timeout > 0
-                && wait
-                    .outage
-                    .end
-                    .is_some_and(|end| wait.deadline - end >= timeout)
+            let is_reported = wait.reports_missing_senders(timeout)
                 && (wait.deadline..wait.deadline.saturating_add(REPORT_DURATION)).contains(&time);
+            if is_reported && wait.has_target_caught_up_at(time) {
+                let mut recovery = self.recovery.lock();
+                self.extend_gap(&mut recovery, wait.outage.start - DETECTION_TIME, time);
+                recovery.must_fill_again = true;
+            }
 
             for ((rule, inputs), hold) in rules.iter().zip(&inputs).zip(&mut holds) {
                 let found = [
@@ -219,7 +221,7 @@ impl RunningGroup {
     fn hold_for_fill(&self, wait: &Wait, rule: &Rule, inputs: &Inputs, time: i64) -> Option<Hold> {
         let end = wait.outage.end.filter(|_| inputs.reads_recorded_range)?;
         let has_gap = |group: &u128| self.read_gap_of(*group).is_some_and(|gap| gap.after < end);
-        let is_held = time - inputs.delay < wait.deadline && inputs.writers.iter().any(has_gap);
+        let is_held = time - inputs.delay < wait.deadline && inputs.writers.keys().any(has_gap);
         is_held.then(|| {
             wait.hold_outputs(
                 rule,

@@ -200,6 +200,9 @@ async fn alerts_outlast_dead_scrapers_and_the_ranges_that_cover_their_gap() {
         "the remote sender is not held"
     );
 
+    // Its first scrape comes later than the scraper.
+    it.run(1, &["b"]).await;
+    let outage = outage.start..it.now();
     it.delivered.insert("a", it.now());
     it.run(20, &["a", "b"]).await;
     it.assert_alerts("Broken Busy RecordedBusy Watchdog", "Watchdog");
@@ -214,7 +217,7 @@ async fn alerts_outlast_dead_scrapers_and_the_ranges_that_cover_their_gap() {
 #[tokio::test(start_paused = true)]
 async fn a_sender_that_stays_missing_is_reported_and_releases_its_rules() {
     let mut it = Installation::start().await;
-    it.begin_outage(OutageCause::Storage, 6);
+    let outage = it.begin_outage(OutageCause::Storage, 6);
     it.restart(6).await;
     it.run(10, &["b"]).await;
     it.assert_alerts("Broken Busy RecordedBusy Watchdog", "");
@@ -223,7 +226,12 @@ async fn a_sender_that_stays_missing_is_reported_and_releases_its_rules() {
     it.run(1, &["b"]).await;
     assert_eq!(it.missing_senders(), [r#"{instance="a", job="shop"}"#]);
     assert!(it.sent(true).contains("Absent"));
+    it.run(10, &["b"]).await;
+    assert_eq!(it.recorded("per_instance", &outage), [1.0; 6]);
+    assert_eq!(it.recorded("total", &outage), [0.0; 0]);
+
     it.run(10, &["a", "b"]).await;
+    assert_eq!(it.recorded("total", &outage), [2.0; 12]);
     it.assert_recovered();
 }
 
@@ -242,6 +250,25 @@ async fn nobody_waits_for_a_target_that_has_ended_or_was_replaced() {
         }
         assert!(it.sent(false).contains("Broken"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_series_that_ended_without_a_marker_does_not_make_its_instance_missing() {
+    let mut it = Installation::start().await;
+    let labels = [
+        (METRIC_NAME, "broken"),
+        ("job", "shop"),
+        ("instance", "a"),
+        ("pod", "old"),
+    ];
+    it.world
+        .data
+        .lock()
+        .push(&Labels::from_pairs(labels).unwrap(), it.now() - MINUTE, 0.0);
+    it.begin_outage(OutageCause::Storage, 6);
+    it.restart(6).await;
+    it.run(12, &["a", "b"]).await;
+    it.assert_recovered();
 }
 
 #[tokio::test(start_paused = true)]

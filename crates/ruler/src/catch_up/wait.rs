@@ -1,6 +1,7 @@
 //! Follows one outage until the targets that rules read have caught up. Times are in ms.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use model::scope::SOURCE_REGION_LABEL;
@@ -51,6 +52,8 @@ pub(crate) struct Wait {
     pub(crate) outage: Outage,
     /// The time at which rules stop waiting for senders.
     pub(super) deadline: i64,
+    /// Whether an earlier owner of the group missed no sender at the deadline.
+    pub(super) had_caught_up: bool,
     /// The backlogs by selector. One that is not listed has not been checked successfully.
     backlogs: BTreeMap<String, Backlog>,
 }
@@ -63,6 +66,7 @@ impl Wait {
             return waits.push(Self {
                 deadline: outage.deadline(timeout),
                 outage,
+                had_caught_up: false,
                 backlogs: BTreeMap::new(),
             });
         };
@@ -292,11 +296,50 @@ impl Wait {
         Some(hold)
     }
 
-    /// Returns the recorded series that cannot be computed for the time of the outage.
-    pub(super) fn outputs_without_data(&self, inputs: &Inputs, lookback: i64) -> Option<Outputs> {
+    /// Returns the recorded series with inputs that nobody scraped, and the period of that.
+    pub(super) fn outputs_without_data(
+        &self,
+        inputs: &Inputs,
+        lookback: i64,
+    ) -> Option<(Outputs, RangeInclusive<i64>)> {
         // A shorter gap cannot be distinguished from the interval between two scrapes.
-        let is_long = self.outage.end? - self.outage.confirmed_at >= RETURN_TIME.min(lookback / 2);
-        is_long.then(|| self.outputs(inputs, Some(&self.targets_with_gaps(inputs))))
+        let end = self.outage.end?;
+        if end - self.outage.confirmed_at < RETURN_TIME.min(lookback / 2) {
+            return None;
+        }
+        let returned_at = self.backlogs_of(inputs).flatten().flat_map(|backlog| {
+            let times = backlog
+                .gaps
+                .iter()
+                .map(|target| *backlog.targets.get(target)?);
+            times.map(|time| time.unwrap_or(backlog.known_since) - 1)
+        });
+        let outputs = self.outputs(inputs, Some(&self.targets_with_gaps(inputs)));
+        Some((outputs, self.outage.start..=returned_at.fold(end, i64::max)))
+    }
+
+    pub(super) fn outputs_of_lagging_targets(&self, inputs: &Inputs) -> Outputs {
+        let backlogs: Option<Vec<_>> = self.backlogs_of(inputs).collect();
+        let targets = backlogs.map(|all| all.into_iter().flat_map(Backlog::lagging).collect());
+        self.outputs(inputs, targets.as_ref())
+    }
+
+    pub(super) fn has_target_caught_up_at(&self, time: i64) -> bool {
+        let mut times = self
+            .backlogs
+            .values()
+            .flat_map(|backlog| backlog.targets.values());
+        times.any(|at| *at == Some(time))
+    }
+
+    /// Whether senders that miss the deadline page. The wait after a brief outage is too short to
+    /// hide an incident.
+    pub(super) fn reports_missing_senders(&self, timeout: i64) -> bool {
+        let is_full_length = self
+            .outage
+            .end
+            .is_some_and(|end| self.deadline - end >= timeout);
+        timeout > 0 && is_full_length && !self.had_caught_up
     }
 }
 
