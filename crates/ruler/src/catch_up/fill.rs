@@ -200,6 +200,9 @@ impl RunningGroup {
         for labels in stored.keys().filter(|_| is_only_writer) {
             computed.entry(labels.clone()).or_default();
         }
+        if self.recovery.lock().must_fill_again {
+            return Ok(0);
+        }
         for wait in &self.recovery.lock().waits {
             if let Some((outputs, period)) =
                 wait.outputs_without_data(inputs, self.shared.settings.lookback)

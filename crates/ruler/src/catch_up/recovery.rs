@@ -174,7 +174,7 @@ impl RunningGroup {
             let mut is_needed = wait.outage.end_before(time).is_none();
             let is_reported = wait.reports_missing_senders(timeout)
                 && (wait.deadline..wait.deadline.saturating_add(REPORT_DURATION)).contains(&time);
-            if is_reported && wait.has_target_caught_up_at(time) {
+            if is_reported && wait.has_target_caught_up_since(time) {
                 let mut recovery = self.recovery.lock();
                 self.extend_gap(&mut recovery, wait.outage.start - DETECTION_TIME, time);
                 recovery.must_fill_again = true;
@@ -193,6 +193,8 @@ impl RunningGroup {
                 has_caught_up &=
                     rule.is_alerting() || wait.hold_for_senders(rule, inputs, time).is_none();
                 if is_reported {
+                    // The groups that the rule reads must first notice that the sender is back.
+                    has_caught_up &= !wait.has_target_caught_up_since(time - inputs.delay);
                     let senders = wait.missing_senders(inputs);
                     is_needed |= !senders.is_empty();
                     missing.0.extend(senders);

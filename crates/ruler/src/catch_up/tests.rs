@@ -49,7 +49,8 @@ impl Installation {
             delivered: [("a", START - 10 * MINUTE), ("b", START - 10 * MINUTE)].into(),
             down: None,
         };
-        this.run(6, &["a", "b"]).await;
+        // An alert on the recorded series fires before they exist, and is resent as resolved for long.
+        this.run(20, &["a", "b"]).await;
         assert_eq!(this.sent(true), "Broken Busy RecordedBusy Watchdog");
         this.world.sent_alerts.lock().clear();
         this
@@ -243,7 +244,7 @@ async fn nobody_waits_for_a_target_that_has_ended_or_was_replaced() {
         it.restart(20).await;
         if has_marker {
             it.push("a", outage.start + MINUTE, [stale_nan(); 3]);
-            it.run(1, &["b"]).await;
+            it.run(2, &["b"]).await;
         } else {
             it.delivered.insert("c", outage.start);
             it.run(4, &["b", "c"]).await;

@@ -324,12 +324,12 @@ impl Wait {
         self.outputs(inputs, targets.as_ref())
     }
 
-    pub(super) fn has_target_caught_up_at(&self, time: i64) -> bool {
+    pub(super) fn has_target_caught_up_since(&self, time: i64) -> bool {
         let mut times = self
             .backlogs
             .values()
             .flat_map(|backlog| backlog.targets.values());
-        times.any(|at| *at == Some(time))
+        times.any(|at| *at >= Some(time))
     }
 
     /// Whether senders that miss the deadline page. The wait after a brief outage is too short to
