@@ -10,9 +10,9 @@ use super::backlog::TARGET_LABELS;
 use super::keeps_label_separate;
 use crate::{Coverage, Group, RecordedWindows, Rule, RuleScope, WarmUp};
 
-/// The longest chain of recording rules that is followed. Only cycles should reach it.
+/// The longest chain of recording rules that is followed.
 const MAX_DEPTH: usize = 12;
-/// The longest wait for recording rules, in ms. Slower ones are read through ranges, which bridge
+/// The longest wait for one recording rule, in ms. Slower ones are read through ranges, which bridge
 /// their gaps.
 const MAX_DELAY: i64 = 5 * 60_000;
 
@@ -44,7 +44,7 @@ pub(crate) struct Inputs {
     pub(super) writers: BTreeMap<u128, i64>,
     /// The length of their longest chain.
     pub(super) depth: usize,
-    /// Whether the rule reads its own output.
+    /// Whether one of the rules reads its own output.
     pub(super) is_recursive: bool,
     /// Whether the past of a recorded series is read, and not only its newest sample.
     pub(super) reads_recorded_range: bool,
@@ -132,37 +132,58 @@ impl RecordingRules {
                 .alert_warm_up_after_gap(group.queried_tenant(), rule),
             ..Inputs::default()
         };
-        let mut level = self.add_inputs_of_rule(&mut inputs, group, rule);
-        if rule.is_global && level.is_empty() && keeps_label_separate(&rule.tree, REGION_LABEL) {
+        let alike = self
+            .by_metric
+            .get(&(group.tenant.clone(), rule.name.clone()));
+        let own = alike
+            .into_iter()
+            .flatten()
+            .filter(|id| self.get(**id).1 == rule);
+        let mut visited = own.map(|id| (*id, None)).collect();
+        (inputs.depth, inputs.delay) = self.follow_inputs(&mut inputs, group, rule, &mut visited);
+        if rule.is_global && inputs.depth == 0 && keeps_label_separate(&rule.tree, REGION_LABEL) {
             inputs.separate_labels.push(SOURCE_REGION_LABEL);
         }
-
-        let position = group.rules.iter().position(|other| other == rule);
-        let mut delays = BTreeMap::<_, i64>::new();
-        while !level.is_empty() && inputs.depth < MAX_DEPTH {
-            inputs.depth += 1;
-            let mut slowest = 0;
-            for id in std::mem::take(&mut level) {
-                let (writer, written) = self.get(id);
-                let is_same_group = writer.id() == group.id();
-                inputs.is_recursive |= is_same_group && written == rule;
-                let delay = match &writer.aggregation {
-                    Some(aggregation) => 2 * writer.interval + aggregation.delay,
-                    None if !is_same_group => 2 * writer.interval,
-                    // Only the rules of a local group share their waits.
-                    None if !rule.is_global && Some(id.1) <= position => 0,
-                    None => writer.interval,
-                };
-                let longest = delays.entry(writer.id_hash()).or_default();
-                slowest = slowest.max(delay - *longest);
-                *longest = delay.max(*longest);
-                inputs.writers.insert(writer.id_hash(), writer.interval);
-                let next = self.add_inputs_of_rule(&mut inputs, writer, written);
-                level.extend(next.into_iter().filter(|next| *next != id));
-            }
-            inputs.delay = MAX_DELAY.min(inputs.delay + slowest);
-        }
         inputs
+    }
+
+    /// Adds all that `rule` reads, and returns its depth and delay. `visited` has those of other
+    /// rules, or `None` while they are being followed.
+    fn follow_inputs(
+        &self,
+        inputs: &mut Inputs,
+        group: &Group,
+        rule: &Rule,
+        visited: &mut BTreeMap<RuleId, Option<(usize, i64)>>,
+    ) -> (usize, i64) {
+        let position = group.rules.iter().position(|other| other == rule);
+        let (mut depth, mut delay) = (0, 0);
+        for id in self.add_inputs_of_rule(inputs, group, rule) {
+            let (writer, written) = self.get(id);
+            inputs.writers.insert(writer.id_hash(), writer.interval);
+            if !visited.contains_key(&id)
+                && visited.values().filter(|it| it.is_none()).count() < MAX_DEPTH
+            {
+                visited.insert(id, None);
+                let found = self.follow_inputs(inputs, writer, written, visited);
+                visited.insert(id, Some(found));
+            }
+            let Some(&Some((writer_depth, writer_delay))) = visited.get(&id) else {
+                inputs.is_recursive = true;
+                continue;
+            };
+
+            let step = match &writer.aggregation {
+                Some(aggregation) => 2 * writer.interval + aggregation.delay,
+                None if writer.id() != group.id() => 2 * writer.interval,
+                // Only the rules of a local group share their waits.
+                None if !rule.is_global && Some(id.1) <= position => 0,
+                None => writer.interval,
+            };
+            depth = depth.max(writer_depth + 1);
+            delay = delay.max(writer_delay + step.min(MAX_DELAY));
+        }
+        (depth, delay)
     }
 
     /// Adds what `rule` reads directly, and returns the recording rules among that.
