@@ -352,10 +352,10 @@ fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_
 }
 
 #[test]
-fn a_frozen_node_skips_missed_evaluations() -> Result<()> {
+fn a_frozen_node_skips_missed_evaluations_and_fills_only_recorded_series() -> Result<()> {
     let root = tempfile::tempdir()?;
     let mut node = Node::start(root.path(), &["--config.file=/dev/null"])?;
-    let group = b"{name: g, interval: 1s, rules: [{record: r, expr: vector(time())}]}";
+    let group = b"{name: g, interval: 1s, rules: [{record: r, expr: vector(time())}, {alert: A, expr: vector(1)}]}";
     ensure!(
         node.client()
             .fetch_status_and_body("POST", "/config/v1/rules/n", &[], group)?
@@ -378,10 +378,13 @@ fn a_frozen_node_skips_missed_evaluations() -> Result<()> {
     node.wait_for_some("evaluation resumes", |node| {
         node.query_value(&format!("r > {resumed_at}"), None)
     })?;
-    let backfilled = node.query_value("count_over_time(r[6s])", Some(frozen_at + 7.0))?;
+    node.wait_for_some("the gap is filled", |node| {
+        node.query_value("count_over_time(r[6s]) == 6", Some(frozen_at + 7.0))
+    })?;
+    let backfilled = node.query_value("count_over_time(ALERTS[6s])", Some(frozen_at + 7.0))?;
     ensure!(
         backfilled.is_none(),
-        "{backfilled:?} evaluations were backfilled"
+        "{backfilled:?} evaluations of the alert were repeated"
     );
     ensure!(
         node.read_log()
