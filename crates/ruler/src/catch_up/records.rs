@@ -112,6 +112,7 @@ impl RunningGroup {
             });
         let mut recovery = Recovery {
             checked_at: claimed_at,
+            succeeded_at: claimed_at.map(|at| at - 1),
             gap: self.read_gap_of(id),
             missing_senders: missing
                 .map(|(_, senders, until)| (senders, until))

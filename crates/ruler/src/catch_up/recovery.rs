@@ -24,6 +24,8 @@ pub(crate) struct Recovery {
     pub(super) waits: Vec<Wait>,
     /// The time until which outages have been looked for; `None` for a new group.
     pub(super) checked_at: Option<i64>,
+    /// The time of the last evaluation in which no rule failed.
+    pub(super) succeeded_at: Option<i64>,
     pub(super) gap: Option<Gap>,
     /// Whether a missing sender has returned since the filling of the gap began.
     pub(super) must_fill_again: bool,
@@ -139,7 +141,9 @@ impl RunningGroup {
                 tracing::info!(group = %self.group.name, "{}; rules wait for the missing samples", outage.describe());
                 recovery.has_caught_up = false;
                 if recovery.checked_at.is_some() {
-                    self.extend_gap(&mut recovery, outage.start - DETECTION_TIME, now);
+                    let after = recovery.succeeded_at.unwrap_or(outage.start);
+                    let after = after.clamp(outage.start - DETECTION_TIME, outage.start);
+                    self.extend_gap(&mut recovery, after, now);
                 }
             }
             Wait::record_outage(&mut recovery.waits, outage, timeout);
@@ -255,6 +259,9 @@ impl RunningGroup {
             (recovery.waits).retain(|wait| {
                 wait.outage.end_before(time).is_none() || !has_caught_up && time < wait.deadline
             });
+        }
+        if self.rules.iter().all(|rule| rule.lock().1.error.is_empty()) {
+            self.recovery.lock().succeeded_at = Some(time);
         }
         let held = count(|state| !state.held.is_empty());
         (self.shared.metrics.held_rules.get_or_create(&self.label)).set(held as i64);
