@@ -12,11 +12,11 @@ use operator::Operator;
 use prometheus_client::registry::Registry;
 use query::Frontend;
 
-use super::no_store::NoStore;
-use super::node::{
-    Signals, api_settings, external_url_for_targets_page, query_config_from_flags,
-    self_scrape_metrics, url_path,
+use super::flag_options::{
+    api_settings, external_url_for_targets_page, query_config_from_flags, url_path,
 };
+use super::no_store::NoStore;
+use super::node::{Signals, self_scrape_metrics};
 use super::remote_write::RemoteWriteRole;
 use super::standalone::{self, Components, Mode};
 use super::start;

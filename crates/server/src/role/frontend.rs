@@ -10,8 +10,9 @@ use model::seam::{Clock, SystemClock};
 use prometheus_client::registry::Registry;
 use query::{Frontend, LocalCluster, Regions, Tenancy};
 
+use super::flag_options::{api_settings, query_config_from_flags, url_path};
 use super::no_store::NoStore;
-use super::node::{Signals, api_settings, query_config_from_flags, url_path};
+use super::node::Signals;
 use super::standalone::{self, Components, Mode};
 use super::start;
 

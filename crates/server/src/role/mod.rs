@@ -5,6 +5,7 @@ mod agent;
 mod alerting;
 mod availability;
 mod build_info;
+mod flag_options;
 mod frontend;
 mod inactive;
 mod no_store;

@@ -17,9 +17,10 @@ use operator::Operator;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
+use super::flag_options::flag_values;
 use super::no_store::NoStore;
 use super::node::{
-    RELOAD_FAILED, STOPPING, Signals, collect_process_runtime_info, external_labels, flag_values,
+    RELOAD_FAILED, STOPPING, Signals, collect_process_runtime_info, external_labels,
 };
 use super::process::{ProcessMetrics, ReloadState};
 use super::start::{self, Startup, load_config};

@@ -9,8 +9,9 @@ use model::seam::SampleSink;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-use super::{RunningNode, collect_process_runtime_info, external_labels, flag_values};
+use super::{RunningNode, collect_process_runtime_info, external_labels};
 use crate::role::build_info;
+use crate::role::flag_options::flag_values;
 use crate::role::process::{AlertmanagerReloadMetrics, ProcessMetrics};
 use crate::role::saved_dashboards::SavedDashboards;
 

@@ -31,7 +31,7 @@ const MAX_LAG_MS: i64 = 60_000;
 /// Returns the cluster settings for retention that the configuration file and the flags request.
 /// The file overrides the flags as a whole; if neither sets retention, the result is empty. As in
 /// Prometheus, a size limit alone disables time-based retention.
-pub(super) fn requested_retention_settings(
+pub(in crate::role) fn requested_retention_settings(
     flags: &ServeFlags,
     loaded: &LoadedConfig,
 ) -> BTreeMap<String, String> {
@@ -97,7 +97,7 @@ fn configured_retention_rules(loaded: &LoadedConfig, default_tenant: &TenantId) 
 
 /// Returns the configured retention rules, plus the minimum retention that the configured SLOs
 /// need.
-pub(super) fn retention_rules_with_slo_minimum(
+pub(in crate::role) fn retention_rules_with_slo_minimum(
     loaded: &LoadedConfig,
     default_tenant: &TenantId,
 ) -> SelectorTable {
