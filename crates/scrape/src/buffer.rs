@@ -1,7 +1,8 @@
 //! Buffers scrapes while storage is unavailable, and stores them later in order per target.
 //!
 //! A buffered scrape keeps its fencing token and its `ScrapeMark` (target and scrape time), so
-//! storage treats it as it would have at scrape time.
+//! storage treats it as it would have at scrape time. If storage fences it off, it is stored
+//! nevertheless where `sharding/history.rs` shows that no other node scraped the target.
 
 mod encoding;
 mod saved;
@@ -10,13 +11,14 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::seam::{BatchSeries, RejectReason, WriteBatch, WriteReport};
+use model::seam::{BatchSeries, FencingToken, RejectReason, WriteBatch, WriteReport};
 use model::{Code, Failure};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::metrics::{DropReason, Metrics};
+use crate::sharding::had_no_other_owner;
 use crate::shared::Shared;
 pub(crate) use saved::{restore_buffered_scrapes, save_buffered_scrapes};
 
@@ -41,13 +43,22 @@ pub(crate) enum Delivery {
 
 /// The scrapes of all targets that are not stored yet.
 #[derive(Default)]
-pub(crate) struct Buffer(Mutex<State>);
+pub(crate) struct Buffer(Mutex<State>, Mutex<saved::Files>);
+
+struct QueuedScrape {
+    batch: WriteBatch,
+    bytes: usize,
+    /// Whether the scrape is in the file that the previous process saved.
+    is_saved: bool,
+}
 
 #[derive(Default)]
 struct State {
-    /// The queued scrapes of each target with their sizes in bytes, oldest first. One task per
+    /// The queued scrapes of each target, oldest first. One task per
     /// target writes its queue to storage in that order.
-    queues: HashMap<u64, VecDeque<(WriteBatch, usize)>>,
+    queues: HashMap<u64, VecDeque<QueuedScrape>>,
+    /// The number of queued scrapes that are also on disk.
+    saved_scrapes: usize,
     bytes: usize,
     /// The last write error that was logged; cleared when the buffer becomes empty.
     last_error: Option<String>,
@@ -97,7 +108,7 @@ pub(crate) async fn store_and_forward_scraped_samples(
         .forward
         .as_ref()
         .map(|sink| (sink, batch.clone()));
-    let delivery = match enqueue_scrape_for_storage(shared, target, batch) {
+    let delivery = match enqueue_scrape_for_storage(shared, target, batch, false) {
         Err(delivery) => delivery,
         Ok(outcome) => {
             let shutdown_timeout = async {
@@ -130,13 +141,14 @@ fn enqueue_scrape_for_storage(
     shared: &Arc<Shared>,
     target: u64,
     batch: WriteBatch,
+    is_saved: bool,
 ) -> Result<oneshot::Receiver<Delivery>, Delivery> {
     let mut state = shared.buffer.0.lock();
     let previous = state
         .queues
         .get(&target)
         .and_then(VecDeque::back)
-        .map(|(previous, _)| previous);
+        .map(|previous| &previous.batch);
     let is_first = previous.is_none();
     let bytes = write_batch_memory_bytes(&batch, previous);
     let reason = |state: &State| {
@@ -148,7 +160,9 @@ fn enqueue_scrape_for_storage(
 
     // The buffer's size limit exempts a target's first queued scrape, which is in memory anyway,
     // and the empty batch that marks a removed target's series stale, which must not be lost.
-    if !is_first && !batch.series.is_empty() && state.bytes + bytes > shared.options.buffer_bytes {
+    // Saved scrapes were within the limit before.
+    let is_exempt = is_first || is_saved || batch.series.is_empty();
+    if !is_exempt && state.bytes + bytes > shared.options.buffer_bytes {
         let reason = reason(&state);
         state.count_dropped_scrapes(&shared.metrics, DropReason::BufferFull, 1, &reason);
         return Err(Delivery::Dropped(format!(
@@ -160,7 +174,12 @@ fn enqueue_scrape_for_storage(
         .queues
         .entry(target)
         .or_default()
-        .push_back((batch, bytes));
+        .push_back(QueuedScrape {
+            batch,
+            bytes,
+            is_saved,
+        });
+    state.saved_scrapes += usize::from(is_saved);
     state.bytes += bytes;
     shared.metrics.buffer_bytes.set(state.bytes as i64);
     if !is_first {
@@ -183,17 +202,22 @@ async fn write_buffered_scrapes_of_target(
 ) {
     let mut first_outcome = Some(first_outcome);
     loop {
-        let oldest = shared
-            .buffer
-            .0
-            .lock()
-            .queues
-            .get(&target)
-            .and_then(|queue| queue.front().cloned());
-        let Some((batch, _)) = oldest else { return };
+        let Some(batch) = oldest_buffered_scrape(&shared, target) else {
+            return;
+        };
+        let token = batch.token;
+        let mut outcome = shared.sink.write(batch).await;
+        // A scrape that its loop still waits for is current, so its rejection is final.
+        if first_outcome
+            .as_ref()
+            .is_none_or(oneshot::Sender::is_closed)
+            && let (Ok(report), Some(token)) = (&outcome, token)
+            && let Some(rewritten) = rewrite_late_scrape(&shared, target, token, report).await
+        {
+            outcome = rewritten;
+        }
 
-        let delivery =
-            classify_and_count_scrape_write_result(&shared, shared.sink.write(batch).await);
+        let delivery = classify_and_count_scrape_write_result(&shared, outcome);
         let is_buffered = matches!(delivery, Delivery::Buffered(_));
         let is_last = !is_buffered && remove_oldest_buffered_scrape(&shared, target);
         if let Some(first_outcome) = first_outcome.take() {
@@ -216,6 +240,40 @@ async fn write_buffered_scrapes_of_target(
     }
 }
 
+/// Writes the oldest scrape of `target` again if `report` rejects it only because the target has
+/// had another owner since. Returns `None` if `report` stands.
+async fn rewrite_late_scrape(
+    shared: &Shared,
+    target: u64,
+    token: FencingToken,
+    report: &WriteReport,
+) -> Option<Result<WriteReport, Failure>> {
+    let token = if is_fenced(report) {
+        match had_no_other_owner(shared, &token).await {
+            Ok(true) => None,
+            Ok(false) => return None,
+            Err(failure) => return Some(Err(failure)),
+        }
+    } else if report.rejected.contains_key(&RejectReason::OutOfOrder) {
+        Some(token)
+    } else {
+        return None;
+    };
+    let mut batch = oldest_buffered_scrape(shared, target)?;
+    // The later owner's samples may be further ahead than `out_of_order_time_window` allows.
+    (batch.token, batch.backfill) = (token, true);
+    Some(shared.sink.write(batch).await)
+}
+
+fn oldest_buffered_scrape(shared: &Shared, target: u64) -> Option<WriteBatch> {
+    let state = shared.buffer.0.lock();
+    Some(state.queues.get(&target)?.front()?.batch.clone())
+}
+
+fn is_fenced(report: &WriteReport) -> bool {
+    report.rejected.contains_key(&RejectReason::Fenced)
+}
+
 /// Classifies the result of a write attempt, and counts and logs it.
 fn classify_and_count_scrape_write_result(
     shared: &Shared,
@@ -223,7 +281,7 @@ fn classify_and_count_scrape_write_result(
 ) -> Delivery {
     let metrics = &shared.metrics;
     let failure = match outcome {
-        Ok(report) if report.rejected.contains_key(&RejectReason::Fenced) => {
+        Ok(report) if is_fenced(&report) => {
             metrics.fenced.inc();
             return Delivery::Fenced;
         }
@@ -260,9 +318,12 @@ fn remove_oldest_buffered_scrape(shared: &Shared, target: u64) -> bool {
     let Some(queue) = state.queues.get_mut(&target) else {
         return true;
     };
-    let bytes = queue.pop_front().map_or(0, |(_, bytes)| bytes);
+    let (bytes, is_saved) = queue
+        .pop_front()
+        .map_or((0, false), |scrape| (scrape.bytes, scrape.is_saved));
     let is_last = queue.is_empty();
     state.bytes -= bytes;
+    state.saved_scrapes -= usize::from(is_saved);
     shared.metrics.buffer_bytes.set(state.bytes as i64);
     if is_last {
         state.queues.remove(&target);

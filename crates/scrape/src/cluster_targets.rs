@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Manager;
 use crate::coverage::local_coverage;
+use crate::list_copies::{keep_copy, read_copy};
 use crate::peer_request::{PeerRequest, VERSION};
 use crate::pool::target_updates::{TargetsRequest, TargetsResponse};
 use crate::sharding::CoordinationStore;
@@ -106,6 +107,14 @@ impl Manager {
             Ok(encode_with_version_byte(
                 VERSION,
                 &self.unreported_targets_of_other_nodes(&listed_keys.into_iter().collect()),
+            ))
+        } else if let Some((job, copy)) = PeerRequest::KeepCopy.decode_payload(request) {
+            keep_copy(&self.shared, job, copy).await?;
+            Ok(encode_with_version_byte(VERSION, &job))
+        } else if let Some(job) = PeerRequest::ReadCopy.decode_payload(request) {
+            Ok(encode_with_version_byte(
+                VERSION,
+                &read_copy(&self.shared, job).await?,
             ))
         } else if is_request(PeerRequest::Dropped) {
             let dropped_by_job = self.scrape_pools_by_job().into_iter().map(|(name, pool)| {

@@ -13,7 +13,7 @@
 //! A scrape that differs from the previous one only in its values reuses the batch's buffer and
 //! label ranges, which all later steps detect. `buffer` holds the scrapes that storage does not
 //! accept yet, in order per target, and passes each to remote write once, stored or not. The buffer
-//! and each job's last list of targets outlive a restart (`state_file`).
+//! and each job's last list of targets outlive a restart (`state_file`, `list_copies`).
 //!
 //! # Sharing targets among nodes
 //!
@@ -28,7 +28,7 @@
 //!    on the target and the cluster.
 //! 4. Each scrape carries a fencing token: bucket, epoch and scheduled time. The shard's leader
 //!    rejects an older epoch from the fence on (`storage/src/head/fences.rs`), so a frozen node
-//!    cannot store duplicates.
+//!    cannot store duplicates. `sharding/history.rs` exempts the periods without another owner.
 //! 5. `coverage` counts the targets that no node scrapes nevertheless.
 
 mod append;
@@ -40,6 +40,7 @@ mod coverage;
 mod error;
 mod fast_path;
 mod job;
+mod list_copies;
 mod manager;
 mod metadata_pool;
 mod metrics;

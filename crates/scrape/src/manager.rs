@@ -28,7 +28,7 @@ pub(crate) type Pools = Mutex<BTreeMap<String, Arc<Pool>>>;
 
 /// The scraper of a node. Must be used inside a tokio runtime.
 pub struct Manager {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) pools: Arc<Pools>,
     /// Ensures that one configuration is applied at a time.
     apply_lock: tokio::sync::Mutex<()>,
@@ -73,6 +73,10 @@ impl Manager {
                     Arc::clone(&self.shared),
                     Arc::clone(&store),
                 ));
+            self.shared.spawn_until_shutdown(sharding::maintain_history(
+                Arc::clone(&self.shared),
+                Arc::clone(&store),
+            ));
             self.shared
                 .spawn_until_shutdown(sharding::run_scrape_target_assigner(
                     Arc::clone(&self.shared),
@@ -214,7 +218,10 @@ impl Manager {
         self.shared.shutdown.cancel();
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
-        buffer::save_buffered_scrapes(&self.shared).await;
+        tokio::join!(
+            buffer::save_buffered_scrapes(&self.shared),
+            sharding::record_stop(&self.shared)
+        );
         for pool in self.scrape_pools_by_job().into_values() {
             pool.save_target_list().await;
         }

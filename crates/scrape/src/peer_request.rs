@@ -26,6 +26,10 @@ pub(crate) enum PeerRequest {
     LastList = 7,
     /// Requests how many targets of each job the peer scrapes (`Coverage`).
     Coverage = 8,
+    /// Replaces or deletes the peer's `ListCopy` of a job. The response is the job's ID.
+    KeepCopy = 9,
+    /// Requests the peer's `ListCopy` of a job.
+    ReadCopy = 10,
 }
 
 impl PeerRequest {

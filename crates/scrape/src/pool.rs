@@ -191,6 +191,7 @@ impl Pool {
         }
         if let Some(store) = shared.coordination_store.get() {
             shared.spawn_until_shutdown(Arc::clone(&pool).run_shared_discovery(Arc::clone(store)));
+            shared.spawn_until_shutdown(Arc::clone(&pool).send_list_copies(Arc::clone(store)));
         }
 
         shared.metrics.set_coverage_gauges(&label, 0, false);

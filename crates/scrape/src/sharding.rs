@@ -11,6 +11,7 @@
 
 mod assigner;
 mod coordination;
+mod history;
 mod node_jobs;
 mod table;
 
@@ -26,6 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use assigner::{BucketLoads, run_scrape_target_assigner};
 pub use coordination::CoordinationStore;
+pub(crate) use history::{had_no_other_owner, maintain_history, record_stop};
 use node_jobs::GapsByJob;
 pub(crate) use node_jobs::ListGaps;
 use table::{AssignmentTable, JobsByNode};
@@ -146,6 +148,7 @@ pub(crate) struct TargetShare {
     owned_buckets: watch::Sender<Arc<OwnedBuckets>>,
     /// The [`scrape_job_id`] of each of this node's jobs; `None` before the first configuration.
     jobs: watch::Sender<Option<GapsByJob>>,
+    history: tokio::sync::Mutex<history::History>,
 }
 
 impl Default for TargetShare {
@@ -153,6 +156,7 @@ impl Default for TargetShare {
         Self {
             owned_buckets: watch::channel(Arc::default()).0,
             jobs: watch::channel(None).0,
+            history: tokio::sync::Mutex::default(),
         }
     }
 }
@@ -340,6 +344,12 @@ fn takeover_time(assigned: i64, now: i64) -> i64 {
     }
 }
 
+async fn announce_takeover(store: &dyn CoordinationStore, fence: &Fence) -> Result<(), Failure> {
+    let record = history::record_takeover(store.records(), store.node_id(), fence);
+    let (fenced, recorded) = tokio::join!(store.fence_former_scrapers(fence), record);
+    fenced.and(recorded)
+}
+
 /// Installs a fence, which rejects scrapes by the former owners of targets, on all shards. If a
 /// shard does not respond, retries in the background.
 async fn fence_former_scrapers_with_retries(
@@ -353,7 +363,7 @@ async fn fence_former_scrapers_with_retries(
             RETRY_DELAY,
         )
     };
-    let result = tokio::time::timeout(FENCE_TIMEOUT, store.fence_former_scrapers(fence))
+    let result = tokio::time::timeout(FENCE_TIMEOUT, announce_takeover(&**store, fence))
         .await
         .unwrap_or_else(|_| Err(timeout_error()));
     let Err(error) = result else { return };
@@ -364,7 +374,7 @@ async fn fence_former_scrapers_with_retries(
     shared.spawn_until_shutdown(async move {
         loop {
             tokio::time::sleep(RETRY_DELAY).await;
-            if store.fence_former_scrapers(&fence).await.is_ok() {
+            if announce_takeover(&*store, &fence).await.is_ok() {
                 return;
             }
         }

@@ -39,6 +39,8 @@ pub(crate) struct Shared {
     /// stored.
     pub(crate) pending_writes: TaskTracker,
     pub(crate) buffer: Buffer,
+    /// Keeps two peers from writing the same copy of a list of targets at once.
+    pub(crate) list_copy_lock: Arc<tokio::sync::Mutex<()>>,
     /// A token that is cancelled when the node prepares to shut down, to cut delays and timeouts
     /// short.
     pub(crate) draining: CancellationToken,
@@ -82,6 +84,7 @@ impl Shared {
             tasks: TaskTracker::new(),
             pending_writes: TaskTracker::new(),
             buffer: Buffer::default(),
+            list_copy_lock: Arc::default(),
             draining: CancellationToken::new(),
             share: TargetShare::default(),
             active_loop_counts: Mutex::default(),

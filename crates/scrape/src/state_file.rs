@@ -8,6 +8,7 @@ use std::io::{self, BufReader, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use model::wire::Wire;
 use xxhash_rust::xxh3::xxh3_64;
 
 const VERSION: u8 = 1;
@@ -44,6 +45,25 @@ pub(crate) fn write_records(
         file.write_all(&record)?;
     }
     file.sync_data()
+}
+
+/// Atomically replaces a file by one with a single record, or deletes it for `None`.
+pub(crate) fn replace_value(path: &Path, value: Option<impl Wire>) -> io::Result<()> {
+    let Some(value) = value else {
+        return remove(path);
+    };
+    let mut record = Vec::new();
+    value.write_to(&mut record);
+    let temporary = path.with_extension("tmp");
+    write_records(&temporary, [record])?;
+    std::fs::rename(temporary, path)
+}
+
+/// Reads what [`replace_value`] wrote.
+pub(crate) fn read_value<T: Wire>(path: &Path) -> io::Result<Option<T>> {
+    Reader::open(path)?
+        .map(|mut reader| reader.read_record(T::read_from))
+        .transpose()
 }
 
 /// Deletes a file if it exists.

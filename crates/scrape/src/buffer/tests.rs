@@ -300,5 +300,71 @@ async fn next_process_stores_the_buffer_and_counts_what_was_lost() {
             [1, 0, lost]
         );
         assert!(!path.try_exists().unwrap());
+        assert_eq!(
+            path.with_extension("unreadable").try_exists().unwrap(),
+            is_truncated
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn saved_scrapes_outlive_any_end_of_the_process_that_replays_them() {
+    for (end, stored, lost) in [
+        ("stop", &[1, 2, 3][..], 0),
+        ("crash", &[1, 2], 1),
+        ("failed save", &[1, 2], 1),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let new_process = || Fixture::with_state_dir(10_000, true, Some(dir.path()));
+        let start = async || {
+            let process = new_process();
+            process.manager.restore_buffered_scrapes().await;
+            process
+        };
+        let first = start().await;
+        first.deliver_test_scrape(7, 1, 2).await;
+        first.deliver_test_scrape(7, 2, 2).await;
+        first.manager.shutdown().await;
+
+        let second = start().await;
+        second.deliver_test_scrape(7, 3, 2).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        if end == "failed save" {
+            std::fs::create_dir(dir.path().join("buffer.tmp")).unwrap();
+        }
+        if end == "crash" {
+            second.manager.shared.shutdown.cancel();
+        } else {
+            second.manager.shutdown().await;
+        }
+        // This one stops before it has joined its cluster.
+        new_process().manager.shutdown().await;
+
+        for (stored, lost) in [(stored, lost), (&[], 0)] {
+            let next = start().await;
+            next.end_mock_storage_outage().await;
+            assert_eq!(
+                scrape_timestamps(&next.storage.stored.take_batches(), 7),
+                stored,
+                "{end}"
+            );
+            assert_eq!(next.dropped_count(DropReason::Shutdown), lost, "{end}");
+            next.manager.shutdown().await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_buffered_scrapes_are_exempt_from_the_out_of_order_window() {
+    for (is_down, expected) in [(false, &[false][..]), (true, &[false, true])] {
+        let fixture = Fixture::new(1 << 20, is_down);
+        fixture.storage.stored.set_next_result(Ok(WriteReport {
+            rejected: [(RejectReason::OutOfOrder, 1)].into(),
+            ..WriteReport::default()
+        }));
+        fixture.deliver_test_scrape(1, 0, 1).await;
+        fixture.end_mock_storage_outage().await;
+        let writes = fixture.storage.stored.take_batches();
+        assert!(writes.iter().map(|batch| &batch.backfill).eq(expected));
     }
 }

@@ -1,19 +1,19 @@
-//! Keeps a job's last complete list of targets on disk, for a restart while discovery is down, and
-//! reports how complete the current list is.
+//! Keeps a job's last complete list of targets on disk and on other nodes, for a restart while
+//! discovery is down, and reports how complete the current list is.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use discovery::Discovery;
-use model::Labels;
-use model::wire::Wire;
 use tokio::time::Instant;
 
 use super::target_updates::scrape_target_content_hash;
-use super::{Origin, Pool};
-use crate::sharding::ListGaps;
-use crate::state_file::{self, Reader, run_blocking};
+use super::{Origin, Pool, State};
+use crate::list_copies::{SavedList, fetch_newest_copy, send_copy};
+use crate::sharding::{CoordinationStore, ListGaps};
+use crate::state_file::{self, run_blocking};
 use crate::target::rebuild_target_from_discovered_labels;
 
 /// The interval between checks of the list. A list must also stay worse for this long before other
@@ -24,9 +24,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The minimum time between two writes of a job's list.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-
-/// The job's fingerprint, and each target's discovery source and labels before relabelling.
-type SavedList = (u64, Vec<(Option<usize>, Labels)>);
 
 impl Pool {
     /// Returns what this node's list of the job's targets lacks.
@@ -64,12 +61,13 @@ impl Pool {
         let started = Instant::now();
         let mut changes = self.changes.subscribe();
         let (mut published, mut confirmed_at) = (self.list_gaps(), started);
-        let (mut may_restore, mut next_save) = (true, started);
+        let (mut next_restore, mut next_save) = (started, started);
 
         while !self.stopped.is_cancelled() {
-            if may_restore && self.needs_saved_list(started.elapsed()) {
-                may_restore = false;
+            if Instant::now() >= next_restore && self.needs_saved_list(started.elapsed()) {
                 self.restore_target_list().await;
+                // The nodes with a copy may be unreachable for now.
+                next_restore = Instant::now() + RESTORE_TIMEOUT;
             }
             let gaps = self.list_gaps();
             if gaps <= published || confirmed_at.elapsed() >= 2 * CHECK_INTERVAL {
@@ -108,24 +106,19 @@ impl Pool {
     async fn restore_target_list(&self) {
         let Some(path) = self.list_path() else { return };
         let job = self.job_config();
-        let read = move || {
-            Reader::open(&path)?
-                .map(|mut reader| reader.read_record(SavedList::read_from))
-                .transpose()
+        let fingerprint = self.job_config_fingerprint();
+        let own = run_blocking(move || state_file::read_value::<SavedList>(&path)).await.unwrap_or_else(|error| {
+            tracing::error!(job = %job.job_name, %error, "failed to read the saved list of targets");
+            None
+        });
+        let list = match own.filter(|list| list.0 == fingerprint) {
+            None => fetch_newest_copy(&self.shared, self.id, fingerprint).await,
+            own => own,
         };
-        let targets = match run_blocking(read).await {
-            Ok(Some((fingerprint, targets))) if fingerprint == self.job_config_fingerprint() => {
-                targets
-            }
-            Ok(_) => return,
-            Err(error) => {
-                tracing::error!(job = %job.job_name, %error, "failed to read the saved list of targets");
-                return;
-            }
-        };
+        let Some((_, targets)) = list else { return };
 
         let mut state = self.state.lock();
-        if state.has_all_targets || state.discovery_fingerprint.is_none() {
+        if state.has_all_targets || state.discovery_fingerprint != Some(fingerprint) {
             return;
         }
         tracing::warn!(job = %job.job_name, targets = targets.len(), "discovery has no result; using the saved list of targets");
@@ -150,6 +143,76 @@ impl Pool {
         self.sync_targets();
     }
 
+    /// A node that receives only its own targets has none, because it would get old. The targets of
+    /// a job above `target_limit` must not be scraped after a restart either.
+    fn list_to_save(&self, state: &State) -> Option<SavedList> {
+        let targets = state
+            .discovered
+            .values()
+            .map(|entry| (entry.origin.source, entry.target.discovered.lock().clone()));
+        (state.has_all_targets && self.pool_shared.job_wide_scrape_error().is_none())
+            .then(|| (self.job_config_fingerprint(), targets.collect()))
+    }
+
+    /// Whether this node has a current list from discovery, and is the one to send it.
+    fn sends_list_copies(&self, store: &dyn CoordinationStore) -> bool {
+        // If every node discovers, the owner of any bucket has the best list.
+        let owner = self.shared.share.owned_buckets().target_owner(self.id, 0);
+        self.list_path().is_some()
+            && (self.uses_shared_discovery() || owner == Some(store.node_id()))
+            && self.has_working_discovery()
+            && {
+                let state = self.state.lock();
+                state.discovery_fingerprint.is_some() && state.has_all_targets
+            }
+    }
+
+    /// Keeps the copies on the nodes without the job up to date, until the job is stopped.
+    pub(super) async fn send_list_copies(self: Arc<Self>, store: Arc<dyn CoordinationStore>) {
+        let has_job = |node| {
+            self.shared
+                .share
+                .owned_buckets()
+                .may_have_job(node, self.id)
+        };
+        let peers = || {
+            store
+                .reachable_nodes()
+                .into_iter()
+                .filter(|node| *node != store.node_id())
+        };
+        let mut sent_versions = HashMap::new();
+        while !self.stopped.is_cancelled() {
+            let mut pause = CHECK_INTERVAL;
+            if self.sends_list_copies(&*store) {
+                let version = *self.changes.borrow();
+                let outdated: Vec<_> = peers()
+                    .filter(|node| !has_job(*node) && sent_versions.get(node) != Some(&version))
+                    .collect();
+                if !outdated.is_empty() {
+                    let list = self.list_to_save(&self.state.lock());
+                    let copy = list.map(|list| (self.shared.clock.now_ms(), list));
+                    let keepers = send_copy(&*store, outdated, self.id, copy).await;
+                    sent_versions.extend(keepers.into_iter().map(|node| (node, version)));
+                    pause = SAVE_INTERVAL;
+                }
+            } else {
+                // Another node may replace the copies meanwhile.
+                sent_versions.clear();
+            }
+            tokio::select! {
+            () = self.stopped.cancelled() => {}
+            () = tokio::time::sleep(pause) => {}
+            }
+        }
+
+        // Nodes that remove the job at the same time need a moment to publish that.
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if self.list_path().is_some() && !store.reachable_nodes().into_iter().any(has_job) {
+            send_copy(&*store, peers().collect(), self.id, None).await;
+        }
+    }
+
     /// Saves the list if it has changed. Returns whether that was attempted.
     pub(crate) async fn save_target_list(&self) -> bool {
         let version = Some(*self.changes.borrow());
@@ -159,14 +222,7 @@ impl Pool {
             if is_waiting || state.saved_version == version || self.list_path().is_none() {
                 return false;
             }
-            let targets = state
-                .discovered
-                .values()
-                .map(|entry| (entry.origin.source, entry.target.discovered.lock().clone()));
-            // A node that receives only its own targets deletes its list, which would get old. The
-            // targets of a job above `target_limit` must not be scraped after a restart either.
-            (state.has_all_targets && self.pool_shared.job_wide_scrape_error().is_none())
-                .then(|| (self.job_config_fingerprint(), targets.collect()))
+            self.list_to_save(&state)
         };
         if self.write_list_file(list).await {
             self.state.lock().saved_version = version;
@@ -180,16 +236,10 @@ impl Pool {
             return true;
         };
         // A shutdown waits for this task before it saves the list again.
-        let written = self.shared.tasks.spawn_blocking(move || {
-            let Some(list) = list else {
-                return state_file::remove(&path);
-            };
-            let mut record = Vec::new();
-            list.write_to(&mut record);
-            let temporary = path.with_extension("tmp");
-            state_file::write_records(&temporary, [record])?;
-            std::fs::rename(temporary, path)
-        });
+        let written = self
+            .shared
+            .tasks
+            .spawn_blocking(move || state_file::replace_value(&path, list));
         let outcome = written.await.unwrap_or_else(|error| Err(error.into()));
         if let Err(error) = &outcome {
             tracing::warn!(job = %self.pool_shared.name, %error, "failed to save the list of targets");

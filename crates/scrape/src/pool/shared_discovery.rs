@@ -173,7 +173,7 @@ impl Pool {
         }
     }
 
-    fn has_working_discovery(&self) -> bool {
+    pub(super) fn has_working_discovery(&self) -> bool {
         let state = self.state.lock();
         !state.awaits_source(None) && !state.has_discovery_failed_for(SOURCE_FAILURE_TIMEOUT)
     }

@@ -86,6 +86,17 @@ pub(super) fn read_configured_jobs(store: &dyn CoordinationStore) -> Result<Jobs
         .collect())
 }
 
+/// Returns whether a member has jobs but publishes no gaps.
+pub(super) fn has_scraper_of_earlier_version(
+    store: &dyn CoordinationStore,
+) -> Result<bool, Failure> {
+    let jobs = read_configured_jobs(store)?;
+    let gaps = read_by_node::<GapsByJob>(store, GAPS_PREFIX)?;
+    Ok(store.member_names().iter().any(|(node, _)| {
+        jobs.get(node).is_some_and(|jobs| !jobs.is_empty()) && !gaps.contains_key(node)
+    }))
+}
+
 /// Reads the jobs whose targets each reachable node may get. Omits the nodes that may get none.
 pub(super) fn read_assignable_jobs(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
     let peers = store.reachable_nodes();

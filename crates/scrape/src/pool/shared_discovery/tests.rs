@@ -292,3 +292,33 @@ async fn last_list_outlives_restarts_and_reloads_during_a_discovery_outage() {
     cluster.restart_node(0, false).await;
     assert_eq!(cluster.coverage_gauges(0).await, [0, 1]);
 }
+
+#[tokio::test]
+async fn node_without_the_job_keeps_the_list_for_a_scraper_with_an_empty_directory() {
+    let targets = MockServer::start(|_| prometheus_text_format_response("a 1\n")).await;
+    let (service, count) = start_discovery_service(&targets).await;
+    let mut cluster = TestCluster::start_with_scrape_job(|job, index| match index {
+        0 => configure_http_discovery(job, &service),
+        _ => job.job_name = "other".into(),
+    })
+    .await;
+    let keeper = cluster.nodes[1].shared_scrape_state_for_tests();
+    let job = crate::sharding::scrape_job_id("j");
+    let has_copy = async || {
+        crate::list_copies::read_copy(&keeper, job)
+            .await
+            .unwrap()
+            .is_some()
+    };
+    eventually_async("the list is copied", async || has_copy().await).await;
+
+    count.store(0, Ordering::SeqCst);
+    cluster.restart_node(0, false).await;
+    cluster.wait_until_targets_scraped_by(&NODES[..1]).await;
+
+    cluster.nodes[0]
+        .apply_config(crate::Config { jobs: Vec::new() })
+        .await
+        .unwrap();
+    eventually_async("the copy goes with the job", async || !has_copy().await).await;
+}
