@@ -35,6 +35,8 @@ const GC_INTERVAL: Duration = Duration::from_secs(60);
 const PERSIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node that shuts down waits for its last changes to be persisted.
 const FINAL_PERSIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that a restarted node gets to resolve its built-in alerts before they are repeated.
+const BUILT_IN_RESUME_DELAY_MS: i64 = 30_000;
 /// The delay after which a client should retry a request that failed as unavailable.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(2);
 
@@ -342,6 +344,8 @@ fn restore_alerting_state_on_lease_acquired(
         let alerts = core.state.alerts.len();
         let silences = core.state.silences.len();
         tracing::info!(alerts, silences, "this node acquired the alerting lease");
+    } else {
+        core.state.postpone_flushes(now + BUILT_IN_RESUME_DELAY_MS);
     }
 }
 

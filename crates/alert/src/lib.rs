@@ -33,6 +33,7 @@ mod deliver;
 mod dispatch;
 mod dropped;
 mod encoding;
+mod file_store;
 mod inbox;
 mod interval;
 mod manager;

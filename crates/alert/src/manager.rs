@@ -20,11 +20,12 @@ use crate::config::Config;
 use crate::deliver::Transport;
 use crate::dispatch::{ActiveConfig, DispatcherCore, DispatcherShared, RETRY_AFTER};
 use crate::dropped::DropReason;
+use crate::file_store::FileStateStore;
 use crate::metrics::{Metrics, StatusLabel};
 use crate::silence::Silence;
 use crate::snapshot::{FiringAlerts, Snapshot};
 use crate::state::{COPIED_FROM, Delivery, State};
-use crate::state_store::{AlertStateStore, LeaseState, VolatileStateStore};
+use crate::state_store::{AlertStateStore, LeaseState};
 use crate::templates::NotificationTemplates;
 use crate::tenants::Tenants;
 pub use peers::{GlobalAlerts, PeerResponse};
@@ -60,6 +61,8 @@ pub struct AlertingDependencies {
     pub transport: Arc<dyn Transport>,
     /// Persists the alerting state and provides the alerting lease.
     pub store: Arc<dyn AlertStateStore>,
+    /// The file that has a copy of the state of built-in alerts.
+    pub built_in_state_file: std::path::PathBuf,
     /// The source of wall-clock and monotonic time.
     pub clock: Arc<dyn Clock>,
     /// The URL under which users reach this server.
@@ -76,7 +79,9 @@ impl Alerting {
         let metrics = Metrics::new(registry);
         let built_in = DispatcherShared::new(
             dependencies,
-            Arc::new(VolatileStateStore),
+            Arc::new(FileStateStore::new(
+                dependencies.built_in_state_file.clone(),
+            )),
             metrics.clone(),
             false,
         );
@@ -260,6 +265,27 @@ impl Alerting {
             .record_quorum_at(self.shared.clock.now_ms());
     }
 
+    /// Waits until the dispatcher of built-in alerts has started, which replaces its state.
+    async fn wait_for_built_in_dispatcher(&self) {
+        let mut is_started = self.built_in.holds_lease.subscribe();
+        // This cannot fail: the channel's sender lives as long as `self`.
+        let _ = is_started.wait_for(|is_started| *is_started).await;
+    }
+
+    /// Returns the built-in alerts that this node has sent and not resolved, also before a restart.
+    /// Waits for the first configuration.
+    pub async fn firing_built_in_alerts(&self) -> Vec<Alert> {
+        self.wait_for_built_in_dispatcher().await;
+        let firing = |_: &DispatcherShared, core: &mut DispatcherCore, now| {
+            let alerts = core.state.alerts.values();
+            alerts
+                .filter(|alert| !alert.is_resolved(now))
+                .cloned()
+                .collect()
+        };
+        self.built_in.with_locked_alerting_state(firing).await
+    }
+
     /// Routes a built-in alert about this node, without needing the lease or storage. The silences
     /// known to this node apply to it.
     pub async fn put_built_in_alert(&self, alert: Alert) {
@@ -284,14 +310,7 @@ impl Alerting {
             });
         let silences = silences.await;
 
-        // Wait until the dispatcher of built-in alerts has started, because starting replaces its
-        // state. `wait_for` cannot fail: the channel's sender lives as long as `self`.
-        let _ = self
-            .built_in
-            .holds_lease
-            .subscribe()
-            .wait_for(|is_started| *is_started)
-            .await;
+        self.wait_for_built_in_dispatcher().await;
         let insert_alert = move |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             silences
                 .into_iter()

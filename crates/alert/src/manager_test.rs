@@ -71,6 +71,7 @@ impl Clock for RuntimeClock {
     }
 }
 
+const UNWRITABLE: &str = "/dev/null/state.json";
 const WEBHOOK: &str = "webhook_configs: [{url: 'http://a/hooks/T0KEN'}]";
 
 fn json_response(status: u16, body: &str) -> ServiceResponse {
@@ -107,6 +108,16 @@ async fn start_with_config(
     response: ServiceResponse,
     delay_secs: u64,
 ) -> (Alerting, mpsc::UnboundedReceiver<String>) {
+    start_with_file(store, UNWRITABLE.as_ref(), text, response, delay_secs).await
+}
+
+async fn start_with_file(
+    store: impl AlertStateStore + 'static,
+    built_in_state_file: &Path,
+    text: &str,
+    response: ServiceResponse,
+    delay_secs: u64,
+) -> (Alerting, mpsc::UnboundedReceiver<String>) {
     let (sender, bodies) = mpsc::unbounded_channel();
     let dependencies = AlertingDependencies {
         transport: Arc::new(MockTransport(
@@ -115,6 +126,7 @@ async fn start_with_config(
             Duration::from_secs(delay_secs),
         )),
         store: Arc::new(store),
+        built_in_state_file: built_in_state_file.into(),
         clock: Arc::new(RuntimeClock(tokio::time::Instant::now())),
         external_url: "http://node".into(),
         #[cfg(feature = "seeded_bugs")]
@@ -153,8 +165,13 @@ async fn fire_alert_and_collect_delivery_outcomes(
     delay_secs: u64,
     seconds: u64,
 ) -> (usize, Vec<String>) {
-    let (alerting, bodies) =
-        start_with_receiver(VolatileStateStore, receiver, response, delay_secs).await;
+    let (alerting, bodies) = start_with_receiver(
+        FileStateStore::new(UNWRITABLE.into()),
+        receiver,
+        response,
+        delay_secs,
+    )
+    .await;
     alerting.put_alerts(vec![test_alert()]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let outcome = (
@@ -180,6 +197,39 @@ async fn notifications_and_shutdown_work_although_state_store_writes_fail() {
     tokio::time::timeout(Duration::from_secs(60), alerting.shutdown())
         .await
         .expect("shutdown completes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_node_resolves_its_built_in_alert_without_repeating_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("state.json");
+    let text = format!("route: {{receiver: a}}\nreceivers: [{{name: a, {WEBHOOK}}}]");
+    let start = || start_with_file(NoQuorumStore, &file, &text, json_response(200, ""), 0);
+
+    let (alerting, mut bodies) = start().await;
+    alerting.put_built_in_alert(test_alert()).await;
+    assert!(
+        bodies
+            .recv()
+            .await
+            .unwrap()
+            .contains(r#""status":"firing""#)
+    );
+    alerting.shutdown().await;
+
+    let (alerting, mut bodies) = start().await;
+    let [mut alert] = alerting.firing_built_in_alerts().await.try_into().unwrap();
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let now = alerting.shared.clock.now_ms();
+    (alert.ends_at, alert.updated_at, alert.timeout) = (now, now, false);
+    alerting.put_built_in_alert(alert).await;
+    assert!(
+        bodies
+            .recv()
+            .await
+            .unwrap()
+            .contains(r#""status":"resolved""#)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -336,8 +386,13 @@ async fn secrets_in_receiver_error_responses_are_redacted() {
 async fn repeat_interval_counts_from_notification_delivery() {
     let route = "route: {receiver: a, group_wait: 0s, group_interval: 10s, repeat_interval: 19s}";
     let text = format!("{route}\nreceivers: [{{name: a, {WEBHOOK}}}]");
-    let (alerting, bodies) =
-        start_with_config(VolatileStateStore, &text, json_response(200, ""), 5).await;
+    let (alerting, bodies) = start_with_config(
+        FileStateStore::new(UNWRITABLE.into()),
+        &text,
+        json_response(200, ""),
+        5,
+    )
+    .await;
     alerting.put_alerts(vec![test_alert()]).await.unwrap();
     for (seconds, expected) in [(27, 1), (10, 2)] {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -360,8 +415,13 @@ route:
 receivers: [{{name: z, {WEBHOOK}}}, {{name: a}}]"#
     );
 
-    let (alerting, mut bodies) =
-        start_with_config(VolatileStateStore, &text, json_response(200, ""), 0).await;
+    let (alerting, mut bodies) = start_with_config(
+        FileStateStore::new(UNWRITABLE.into()),
+        &text,
+        json_response(200, ""),
+        0,
+    )
+    .await;
     let annotations =
         crate::build_annotations(&BTreeMap::from([("empty".into(), String::new())])).unwrap();
     alerting

@@ -38,31 +38,6 @@ pub trait AlertStateStore: Send + Sync {
     fn release_lease(&self) -> BoxFuture<'_, ()>;
 }
 
-/// A store that persists nothing and needs no lease. Used for built-in alerts, which must be sent
-/// even when storage is unavailable.
-pub(crate) struct VolatileStateStore;
-
-impl AlertStateStore for VolatileStateStore {
-    fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
-        Box::pin(std::future::ready(Vec::new()))
-    }
-
-    fn write_alert_state_changes(
-        &self,
-        _changes: Vec<RecordChange>,
-    ) -> BoxFuture<'_, Result<(), WriteError>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::pending())
-    }
-
-    fn release_lease(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
-}
-
 /// The error of a write to an [`AlertStateStore`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteError {

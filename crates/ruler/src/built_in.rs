@@ -39,6 +39,8 @@ const FIRE_AFTER_CHECKS: u32 = 20;
 const STARTUP_FIRE_AFTER_CHECKS: u32 = 120;
 /// The number of consecutive checks with a quorum that end an outage.
 const RECOVER_AFTER_CHECKS: u32 = 6;
+/// The number of checks that a restarted node gets to see again what it has reported before.
+const RESUME_CHECKS: u32 = 30;
 /// How long a sent alert stays valid, in ms.
 pub const ALERT_VALIDITY_MS: i64 = 240_000;
 
@@ -106,15 +108,15 @@ pub struct QuorumLoss<'a> {
 pub struct Problem {
     labels: Labels,
     summary: String,
-    description: &'static str,
+    description: String,
 }
 
 impl Problem {
-    fn new(name: &str, summary: String, description: &'static str) -> Self {
+    fn new(name: &str, summary: String, description: &str) -> Self {
         Self {
             labels: Labels::empty().with_label("alertname", name),
             summary,
-            description,
+            description: description.to_owned(),
         }
     }
 
@@ -200,7 +202,8 @@ impl Problem {
         Self::new(SENDERS_MISSING, summary, description)
     }
 
-    fn name(&self) -> &str {
+    /// Returns the name of the alert.
+    pub fn name(&self) -> &str {
         self.labels.get("alertname").unwrap_or_default()
     }
 }
@@ -225,9 +228,32 @@ struct Incident {
 
 /// The pending and firing built-in alerts of one node.
 #[derive(Debug, Default)]
-pub struct Incidents(BTreeMap<Labels, Incident>);
+pub struct Incidents {
+    by_labels: BTreeMap<Labels, Incident>,
+    /// The number of checks for which resumed alerts do not resolve yet.
+    grace_checks: u32,
+}
 
 impl Incidents {
+    /// Continues an alert that this node sent before its restart.
+    pub fn resume(&mut self, alert: OutgoingAlert) {
+        let label = |name| alert.labels.get(name).unwrap_or_default();
+        let text = |name| alert.annotations.get(name).unwrap_or_default();
+        let problem = match label("alertname") {
+            NO_NODE_FOR_ROLE => Problem::no_node_for_role(label("role")),
+            name => Problem::new(name, text("summary").to_owned(), text("description")),
+        };
+        let incident = Incident {
+            problem,
+            failed_checks: RESEND_AFTER_CHECKS,
+            healthy_checks: 0,
+            sent: Some((alert, 0)),
+        };
+        self.by_labels
+            .insert(incident.problem.labels.clone(), incident);
+        self.grace_checks = RESUME_CHECKS;
+    }
+
     /// Records the `problems` that one check has found, and returns the alerts to send. Only a
     /// node that `is_sender` starts an alert, and it then sends it until it resolves.
     pub fn update(
@@ -237,11 +263,12 @@ impl Incidents {
         is_sender: bool,
         now: i64,
     ) -> Vec<OutgoingAlert> {
-        for incident in self.0.values_mut() {
+        self.grace_checks = self.grace_checks.saturating_sub(1);
+        for incident in self.by_labels.values_mut() {
             incident.healthy_checks += 1;
         }
         for problem in problems {
-            let known = self.0.remove(&problem.labels);
+            let known = self.by_labels.remove(&problem.labels);
             let (failed_checks, sent) = known.map_or((0, None), |it| (it.failed_checks, it.sent));
             let incident = Incident {
                 problem,
@@ -249,12 +276,13 @@ impl Incidents {
                 healthy_checks: 0,
                 sent,
             };
-            self.0.insert(incident.problem.labels.clone(), incident);
+            self.by_labels
+                .insert(incident.problem.labels.clone(), incident);
         }
 
         let mut outgoing = Vec::new();
-        self.0.retain(|_, incident| {
-            if incident.healthy_checks >= RECOVER_AFTER_CHECKS {
+        self.by_labels.retain(|_, incident| {
+            if incident.healthy_checks >= RECOVER_AFTER_CHECKS && self.grace_checks == 0 {
                 let resolve = |(alert, _)| OutgoingAlert {
                     ends_at: now,
                     evaluated_at: now,
@@ -265,9 +293,9 @@ impl Incidents {
             }
             let is_due = match &incident.sent {
                 Some((_, checks)) => incident.failed_checks - checks >= RESEND_AFTER_CHECKS,
-                None => is_sender && incident.healthy_checks == 0 && incident.is_firing(settings),
+                None => is_sender && incident.is_firing(settings),
             };
-            if is_due {
+            if is_due && incident.healthy_checks == 0 {
                 outgoing.push(incident.send(settings, now));
             }
             true
@@ -278,18 +306,20 @@ impl Incidents {
     /// Returns the summary of the alert `name` if it fires, whichever node sends it.
     pub fn summary_if_firing(&self, name: &str, settings: &Settings) -> Option<&str> {
         let mut firing = self
-            .0
+            .by_labels
             .values()
             .filter(|incident| incident.is_firing(settings));
         let incident = firing.find(|incident| incident.problem.name() == name)?;
         Some(&incident.problem.summary)
     }
 
-    /// Returns the other problems than a lost quorum for which this node has sent an alert.
-    pub fn reported_besides_quorum(&self) -> impl Iterator<Item = Problem> {
-        let reported = self.0.values().filter(|incident| incident.sent.is_some());
-        let problems = reported.map(|incident| incident.problem.clone());
-        problems.filter(|problem| problem.name() != QUORUM_LOST)
+    /// Returns the problems for which this node has sent an alert.
+    pub fn reported(&self) -> impl Iterator<Item = Problem> {
+        let reported = self
+            .by_labels
+            .values()
+            .filter(|incident| incident.sent.is_some());
+        reported.map(|incident| incident.problem.clone())
     }
 }
 
@@ -297,6 +327,7 @@ impl Incident {
     fn is_firing(&self, settings: &Settings) -> bool {
         // These two are reported only after a wait of their own.
         [QUORUM_LOST, SENDERS_MISSING].contains(&self.problem.name())
+            || self.sent.is_some()
             || (CHECK_INTERVAL * self.failed_checks).as_millis() as i64 > settings.for_duration
     }
 
@@ -319,7 +350,7 @@ impl Incident {
             labels,
             annotations: Labels::empty()
                 .with_label("summary", &self.problem.summary)
-                .with_label("description", self.problem.description),
+                .with_label("description", &self.problem.description),
             starts_at,
             ends_at: now + ALERT_VALIDITY_MS,
             expr: String::new(),
@@ -371,6 +402,30 @@ mod tests {
             (resolved.labels, resolved.ends_at),
             (firing.labels, resolved.evaluated_at)
         );
+    }
+
+    #[test]
+    fn a_restarted_node_renews_and_resolves_its_alert_although_another_is_the_sender() {
+        let settings = Settings {
+            labels: Labels::empty().with_label("region", "eu"),
+            for_duration: 0,
+        };
+        let problems = || vec![Problem::no_node_for_role("rule")];
+        let sent = Incidents::default().update(problems(), &settings, true, 1);
+        let mut incidents = Incidents::default();
+        incidents.resume(sent[0].clone());
+        let mut ends = |checks, problems: fn() -> Vec<Problem>| {
+            let alerts =
+                (0..checks).flat_map(|_| incidents.update(problems(), &settings, false, 2));
+            Vec::from_iter(alerts.map(|alert| (alert.starts_at, alert.ends_at)))
+        };
+
+        assert_eq!(ends(RESUME_CHECKS - 1, Vec::new), []);
+        assert_eq!(
+            ends(RESEND_AFTER_CHECKS, problems),
+            [(1, 2 + ALERT_VALIDITY_MS)]
+        );
+        assert_eq!(ends(RECOVER_AFTER_CHECKS, Vec::new), [(1, 2)]);
     }
 
     #[test]

@@ -6,6 +6,11 @@ use super::{State, alert_group_key};
 use crate::config::Config;
 
 impl State {
+    /// Flushes none of the existing groups before `time`.
+    pub(crate) fn postpone_flushes(&mut self, time: i64) {
+        (self.timers).update_matching_entries(|_, next| *next < time, |next| *next = time);
+    }
+
     /// Resumes alerting from the restored state after this node has acquired the lease.
     ///
     /// Alerts that were firing under the previous lease holder keep firing until their senders have

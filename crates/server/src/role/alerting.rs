@@ -86,6 +86,7 @@ impl Alerting {
         let dependencies = AlertingDependencies {
             transport: Arc::clone(&senders) as _,
             store: Arc::clone(&store) as _,
+            built_in_state_file: flags.data_dir.join("built-in-alerts.json"),
             clock: Arc::clone(clock),
             external_url: external_url(flags),
             #[cfg(feature = "seeded_bugs")]

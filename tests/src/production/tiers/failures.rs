@@ -163,12 +163,6 @@ pub(super) fn stop_all_storage(it: &mut Installation) -> Result<()> {
     it.hosts.kill(it.hosts.storage)?;
     let paged_ms = endure_storage_outage(it, QUORUM_LOST, start_ms)?;
     it.hosts.start_storage()?;
-
-    // Only the process that sent a built-in alert can resolve it.
-    it.wait_for("the page is resolved", |it| {
-        ensure!(it.pager.open_incidents(QUORUM_LOST).is_empty());
-        Ok(())
-    })?;
     it.hosts.restart(RULE_NODE)?;
     recover_with_lagging_sender(it, start_ms, paged_ms)
 }

@@ -16,8 +16,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::coordination::Quorum;
 use ruler::built_in::{
-    ALERT_VALIDITY_MS, CHECK_INTERVAL, Incidents, NAMES, OutageDetector, Problem, QuorumLoss,
-    RESEND_AFTER_CHECKS,
+    ALERT_VALIDITY_MS, CHECK_INTERVAL, Incidents, NAMES, OutageDetector, Problem, QUORUM_LOST,
+    QuorumLoss, RESEND_AFTER_CHECKS,
 };
 use ruler::notifier::Alertmanagers;
 use ruler::{CoordinationStore as _, OutgoingAlert};
@@ -42,6 +42,8 @@ struct Watcher {
     firing: Family<[(&'static str, &'static str); 1], Gauge>,
     detector: OutageDetector,
     incidents: Incidents,
+    /// Whether `incidents` has the alerts that this node sent before its restart.
+    has_resumed: bool,
     /// The number of consecutive checks in which no rules could be evaluated.
     checks_without_rules: u32,
 }
@@ -62,6 +64,7 @@ pub(super) fn start_watching(
         firing: Family::default(),
         detector: OutageDetector::default(),
         incidents: Incidents::default(),
+        has_resumed: false,
         checks_without_rules: 0,
     };
     let help = "Whether this node sees the failure that a built-in alert reports";
@@ -119,7 +122,7 @@ impl Watcher {
             let Some(quorum) = replication.and_then(|it| it.coordinator().quorum_status()) else {
                 continue;
             };
-            let has_quorum = quorum.has_meta_quorum && quorum.lost_shards.is_empty();
+            let has_quorum = has_quorum(&quorum);
             self.detector.record_quorum_check(has_quorum);
             self.keep_alerts_firing(&quorum, has_quorum).await;
             self.report_problems(&quorum).await;
@@ -166,13 +169,20 @@ impl Watcher {
 
     fn find_problems(&self, quorum: &Quorum, now: i64) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if self.detector.should_fire_quorum_alert() {
+        // A node that restarts during the outage does not wait again for the others to start.
+        let is_still_lost =
+            !has_quorum(quorum) && (self.incidents.reported()).any(|it| it.name() == QUORUM_LOST);
+        if is_still_lost || self.detector.should_fire_quorum_alert() {
             problems.push(Problem::quorum_lost(describe_quorum_loss(quorum)));
         }
         // Without a quorum, what this node knows of the others is outdated.
         let replication = self.coordination.availability.replication.upgrade();
         let Some(replication) = replication.filter(|_| quorum.has_meta_quorum) else {
-            problems.extend(self.incidents.reported_besides_quorum());
+            problems.extend(
+                self.incidents
+                    .reported()
+                    .filter(|it| it.name() != QUORUM_LOST),
+            );
             return problems;
         };
 
@@ -203,6 +213,16 @@ impl Watcher {
             return;
         };
         let now = self.clock.now_ms();
+        if !std::mem::replace(&mut self.has_resumed, true) {
+            for alert in self
+                .alerting
+                .alerting_api_handle()
+                .firing_built_in_alerts()
+                .await
+            {
+                self.incidents.resume(renew_alert(alert, now));
+            }
+        }
         let (problems, is_sender) = (self.find_problems(quorum, now), self.is_sender(quorum));
         let alerts = self.incidents.update(problems, &settings, is_sender, now);
 
@@ -295,30 +315,36 @@ impl Watcher {
             return;
         }
 
-        let to_outgoing = |alert: Alert| OutgoingAlert {
-            labels: alert.labels,
-            annotations: alert.annotations,
-            starts_at: alert.starts_at,
-            ends_at: now + ALERT_VALIDITY_MS,
-            // The rule's expression is unknown here, so `expr` carries the alert's finished
-            // generator URL instead.
-            expr: alert.generator_url,
-            evaluated_at: now,
-            owner: alert.owner.and_then(|name| TenantId::new(&name).ok()),
-            evidence: None,
-        };
-
         let alerts: Vec<OutgoingAlert> = self
             .alerting
             .alerting_api_handle()
             .firing_rule_alerts()
             .await
             .into_iter()
-            .map(to_outgoing)
+            .map(|alert| renew_alert(alert, now))
             .collect();
         self.external_alertmanagers
             .enqueue_alerts(&alerts, |alert| alert.expr.clone());
     }
+}
+
+fn renew_alert(alert: Alert, now: i64) -> OutgoingAlert {
+    OutgoingAlert {
+        labels: alert.labels,
+        annotations: alert.annotations,
+        starts_at: alert.starts_at,
+        ends_at: now + ALERT_VALIDITY_MS,
+        // The rule's expression is unknown here, so `expr` carries the alert's finished
+        // generator URL instead.
+        expr: alert.generator_url,
+        evaluated_at: now,
+        owner: alert.owner.and_then(|name| TenantId::new(&name).ok()),
+        evidence: None,
+    }
+}
+
+fn has_quorum(quorum: &Quorum) -> bool {
+    quorum.has_meta_quorum && quorum.lost_shards.is_empty()
 }
 
 fn describe_quorum_loss(quorum: &Quorum) -> QuorumLoss<'_> {
