@@ -32,12 +32,31 @@ pub(super) struct NodeSettings {
     /// The roles among [`WORK_ROLES`] for which the node has something configured, such as scrape
     /// jobs for `scrape`.
     pub(super) work: BTreeSet<String>,
+    /// On a storage node: the work that it knows of only from stateless nodes. Those are removed
+    /// soon after they fail, and their work must still be missed then.
+    pub(super) remembered_work: BTreeSet<String>,
     /// The node's other settings that must be equal on all nodes, by name. A node publishes only
     /// the settings that its roles use.
     pub(super) values: BTreeMap<String, String>,
 }
 
 impl NodeSettings {
+    pub(super) fn remember_work_of_stateless_nodes(&mut self, members: &[Member]) {
+        for (role, _) in WORK_ROLES {
+            // A node publishes its values once it has loaded its configuration.
+            let stateless = members.iter().filter(|it| !it.is_storage_node);
+            let has_work = (stateless.map(|member| &member.settings))
+                .filter(|it| it.roles.contains(role) && !it.values.is_empty())
+                .map(|it| it.work.contains(role))
+                .max();
+            if self.work.contains(role) || has_work == Some(false) {
+                self.remembered_work.remove(role);
+            } else if has_work == Some(true) {
+                self.remembered_work.insert(role.to_owned());
+            }
+        }
+    }
+
     fn is_role_enabled_and_configured(&self, role: &str) -> bool {
         self.roles.contains(role) && self.work.contains(role)
     }
@@ -149,6 +168,9 @@ pub(super) fn compare_node_settings_for_drift(
             format!("down: {}", format_node_names(capable))
         } else if !configured.is_empty() {
             format!("configured on {}", format_node_names(configured))
+        } else if (members.iter()).any(|it| it.is_up && it.settings.remembered_work.contains(role))
+        {
+            "configured on stateless nodes that have left".to_owned()
         } else {
             continue;
         };
@@ -359,6 +381,21 @@ mod tests {
             compare_settings_with_all_members(&members[0], &members).unassigned,
             ["alert"]
         );
+    }
+
+    #[test]
+    fn work_of_removed_scrapers_is_missed_until_one_runs_without_jobs() {
+        let mut members = test_cluster_members(2);
+        members[1].is_storage_node = false;
+        members[1].settings.values.insert("ha".into(), "off".into());
+        for work in [vec!["scrape"], vec![]] {
+            members[1].settings.work = work.iter().map(|it| it.to_string()).collect();
+            for seen in [members.clone(), members[..1].to_vec()] {
+                members[0].settings.remember_work_of_stateless_nodes(&seen);
+            }
+            let verdict = compare_settings_with_all_members(&members[0], &members[..1]);
+            assert_eq!(verdict.unassigned, work);
+        }
     }
 
     #[test]

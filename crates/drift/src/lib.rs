@@ -231,6 +231,7 @@ impl ConfigComparison {
             // before the restart, so that the other nodes see no change.
             let mut local = self.local_settings.lock();
             (local.work, local.values) = (previous.work, previous.values);
+            local.remembered_work = previous.remembered_work;
             if local.default_tenant == previous.default_tenant {
                 local.default_tenant_since = previous.default_tenant_since;
             }
@@ -405,6 +406,7 @@ impl ConfigComparison {
         ];
 
         let has_jobs = loaded.scrape.jobs.iter().any(|job| !job.own);
+        let last_comparison = self.last_comparison.lock();
         let mut local = self.local_settings.lock();
         local.work =
             selected_role_names([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
@@ -413,7 +415,10 @@ impl ConfigComparison {
             .filter(|(_, used, _)| *used)
             .map(|(key, _, value)| (key.to_owned(), value))
             .collect();
-        drop(local);
+        if store {
+            local.remember_work_of_stateless_nodes(&last_comparison.1);
+        }
+        drop((local, last_comparison));
 
         self.refresh_settings_comparison();
     }
