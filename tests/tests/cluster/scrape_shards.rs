@@ -443,7 +443,15 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
         violations.len(),
         violations.join("\n")
     );
-    Ok(())
+
+    // Nor do the mistakes in unused files stop a reload.
+    let renamed = std::fs::read_to_string(&file)?.replace("job_name: file", "job_name: renamed");
+    std::fs::write(&file, renamed)?;
+    first.send_signal("HUP")?;
+    first.wait_for_some("the reload starts the new job", |node| {
+        let (_, pools) = node.http_get("/api/v1/scrape_pools")?;
+        Ok(pools.contains("renamed").then_some(()))
+    })
 }
 
 /// Writes a job that discovers pods and names each target after its pod. Pods whose name begins
