@@ -14,6 +14,7 @@ use crate::catalog::Catalog;
 use crate::manifest::{Content, GroupManifest, Manifest, backup_manifest_key, day_file_part_size};
 use crate::marker::{Activity, Marker};
 use crate::repository::StoredManifest;
+use crate::restored::record_backup_name;
 use crate::verify::is_intact_backup_record_batch;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
@@ -136,9 +137,9 @@ impl Download<'_, '_> {
     async fn restore_raft_groups(
         &mut self,
         manifest: &Manifest,
-        dir: &Path,
+        path: &Path,
     ) -> Result<(), Failure> {
-        let dir = RestoreDir::open(dir)?;
+        let dir = RestoreDir::open(path)?;
         let RestoreOptions { part, mode, .. } = self.options;
         let mut groups: Vec<&GroupManifest> = manifest.groups.iter().collect();
         groups.retain(|group| {
@@ -158,6 +159,7 @@ impl Download<'_, '_> {
                 cold.create_marker(ids).await?;
             }
         }
+        record_backup_name(path, &self.progress.name)?;
         Ok(dir.finish_restore(part, mode)?)
     }
 

@@ -20,6 +20,7 @@ mod marker;
 mod prune;
 mod repair_cold;
 mod repository;
+mod restored;
 mod schedule;
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,7 @@ pub use cold_storage::ColdRestore;
 pub use download::{RestoreOptions, restore_backup};
 pub use repair_cold::repair_cold_object;
 pub use repository::Repository;
+pub use restored::read_start_of_restored_backup;
 pub use schedule::{BackupSchedule, BackupScheduler};
 pub use upload::{CompleteBackup, create_backup};
 

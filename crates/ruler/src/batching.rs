@@ -17,7 +17,7 @@ use crate::rule::{Rule, RuleKind};
 pub(crate) type Batch = Vec<usize>;
 
 /// The metric names that alerting rules write.
-const ALERT_SERIES: [&str; 2] = ["ALERTS", "ALERTS_FOR_STATE"];
+pub(crate) const ALERT_SERIES: [&str; 2] = ["ALERTS", "ALERTS_FOR_STATE"];
 
 /// The series that a rule writes: their metric name, and their `alertname` where that is known.
 type Output<'r> = (&'r str, Option<&'r str>);

@@ -297,10 +297,8 @@ impl RunningGroup {
             },
         };
 
-        let holds = match global_rules {
-            [] => Box::pin(self.compute_holds(eval_time)).await,
-            _ => Vec::new(),
-        };
+        // Global rules have holds of their own. For them, this only finds missing senders.
+        let holds = Box::pin(self.compute_holds(eval_time)).await;
         for batch in batches {
             if shared.shutdown.is_cancelled() {
                 // On shutdown, the rule group's evaluation is left incomplete. Another node

@@ -74,13 +74,12 @@ mod slo;
 mod templates;
 pub mod unit;
 mod view;
-mod warm_up;
 mod wire;
 mod yaml_output;
 
 pub use aggregation::{Aggregation, AggregationOutput, warnings_for_rules_reading_expired_inputs};
 pub use assignment::Peer;
-pub use catch_up::{Hold, Outage, OutageCause, read_missing_senders};
+pub use catch_up::{Hold, Outage, OutageCause, has_group_caught_up, read_missing_senders};
 pub use check::{CheckReport, check_rule_file_text, check_rule_files, lint_duplicate_rules};
 pub use evaluation::{
     Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, evaluate_rule,
@@ -106,5 +105,4 @@ pub use seam::{
 pub use slo::{SLO_ID_LABEL, SLO_RETENTION, Slo, SloPeriod, parse_slos};
 pub use templates::{TemplateEnvironment, TemplateQueryResults, TemplateText};
 pub use view::{AlertView, AlertingView, GroupView, Health, RuleView};
-pub use warm_up::{RecordedWindows, WarmUp};
 pub use yaml_output::yaml_scalar as yaml_text;

@@ -277,7 +277,7 @@ impl Group {
     }
 
     /// Returns a hash of the group's id, which is the same on every node.
-    pub(crate) fn id_hash(&self) -> u128 {
+    pub fn id_hash(&self) -> u128 {
         let id = Labels::from_pairs([
             ("file", self.source.as_str()),
             ("name", &self.name),

@@ -138,8 +138,8 @@ fn run_lane(plan: &TierPlan, actions: &[TierAction]) -> Result<()> {
         Some(_) => Timers::DEFAULT,
         None => Timers::short(&equipment),
     };
-    let is_replicated = plan.soak.is_some() || actions[0].lane == 0;
-    let storage: &[_] = if is_replicated {
+
+    let storage: &[_] = if actions[0].lane == 0 {
         &STORAGE
     } else {
         &STORAGE[..1]

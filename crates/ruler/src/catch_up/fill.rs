@@ -3,7 +3,7 @@
 //! Rules are filled in the order of their depth, the length of the chain of recording rules below
 //! them. That order also holds between groups that read each other's output.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,6 +84,14 @@ impl RunningGroup {
                 filled_depth: 0,
                 ..gap
             });
+        }
+    }
+
+    /// Waits until an evaluation has found the group's inputs and recorded series complete.
+    pub(crate) async fn wait_until_gap_is_filled(&self) {
+        let is_complete = |recovery: &Recovery| recovery.has_caught_up && !recovery.has_gap();
+        while !is_complete(&self.recovery.lock()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -203,22 +211,10 @@ impl RunningGroup {
         if self.recovery.lock().must_fill_again {
             return Ok(0);
         }
-        for wait in &self.recovery.lock().waits {
-            if let Some((outputs, period)) =
-                wait.outputs_without_data(inputs, self.shared.settings.lookback)
-            {
-                for (_, samples) in computed
-                    .iter_mut()
-                    .filter(|(labels, _)| outputs.contains(labels))
-                {
-                    samples.retain(|time, _| !period.contains(time));
-                }
-            }
-            // These are filled when their senders return.
-            if wait.reports_missing_senders(self.shared.settings.catch_up_timeout) {
-                let incomplete = wait.outputs_of_lagging_targets(inputs);
-                computed.retain(|labels, _| !incomplete.contains(labels));
-            }
+        let evaluations = self.remove_incomplete_samples(rule, inputs, &mut computed, &stored);
+        if evaluations > 0 {
+            tracing::warn!(group = %self.group.name, rule = %rule.name, evaluations, "some recorded series keep their gap, because their inputs lack samples");
+            self.shared.metrics.unfilled.inc_by(evaluations);
         }
 
         let mut batch = WriteBatch {
@@ -243,6 +239,43 @@ impl RunningGroup {
         }
         self.shared.metrics.filled.inc_by(count);
         Ok(count)
+    }
+
+    /// Removes the samples whose inputs are incomplete, and returns the number of evaluations that
+    /// lack a series because of that.
+    fn remove_incomplete_samples(
+        &self,
+        rule: &Rule,
+        inputs: &Inputs,
+        computed: &mut Samples<SampleValue>,
+        stored: &Samples<bool>,
+    ) -> u64 {
+        let settings = &self.shared.settings;
+        let mut unfilled = BTreeSet::new();
+        let waits = match self.group.rules.iter().position(|it| it == rule) {
+            Some(index) if rule.is_global => self.rules[index].lock().0.outages.ended.clone(),
+            _ => self.recovery.lock().waits.clone(),
+        };
+        for wait in &waits {
+            let unscraped = wait.outputs_without_data(inputs, settings.lookback);
+            // A local rule fills these when their senders return.
+            let lagging = (rule.is_global
+                || wait.reports_missing_senders(settings.catch_up_timeout))
+            .then(|| wait.outputs_of_lagging_targets(inputs));
+            computed.retain(|labels, samples| {
+                let lags = lagging.as_ref().is_some_and(|it| it.contains(labels));
+                let gap = unscraped.as_ref().filter(|(it, _)| it.contains(labels));
+                samples.retain(|time, _| {
+                    let is_incomplete = lags || gap.is_some_and(|(_, gap)| gap.contains(time));
+                    if is_incomplete && stored.get(labels).is_none_or(|it| !it.contains_key(time)) {
+                        unfilled.insert(*time);
+                    }
+                    !is_incomplete
+                });
+                !lags
+            });
+        }
+        unfilled.len() as u64
     }
 
     /// Evaluates `rule` at the times of `grid`. Fails where a regular evaluation would.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use model::Labels;
 
-use super::backlog::keep_labels;
+use super::check::keep_labels;
 
 /// A set of alerts or recorded series: those that agree with one of `values` in the labels `names`.
 #[derive(Clone, Debug)]

@@ -6,9 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::scope::{REGION_LABEL, SOURCE_REGION_LABEL};
 use model::{METRIC_NAME, MatchOp, Matcher, TenantId};
 
-use super::backlog::TARGET_LABELS;
 use super::keeps_label_separate;
-use crate::{Coverage, Group, RecordedWindows, Rule, RuleScope, WarmUp};
+use super::selector::{Selector, TARGET_LABELS, only_metric_name};
+use super::warm_up::{RecordedWindows, WarmUp};
+use crate::batching::ALERT_SERIES;
+use crate::{Coverage, Group, Rule, RuleScope};
 
 /// The longest chain of recording rules that is followed.
 const MAX_DEPTH: usize = 12;
@@ -31,8 +33,12 @@ pub(crate) struct RecordingRules {
 /// What one rule reads, directly or through recording rules. Times are in ms.
 #[derive(Debug, Default)]
 pub(crate) struct Inputs {
-    /// The selectors of the raw series.
-    pub(crate) selectors: Vec<Vec<Matcher>>,
+    /// The selectors of all series that senders may write.
+    pub(super) selectors: Vec<Selector>,
+    /// Whether the rule is a recording rule.
+    pub(super) is_recorded: bool,
+    /// Whether a range is longer than the lookback delta, in which a rare series has no sample.
+    pub(super) may_read_rare_series: bool,
     /// The lengths of all range selectors.
     pub(super) ranges: BTreeSet<i64>,
     /// The labels in which every output agrees with all raw series behind it.
@@ -89,11 +95,7 @@ impl RecordingRules {
             .iter()
             .filter(|matcher| matcher.name() == REGION_LABEL)
             .all(|matcher| is_equal(&matcher) && matcher.value().is_empty());
-        let name = matchers
-            .iter()
-            .filter(is_equal)
-            .find(|matcher| matcher.name() == METRIC_NAME);
-        let Some(name) = name.filter(|_| selects_recorded).map(Matcher::value) else {
+        let Some(name) = only_metric_name(matchers).filter(|_| selects_recorded) else {
             return Vec::new();
         };
 
@@ -125,6 +127,7 @@ impl RecordingRules {
 
     pub(super) fn find_inputs(&self, group: &Group, rule: &Rule) -> Inputs {
         let mut inputs = Inputs {
+            is_recorded: !rule.is_alerting(),
             separate_labels: TARGET_LABELS.into(),
             query_offset: group.query_offset,
             warm_up: self
@@ -175,7 +178,9 @@ impl RecordingRules {
 
             let step = match &writer.aggregation {
                 Some(aggregation) => 2 * writer.interval + aggregation.delay,
-                None if writer.id() != group.id() => 2 * writer.interval,
+                None if writer.id() != group.id() => {
+                    2 * writer.interval + writer.query_offset.max(0)
+                }
                 // Only the rules of a local group share their waits.
                 None if !rule.is_global && Some(id.1) <= position => 0,
                 None => writer.interval,
@@ -184,6 +189,37 @@ impl RecordingRules {
             delay = delay.max(writer_delay + step.min(MAX_DELAY));
         }
         (depth, delay)
+    }
+
+    /// Returns the selector for those series of `matchers` that senders may write.
+    fn select_sent_series(
+        &self,
+        group: &Group,
+        rule: &Rule,
+        mut matchers: Vec<Matcher>,
+        writers: &[RuleId],
+    ) -> Option<Selector> {
+        let name = only_metric_name(&matchers);
+        if !writers.is_empty() || name.is_some_and(|name| ALERT_SERIES.contains(&name)) {
+            let writers = Vec::from_iter(writers.iter().map(|id| self.get(*id).0));
+            let is_ordinary =
+                |it: &&Group| it.scope == RuleScope::Local && it.aggregation.is_none();
+            return (writers.iter().all(is_ordinary))
+                .then(|| Selector::of_rule_output(matchers, writers));
+        }
+
+        // A rule that reads all metrics would wait for its own output, which is held.
+        let allows_own = |it: &Matcher| it.name() != METRIC_NAME || it.matches(&rule.name);
+        if name.is_none() && matchers.iter().all(allows_own) {
+            let recorded = self
+                .by_metric
+                .keys()
+                .filter(|(tenant, _)| *tenant == group.tenant);
+            let names = recorded.map(|(_, name)| name.as_str()).chain(ALERT_SERIES);
+            matchers
+                .extend(names.flat_map(|name| Matcher::new(METRIC_NAME, MatchOp::NotEqual, name)));
+        }
+        Some(Selector::of_raw_series(matchers))
     }
 
     /// Adds what `rule` reads directly, and returns the recording rules among that.
@@ -201,9 +237,9 @@ impl RecordingRules {
         let mut all_writers = BTreeSet::new();
         for (selector, range) in rule.tree.all_selectors() {
             let writers = self.find_writers(group, &selector.matchers);
-            if writers.is_empty() && !inputs.selectors.contains(&selector.matchers) {
-                inputs.selectors.push(selector.matchers.clone());
-            }
+            let sent = self.select_sent_series(group, rule, selector.matchers.clone(), &writers);
+            let new = sent.filter(|selector| !inputs.selectors.contains(selector));
+            inputs.selectors.extend(new);
             inputs.ranges.extend(range);
             inputs.reads_recorded_range |=
                 !writers.is_empty() && (range.is_some() || has_subquery(&rule.tree));
@@ -219,6 +255,10 @@ fn has_subquery(expr: &promql::Expr) -> bool {
 }
 
 impl Inputs {
+    pub(super) fn raw_selectors(&self) -> impl Iterator<Item = &Selector> {
+        self.selectors.iter().filter(|selector| selector.is_raw())
+    }
+
     /// Returns whether one of the rule's source selectors can match series whose region label is
     /// `label`.
     pub(crate) fn may_depend_on_region(&self, label: &str) -> bool {
@@ -229,7 +269,7 @@ impl Inputs {
         };
         self.selectors
             .iter()
-            .any(|matchers| matchers.iter().all(allows))
+            .any(|selector| selector.matchers.iter().all(allows))
     }
 
     /// Removes from `coverage` the regions that the rule's input series cannot come from. They may

@@ -33,7 +33,7 @@ pub struct Outage {
     pub cause: OutageCause,
     /// The last time known to be before the outage, or [`Outage::UNKNOWN_START`].
     pub start: i64,
-    /// The first time known to be within the outage.
+    /// The first time known to be within the outage, or [`Outage::UNKNOWN_START`].
     pub confirmed_at: i64,
     /// The time of the recovery, or `None` while the outage lasts.
     pub end: Option<i64>,
@@ -79,6 +79,14 @@ impl Outage {
             OutageCause::Region(_) => (2 * (end - self.start)).clamp(REGION_WAIT.0, REGION_WAIT.1),
             OutageCause::Restore => timeout,
             _ => timeout.min(WAIT_PER_OUTAGE * length),
+        })
+    }
+
+    /// Returns the time until which global rules wait for senders after an outage of this cluster.
+    pub(crate) fn deadline_for_own_region(&self, timeout: i64) -> i64 {
+        self.end.map_or(i64::MAX, |end| {
+            let wait = WAIT_PER_OUTAGE * (end - self.start);
+            end.saturating_add(wait.max(REGION_WAIT.0).min(timeout))
         })
     }
 

@@ -3,6 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `recovery/GROUP/outages` | JSON: the cause, start, confirmation and end of each outage |
+//! | `recovery/GROUP/regions` | JSON: the index and name of a global rule, a region that it waits for, and the period of its outage |
 //! | `recovery/GROUP/gap` | JSON: the start of the gap, and the depth of the rules that are filled |
 //! | `recovery/GROUP/RULE-ALERT` | a firing alert that is held, which no query can reproduce |
 //! | `missing/GROUP` | JSON: the tenant, its missing senders, and the end of their report |
@@ -17,7 +18,8 @@ use serde_json::json;
 
 use super::fill::Gap;
 use super::{Outage, OutageCause, Recovery, Wait};
-use crate::evaluation::{Alert, AlertState};
+use crate::assignment::{Progress, rule_group_progress_key};
+use crate::evaluation::{Alert, AlertState, RuleState};
 use crate::group::{RunningGroup, Shared};
 use crate::rule::Rule;
 
@@ -33,6 +35,8 @@ const CAUSES: [(OutageCause, &str); 4] = [
     (OutageCause::Rules, "rules"),
     (OutageCause::Restore, "restore"),
 ];
+
+type RegionRecord = (usize, String, String, i64, i64);
 
 fn key_prefix(group: u128) -> String {
     format!("recovery/{group:032x}/")
@@ -56,6 +60,21 @@ pub fn read_missing_senders(
         }
     }
     Ok(by_tenant)
+}
+
+/// Returns whether the group with the ID hash `group` was evaluated after `time`, and no longer
+/// waits for any outage of this cluster. `records` are the ruler's.
+pub fn has_group_caught_up(records: &dyn KeyValueStore, group: u128, time: i64) -> bool {
+    let check = || {
+        let progress = records.get(&rule_group_progress_key(group))?;
+        let progress = progress.as_deref().and_then(Progress::decode);
+        let is_evaluated = progress.is_some_and(|it| it.is_done && it.eval_time > time);
+        Ok(is_evaluated && records.get(&(key_prefix(group) + "outages"))?.is_none())
+    };
+    check().unwrap_or_else(|error: Failure| {
+        tracing::error!(%error, "failed to read whether a rule group has caught up");
+        false
+    })
 }
 
 impl Shared {
@@ -149,6 +168,34 @@ impl RunningGroup {
         *self.recovery.lock() = recovery;
     }
 
+    /// Continues the waits for regions of the group's previous owner.
+    pub(crate) fn load_region_outages(&self, states: &mut [RuleState]) {
+        let key = key_prefix(self.group.id_hash()) + "regions";
+        let outages: Option<Vec<RegionRecord>> =
+            self.read_record(&key, |bytes| serde_json::from_slice(bytes));
+        for (index, name, region, start, end) in outages.into_iter().flatten() {
+            if self
+                .group
+                .rules
+                .get(index)
+                .is_some_and(|rule| rule.name == name)
+            {
+                states[index]
+                    .outages
+                    .record_outage([&region], &(start..end));
+            }
+        }
+    }
+
+    fn encode_region_outages(&self) -> Option<Vec<u8>> {
+        let mut outages = Vec::new();
+        for (index, rule) in self.group.rules.iter().enumerate() {
+            let encode = |it: &Outage| json!([index, rule.name, it.region(), it.start, it.end]);
+            outages.extend(self.rules[index].lock().0.outages.iter().map(encode));
+        }
+        (!outages.is_empty()).then(|| json!(outages).to_string().into_bytes())
+    }
+
     /// Reads, for each rule, the firing alerts that were held at `last_eval_time`.
     pub(crate) fn read_held_alerts(&self, last_eval_time: i64) -> Vec<BTreeMap<Labels, Alert>> {
         let prefix = key_prefix(self.group.id_hash());
@@ -163,6 +210,9 @@ impl RunningGroup {
     pub(super) async fn store_recovery(&self) {
         let prefix = key_prefix(self.group.id_hash());
         let (mut records, mut missing) = (BTreeMap::new(), BTreeMap::new());
+        if let Some(outages) = self.encode_region_outages() {
+            records.insert(format!("{prefix}regions"), outages);
+        }
         {
             let recovery = self.recovery.lock();
             let encode = |value: serde_json::Value| value.to_string().into_bytes();

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeSet;
 
+use model::scope::REGION_LABEL;
+
 use super::fill::Gap;
 use super::{Hold, Inputs, Outage, OutageCause, Wait};
 use crate::group::RunningGroup;
 use crate::rule::Rule;
-use crate::scope::RuleScope;
 
 /// The length of an outage that stops the watchdog. Elections and restarts are shorter.
 const WATCHDOG_TOLERANCE: i64 = 15_000;
@@ -29,7 +30,7 @@ pub(crate) struct Recovery {
     pub(super) gap: Option<Gap>,
     /// Whether a missing sender has returned since the filling of the gap began.
     pub(super) must_fill_again: bool,
-    /// Whether the last evaluation of a local group no longer waited for any sender.
+    /// Whether the last evaluation no longer waited for any sender.
     pub(super) has_caught_up: bool,
     /// The senders that have missed their deadline, and the time until which that is reported.
     pub(super) missing_senders: (BTreeSet<String>, i64),
@@ -40,6 +41,11 @@ pub(crate) struct Recovery {
 impl Recovery {
     pub(crate) fn outages(&self) -> Vec<Outage> {
         self.waits.iter().map(|wait| wait.outage.clone()).collect()
+    }
+
+    /// Whether recorded series lack samples that are still to be filled.
+    pub(crate) fn has_gap(&self) -> bool {
+        self.gap.is_some()
     }
 
     /// Sets the deadlines. Senders cannot catch up during another outage, so that extends the wait.
@@ -61,7 +67,23 @@ impl Recovery {
 impl RunningGroup {
     pub(crate) fn inputs_of(&self, rule: &Rule) -> Inputs {
         let recording_rules = self.shared.recording_rules.read();
-        recording_rules.find_inputs(&self.group, rule)
+        let mut inputs = recording_rules.find_inputs(&self.group, rule);
+        inputs.may_read_rare_series = inputs.ranges.last() > Some(&self.shared.settings.lookback);
+        inputs
+    }
+
+    /// Returns the inputs that `rule` waits for after an outage of this cluster.
+    fn awaited_inputs_of(&self, rule: &Rule) -> Inputs {
+        if self.is_watchdog(rule) {
+            return Inputs::default();
+        }
+        let mut inputs = self.inputs_of(rule);
+        if rule.is_global {
+            // These would report the senders of other regions.
+            (inputs.selectors)
+                .retain(|selector| selector.matchers.iter().all(|it| it.name() != REGION_LABEL));
+        }
+        inputs
     }
 
     /// Whether `rule` reports that alerting works, and so must not outlast that.
@@ -107,16 +129,18 @@ impl RunningGroup {
                 end: Some(eval_time - 1),
             });
         }
-        for outage in outages
-            .iter_mut()
-            .filter(|it| it.start == Outage::UNKNOWN_START)
-        {
+        for outage in &mut outages {
             let end = outage.end.unwrap_or(now);
-            let stopped_at = self
-                .read_last_stop()
-                .filter(|at| (since..end).contains(at) && outage.cause == OutageCause::Storage);
-            outage.start = stopped_at.unwrap_or(since);
-            outage.confirmed_at = stopped_at.unwrap_or(end.min(since + self.group.interval));
+            let first_missed = end.min(since + self.group.interval);
+            if outage.start == Outage::UNKNOWN_START {
+                let stopped_at = self
+                    .read_last_stop()
+                    .filter(|at| (since..end).contains(at) && outage.cause == OutageCause::Storage);
+                outage.start = stopped_at.unwrap_or(since);
+                outage.confirmed_at = stopped_at.unwrap_or(first_missed);
+            } else if outage.confirmed_at == Outage::UNKNOWN_START {
+                outage.confirmed_at = first_missed.max(outage.start);
+            }
         }
 
         self.record_outages(outages, now);
@@ -152,7 +176,7 @@ impl RunningGroup {
         recovery.checked_at = Some(now);
     }
 
-    /// Returns the hold of each rule of a local group at the evaluation `time`, and ends the waits
+    /// Returns the hold of each rule at the evaluation `time`, and ends the waits
     /// that are no longer needed.
     pub(crate) async fn compute_holds(&self, time: i64) -> Vec<Option<Hold>> {
         let rules = &self.group.rules;
@@ -164,16 +188,12 @@ impl RunningGroup {
         }
 
         let timeout = self.shared.settings.catch_up_timeout;
-        let inputs = Vec::from_iter(rules.iter().map(|rule| match self.is_watchdog(rule) {
-            true => Inputs::default(),
-            false => self.inputs_of(rule),
-        }));
-        let selectors = Vec::from_iter(inputs.iter().flat_map(|inputs| &inputs.selectors));
+        let inputs = Vec::from_iter(rules.iter().map(|rule| self.awaited_inputs_of(rule)));
         let mut missing = (BTreeSet::new(), 0);
         let mut has_caught_up = true;
         let mut remaining = Vec::new();
         for mut wait in waits {
-            wait.check_backlogs(self, selectors.clone(), time).await;
+            wait.check_backlogs(self, &inputs, time).await;
             let is_in_effect = time - self.group.query_offset > wait.outage.start;
             let mut is_needed = wait.outage.end_before(time).is_none();
             let is_reported = wait.reports_missing_senders(timeout)
@@ -194,8 +214,9 @@ impl RunningGroup {
                     *hold =
                         Hold::combine(hold.take().into_iter().chain(found.into_iter().flatten()));
                 }
-                has_caught_up &=
-                    rule.is_alerting() || wait.hold_for_senders(rule, inputs, time).is_none();
+                has_caught_up &= rule.is_alerting()
+                    || wait.hold_for_senders(rule, inputs, time).is_none()
+                        && !wait.may_get_new_series(inputs, time);
                 if is_reported {
                     // The groups that the rule reads must first notice that the sender is back.
                     has_caught_up &= !wait.has_target_caught_up_since(time - inputs.delay);
@@ -251,15 +272,8 @@ impl RunningGroup {
                 .filter(|rule| is_counted(&rule.lock().0))
                 .count()
         };
-        if self.group.scope != RuleScope::Local {
-            // Global rules have taken over these outages, as those of their own region.
-            let has_caught_up = count(|state| !state.outages.is_empty()) == 0;
-            let mut recovery = self.recovery.lock();
-            recovery.has_caught_up = has_caught_up;
-            (recovery.waits).retain(|wait| {
-                wait.outage.end_before(time).is_none() || !has_caught_up && time < wait.deadline
-            });
-        }
+        let awaits_regions = count(|state| !state.outages.is_empty()) > 0;
+        self.recovery.lock().has_caught_up &= !awaits_regions;
         if self.rules.iter().all(|rule| rule.lock().1.error.is_empty()) {
             self.recovery.lock().succeeded_at = Some(time);
         }

@@ -1,9 +1,11 @@
 //! How missing samples can change the result of an expression.
 
+use std::collections::BTreeSet;
+
 use promql::ast::{AggregateOp, Binary, BinaryOp};
 use promql::{Expr, ExprKind};
 
-use crate::warm_up::ACCUMULATING;
+use super::warm_up::ACCUMULATING;
 
 /// Returns whether each sample of the result depends only on series with the same value of `label`.
 pub(crate) fn keeps_label_separate(expr: &Expr, label: &str) -> bool {
@@ -88,6 +90,20 @@ fn only(direction: Bias, expr: &Expr) -> Option<Bias> {
         .then_some(direction)
 }
 
+/// Whether one operand can keep the last value of a lagging sender while the other moves on. A
+/// product with another target's series is a join that adds labels.
+fn may_pair_old_and_new_samples(binary: &Binary) -> bool {
+    let Some(matching) = binary.matching.as_ref() else {
+        return false;
+    };
+    let offsets = |expr: &Expr| {
+        let selectors = expr.all_selectors().into_iter();
+        BTreeSet::from_iter(selectors.map(|(selector, _)| selector.modifiers.offset_ms))
+    };
+    let pairs_targets = matching.on != matching.labels.iter().any(|name| name == "instance");
+    pairs_targets && binary.op != BinaryOp::Mul || offsets(&binary.lhs) != offsets(&binary.rhs)
+}
+
 fn binary_bias(binary: &Binary) -> Option<Bias> {
     use Bias::{Exact, TooHigh, TooLow};
 
@@ -103,7 +119,9 @@ fn binary_bias(binary: &Binary) -> Option<Bias> {
     };
     match (binary.op, left, right) {
         (BinaryOp::Or | BinaryOp::Unless, ..) => None,
-        (BinaryOp::And, ..) | (_, Exact, Exact) => Some(left),
+        (BinaryOp::And, ..) => Some(left),
+        _ if may_pair_old_and_new_samples(binary) => None,
+        (_, Exact, Exact) => Some(left),
         _ if binary.return_bool => None,
         (BinaryOp::Gt | BinaryOp::Ge, Exact | TooLow, Exact | TooHigh)
         | (BinaryOp::Lt | BinaryOp::Le, Exact | TooHigh, Exact | TooLow) => Some(filtered),
@@ -128,6 +146,7 @@ mod tests {
             "count(up == 0) > 2",
             "60 * sum(rate(errors[5m])) > 5 or up == 0",
             "min(free) < 10",
+            "(up == 0) * on (pod) group_left (team) owner",
         ] {
             assert!(!may_fire(text), "{text}");
         }
@@ -135,6 +154,8 @@ mod tests {
             "absent(up)",
             "up == 0 or absent_over_time(up[5m])",
             "a unless b",
+            "primary - on () replica > 30",
+            "height - height offset 1m == 0",
             "sum(up) < 2",
             "2 > count(up)",
             "max(up) == 0",

@@ -34,6 +34,7 @@ groups:
 struct Installation {
     world: Arc<World>,
     node: Arc<Manager>,
+    rules: &'static str,
     /// The time of the last delivered scrape of each instance.
     delivered: BTreeMap<&'static str, i64>,
     down: Option<&'static str>,
@@ -41,17 +42,22 @@ struct Installation {
 
 impl Installation {
     async fn start() -> Self {
+        Self::start_with_rules(RULES, "Broken Busy RecordedBusy Watchdog").await
+    }
+
+    async fn start_with_rules(rules: &'static str, firing: &str) -> Self {
         let world = World::new();
         *world.resend_delay.lock() = MINUTE;
         let mut this = Self {
-            node: world.start_node(0, 1, RULES).await,
+            node: world.start_node(0, 1, rules).await,
+            rules,
             world,
             delivered: [("a", START - 10 * MINUTE), ("b", START - 10 * MINUTE)].into(),
             down: None,
         };
         // An alert on the recorded series fires before they exist, and is resent as resolved for long.
         this.run(20, &["a", "b"]).await;
-        assert_eq!(this.sent(true), "Broken Busy RecordedBusy Watchdog");
+        assert_eq!(this.sent(true), firing);
         this.world.sent_alerts.lock().clear();
         this
     }
@@ -64,6 +70,19 @@ impl Installation {
         for (name, value) in ["up", "broken", "requests"].into_iter().zip(values) {
             let labels = [(METRIC_NAME, name), ("job", "shop"), ("instance", instance)];
             (self.world.data.lock()).push(&Labels::from_pairs(labels).unwrap(), at, value);
+        }
+    }
+
+    /// Adds samples of the value 1 to a series of the instance `a` that has the further label `dc`.
+    fn push_other(&self, name: &str, times: Range<i64>) {
+        let labels = [
+            (METRIC_NAME, name),
+            ("job", "shop"),
+            ("instance", "a"),
+            ("dc", "2"),
+        ];
+        for at in times.step_by(SCRAPE as usize) {
+            (self.world.data.lock()).push(&Labels::from_pairs(labels).unwrap(), at, 1.0);
         }
     }
 
@@ -96,7 +115,7 @@ impl Installation {
     async fn restart(&mut self, minutes: u32) {
         self.node = (self
             .world
-            .restart_node(&self.node, SECOND * 60 * minutes, RULES))
+            .restart_node(&self.node, SECOND * 60 * minutes, self.rules))
         .await;
     }
 
@@ -212,7 +231,33 @@ async fn alerts_outlast_dead_scrapers_and_the_ranges_that_cover_their_gap() {
         [0.0; 0],
         "a sum without one instance"
     );
+    assert!(it.node.shared_state_for_tests().metrics.unfilled.get() >= 180);
     it.assert_recovered();
+}
+
+#[tokio::test(start_paused = true)]
+async fn low_traffic_alert_is_held_after_restore_until_its_range_has_samples() {
+    let mut it = Installation::start().await;
+    it.begin_outage(OutageCause::Restore, 65);
+    it.restart(60).await;
+    it.run(5, &[]).await;
+    let group = it.node.running_groups_for_tests()[0].group.id_hash();
+    let resumed_at = it.now();
+    it.delivered = [("a", resumed_at), ("b", resumed_at)].into();
+
+    it.run(4, &["a", "b"]).await;
+    assert!(!crate::has_group_caught_up(
+        &it.world.table,
+        group,
+        resumed_at
+    ));
+    it.run(16, &["a", "b"]).await;
+    assert!(crate::has_group_caught_up(
+        &it.world.table,
+        group,
+        resumed_at
+    ));
+    it.assert_alerts("Broken Busy RecordedBusy Watchdog", "Watchdog");
 }
 
 #[tokio::test(start_paused = true)]
@@ -313,4 +358,110 @@ async fn the_last_six_hours_without_a_rule_node_are_filled() {
     );
     assert!(it.node.shared_state_for_tests().metrics.unfilled.get() >= 60);
     it.assert_recovered();
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_wait_for_series_that_are_new_or_rare_and_not_for_their_own_output() {
+    let rules = "groups:
+- {name: rare, interval: 30s, rules: [{alert: Rare, expr: 'last_over_time(rare[20m])'}]}
+- {name: new, interval: 30s, rules: [{record: news, expr: 'sum(new) or vector(0)'}]}
+- {name: all, interval: 30s, rules: [{record: series, expr: 'count by (job) ({job=\"shop\"})'}]}";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    it.push_other("rare", it.now()..it.now() + 1);
+    it.run(10, &["a", "b"]).await;
+    let outage = it.begin_outage(OutageCause::Storage, 10);
+    it.restart(10).await;
+    it.run(4, &["b"]).await;
+
+    it.push_other("rare", outage.end..outage.end + 1);
+    it.push_other("new", outage.start + 1..it.now() + 5 * MINUTE);
+    it.run(4, &["a", "b"]).await;
+    it.assert_alerts("Rare", "");
+    assert_eq!(it.recorded("news", &outage), [1.0; 20]);
+    it.assert_recovered();
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_wait_for_a_sender_that_shares_its_target_labels_or_a_recorded_name() {
+    let rules = "groups: [{name: g, interval: 30s, rules: [{alert: Twin, expr: sum(up) == 3},
+        {record: recorded, expr: 'vector(0)'}, {alert: Sent, expr: recorded == 1}]}]";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    for name in ["up", "recorded"] {
+        it.push_other(name, it.now()..it.now() + 3 * MINUTE);
+    }
+    it.run(3, &["a", "b"]).await;
+    it.begin_outage(OutageCause::Storage, 10);
+    it.restart(10).await;
+    it.run(9, &["a", "b"]).await;
+    it.assert_alerts("Sent Twin", "");
+    it.run(2, &["a", "b"]).await;
+    assert_eq!(it.missing_senders(), [r#"{instance="a", job="shop"}"#]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_is_awaited_until_the_end_of_a_slow_replay() {
+    let rules = "groups: [{name: g, interval: 5s, rules: [{alert: Busy, expr: 'rate(requests[1m]) > 0.7'}]}]";
+    let mut it = Installation::start_with_rules(rules, "Busy").await;
+    it.begin_outage(OutageCause::Storage, 4);
+    it.restart(4).await;
+    for _ in 0..30 {
+        for sender in ["a", "b"] {
+            it.deliver(sender, it.now().min(it.delivered[sender] + 2 * SCRAPE));
+        }
+        sleep(SECOND * 15).await;
+    }
+    it.assert_alerts("Busy", "");
+    it.assert_recovered();
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_waits_for_a_pod_that_was_removed_while_nothing_scraped_its_job() {
+    for has_sender in [false, true] {
+        let mut it = Installation::start().await;
+        it.push_other("up", it.now() - MINUTE * i64::from(has_sender)..it.now());
+        it.begin_outage(OutageCause::Storage, 20);
+        it.restart(20).await;
+        it.delivered.insert("b", it.now());
+        it.run(2, &["b"]).await;
+        assert_eq!(it.sent(true).contains("Absent"), !has_sender);
+        it.run(10, &["b"]).await;
+        assert_eq!(it.missing_senders().len(), usize::from(has_sender));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_has_a_gap_even_if_all_its_pods_were_replaced_during_the_outage() {
+    let mut it = Installation::start().await;
+    it.begin_outage(OutageCause::Scraping, 20);
+    it.run(20, &[]).await;
+    it.delivered = [("c", it.now()), ("d", it.now())].into();
+    it.run(20, &["c", "d"]).await;
+    it.assert_alerts("Absent Busy RecordedBusy Watchdog", "Broken Watchdog");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_target_is_held_until_its_first_scrape_is_older_than_the_query_offset() {
+    let rules = "groups: [{name: g, interval: 15s, query_offset: 1m, rules: [{alert: Broken, expr: broken == 1}]}]";
+    let mut it = Installation::start_with_rules(rules, "Broken").await;
+    it.begin_outage(OutageCause::Scraping, 20);
+    it.run(21, &[]).await;
+    it.delivered = [("a", it.now()), ("b", it.now())].into();
+    it.run(5, &["a", "b"]).await;
+    it.assert_alerts("Broken", "");
+    it.assert_recovered();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_sample_of_a_lagging_sender_does_not_complete_a_pending_alert() {
+    let rules =
+        "groups: [{name: g, interval: 15s, rules: [{alert: Down, expr: up == 0, for: 3m}]}]";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    it.down = Some("a");
+    it.run(1, &["a", "b"]).await;
+    it.begin_outage(OutageCause::Storage, 1);
+    it.run(1, &[]).await;
+    it.run(3, &["b"]).await;
+    it.assert_alerts("", "");
+    it.run(2, &["a", "b"]).await;
+    it.assert_alerts("Down", "");
 }

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use model::Labels;
 use model::scope::SOURCE_REGION_LABEL;
-use model::{Failure, Labels, Matcher};
 
-use super::backlog::{BacklogCheck, format_selector};
+use super::backlog::Backlog;
+use super::check::BacklogCheck;
 use super::hold::Outputs;
+use super::selector::{Selector, TARGET_LABELS};
 use super::sensitivity::may_fire_on_missing_samples;
 use super::{Hold, Inputs, Outage, OutageCause};
 use crate::group::RunningGroup;
@@ -27,31 +29,12 @@ const MAX_CHECK_TIME: Duration = Duration::from_secs(5);
 /// The number of targets that the reason for a hold names.
 const NAMED_TARGETS: usize = 3;
 
-/// What is known about the targets of one selector.
-#[derive(Clone, Debug, Default, PartialEq)]
-struct Backlog {
-    /// The time of the first check, before which all targets counted as lagging.
-    known_since: i64,
-    checked_at: i64,
-    /// The targets that lagged at first, each with the time at which it had caught up.
-    targets: BTreeMap<Labels, Option<i64>>,
-    /// The targets that have returned without samples for the time of the outage.
-    gaps: BTreeSet<Labels>,
-}
-
-impl Backlog {
-    fn lagging(&self) -> impl Iterator<Item = &Labels> {
-        let lagging = self.targets.iter().filter(|(_, at)| at.is_none());
-        lagging.map(|(target, _)| target)
-    }
-}
-
 /// The wait for the samples that one outage has delayed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Wait {
     pub(crate) outage: Outage,
     /// The time at which rules stop waiting for senders.
-    pub(super) deadline: i64,
+    pub(crate) deadline: i64,
     /// Whether an earlier owner of the group missed no sender at the deadline.
     pub(super) had_caught_up: bool,
     /// The backlogs by selector. One that is not listed has not been checked successfully.
@@ -79,19 +62,21 @@ impl Wait {
         wait.deadline = wait.outage.deadline(timeout);
     }
 
-    /// Checks which targets of `selectors` have caught up. Must run before the rules' own queries.
+    /// Checks which targets of `inputs` have caught up. Must run before the rules' own queries.
     pub(crate) async fn check_backlogs(
         &mut self,
         running: &RunningGroup,
-        selectors: impl IntoIterator<Item = &Vec<Matcher>>,
+        inputs: &[Inputs],
         time: i64,
     ) {
         let Some(since) = self.outage.samples_expected_since(time) else {
             return;
         };
         let mut open = BTreeMap::new();
-        for selector in selectors {
-            open.insert(format_selector(selector), selector);
+        for inputs in inputs {
+            let targets = inputs.raw_selectors().map(Selector::possible_targets);
+            let selectors = inputs.selectors.iter().cloned().chain(targets);
+            open.extend(selectors.map(|selector| (selector.to_string(), selector)));
         }
         // A reload may have removed the rule that read a selector.
         self.backlogs.retain(|key, _| open.contains_key(key));
@@ -114,69 +99,90 @@ impl Wait {
         let mut open = Vec::from_iter(open);
         open.sort_by_key(|(key, _)| self.backlogs.get(key).map(|backlog| backlog.checked_at));
         let started = shared.clock.monotonic_time();
-        for (selector, matchers) in open {
+        for (key, selector) in open {
             if shared.clock.monotonic_time() > started + MAX_CHECK_TIME {
                 break;
             }
             let check = BacklogCheck {
                 running,
                 outage: &self.outage,
-                selector: matchers,
+                selector: &selector,
+                is_late,
                 time,
                 max_age: (time - since).min(max_age + group.query_offset.max(0)),
                 have_senders_retried: is_late
                     || self.outage.end_before(time - RETURN_TIME).is_some(),
             };
-            match run_check(check).await {
-                Ok((lagging, gaps)) => self.update_backlog(selector, &lagging, gaps, time),
+            match check.run().await {
+                Ok(findings) => (self.backlogs.entry(key))
+                    .or_insert_with(|| Backlog::new(&findings, time))
+                    .update(findings, time),
                 Err(error) => {
-                    tracing::warn!(group = %group.name, selector, %error, "failed to check whether senders have caught up; waiting for them");
+                    tracing::warn!(group = %group.name, %selector, %error, "failed to check whether senders have caught up; waiting for them");
                 }
             }
         }
     }
 
-    fn update_backlog(
-        &mut self,
-        selector: String,
-        lagging: &BTreeSet<Labels>,
-        gaps: BTreeSet<Labels>,
-        time: i64,
-    ) {
-        let backlog = self.backlogs.entry(selector).or_insert_with(|| Backlog {
-            known_since: time,
-            targets: lagging
-                .iter()
-                .map(|target| (target.clone(), None))
-                .collect(),
-            ..Backlog::default()
-        });
-        (backlog.gaps, backlog.checked_at) = (gaps, time);
-        for (target, caught_up_at) in &mut backlog.targets {
-            if !lagging.contains(target) {
-                caught_up_at.get_or_insert(time);
-            }
-        }
+    fn backlog(&self, selector: &Selector) -> Option<&Backlog> {
+        self.backlogs.get(&selector.to_string())
     }
 
-    fn backlogs_of<'a>(&'a self, inputs: &'a Inputs) -> impl Iterator<Item = Option<&'a Backlog>> {
-        let selectors = inputs.selectors.iter();
-        selectors.map(|selector| self.backlogs.get(&format_selector(selector)))
+    fn had_no_series(&self, selector: &Selector) -> bool {
+        self.backlog(selector).is_some_and(|it| it.had_no_series)
+    }
+
+    /// Returns the selectors that a rule waits for. Where its own cannot show all their senders,
+    /// it also waits for every target that could be one.
+    fn awaited_selectors(&self, inputs: &Inputs) -> Vec<Selector> {
+        let is_inconclusive = |selector: &&Selector| match inputs.is_recorded {
+            // That could stop the recording of other senders for as long as scrapers are dead.
+            true => self.outage.end.is_some() && self.had_no_series(selector),
+            false => inputs.may_read_rare_series || self.had_no_series(selector),
+        };
+        let targets =
+            (inputs.raw_selectors().filter(is_inconclusive)).map(Selector::possible_targets);
+        inputs.selectors.iter().cloned().chain(targets).collect()
+    }
+
+    fn backlogs_of(&self, inputs: &Inputs) -> impl Iterator<Item = Option<&Backlog>> {
+        let selectors = self.awaited_selectors(inputs).into_iter();
+        selectors.map(|selector| self.backlog(&selector))
+    }
+
+    /// Whether senders that no series reveals may still be backing off at `time`.
+    fn may_have_unknown_senders(&self, inputs: &Inputs, time: i64) -> bool {
+        self.outage.cause == OutageCause::Storage
+            && self.outage.end_before(time - RETURN_TIME).is_none()
+            && (inputs.raw_selectors())
+                .any(|it| self.had_no_series(it) && self.had_no_series(&it.possible_targets()))
+    }
+
+    /// Whether a backlog may still bring series that began during the outage.
+    pub(super) fn may_get_new_series(&self, inputs: &Inputs, time: i64) -> bool {
+        let lags = |selector: &Selector| {
+            let targets = self.backlog(&selector.possible_targets());
+            targets.is_none_or(|it| it.lagging().next().is_some())
+        };
+        time < self.deadline && inputs.raw_selectors().any(lags)
     }
 
     /// Returns the targets that have not caught up, or the selectors for which that is unknown.
     pub(super) fn missing_senders(&self, inputs: &Inputs) -> Vec<String> {
-        let backlogs = inputs.selectors.iter().zip(self.backlogs_of(inputs));
-        let names = backlogs.flat_map(|(selector, backlog)| {
-            let name = |target: &Labels| match target.is_empty() {
-                true => format_selector(selector),
-                false => format_series_as_promql(target),
-            };
-            match backlog {
-                Some(backlog) => backlog.lagging().map(name).collect(),
-                None => vec![format_selector(selector)],
-            }
-        });
+        let selectors = self.awaited_selectors(inputs);
+        let names = selectors
+            .iter()
+            .filter(|it| it.is_raw())
+            .flat_map(|selector| {
+                let name = |target: &Labels| match target.is_empty() {
+                    true => selector.to_string(),
+                    false => format_series_as_promql(target),
+                };
+                match self.backlog(selector) {
+                    Some(backlog) => backlog.lagging().map(name).collect(),
+                    None => vec![selector.to_string()],
+                }
+            });
         names.collect()
     }
 
@@ -243,6 +249,9 @@ impl Wait {
         if time >= self.deadline {
             return None;
         }
+        if self.may_have_unknown_senders(inputs, time) {
+            return Some(self.hold_outputs(rule, inputs, None, "; waiting for senders to retry"));
+        }
         let mut targets = BTreeSet::new();
         for backlog in self.backlogs_of(inputs) {
             let Some(backlog) = backlog.filter(|backlog| backlog.known_since <= time) else {
@@ -251,14 +260,38 @@ impl Wait {
             // A target is held for one more evaluation, in which the last seconds of its backlog arrive.
             let held = (backlog.targets.iter()).filter(|(_, at)| at.is_none_or(|at| time <= at));
             targets.extend(held.map(|(target, _)| target));
+            // After a gap, the rule sees the first new sample only when its query offset has passed.
+            let is_unseen =
+                |target: &&Labels| time - inputs.query_offset < backlog.returned_at(target);
+            targets.extend(backlog.gaps.iter().filter(is_unseen));
         }
 
         let detail = format!("; waiting for the samples of {}", name_targets(&targets));
-        (!targets.is_empty()).then(|| self.hold_outputs(rule, inputs, Some(&targets), &detail))
+        (!targets.is_empty()).then(|| {
+            let mut hold = self.hold_outputs(rule, inputs, Some(&targets), &detail);
+            hold.starts
+                .extend(self.outputs_of_silent_targets(inputs, targets));
+            hold
+        })
+    }
+
+    /// Returns the alerts that rest on nothing but the last samples of one of `targets` before the
+    /// outage. Its backlog will show whether the condition lasted.
+    fn outputs_of_silent_targets(
+        &self,
+        inputs: &Inputs,
+        mut targets: BTreeSet<&Labels>,
+    ) -> Option<Outputs> {
+        for selector in &inputs.selectors {
+            let silent = &self.backlog(selector)?.silent;
+            targets.retain(|target| silent.contains(*target));
+        }
+        (inputs.separate_labels.starts_with(&TARGET_LABELS))
+            .then(|| self.outputs(inputs, Some(&targets)))
     }
 
     fn targets_with_gaps<'a>(&'a self, inputs: &'a Inputs) -> BTreeSet<&'a Labels> {
-        let backlogs = self.backlogs_of(inputs).flatten();
+        let backlogs = inputs.raw_selectors().filter_map(|it| self.backlog(it));
         backlogs.flat_map(|backlog| &backlog.gaps).collect()
     }
 
@@ -308,11 +341,10 @@ impl Wait {
             return None;
         }
         let returned_at = self.backlogs_of(inputs).flatten().flat_map(|backlog| {
-            let times = backlog
+            backlog
                 .gaps
                 .iter()
-                .map(|target| *backlog.targets.get(target)?);
-            times.map(|time| time.unwrap_or(backlog.known_since) - 1)
+                .map(|target| backlog.returned_at(target) - 1)
         });
         let outputs = self.outputs(inputs, Some(&self.targets_with_gaps(inputs)));
         Some((outputs, self.outage.start..=returned_at.fold(end, i64::max)))
@@ -340,22 +372,6 @@ impl Wait {
             .end
             .is_some_and(|end| self.deadline - end >= timeout);
         timeout > 0 && is_full_length && !self.had_caught_up
-    }
-}
-
-/// Returns the lagging targets, and those with gaps.
-async fn run_check(
-    check: BacklogCheck<'_>,
-) -> Result<(BTreeSet<Labels>, BTreeSet<Labels>), Failure> {
-    let RunningGroup { group, shared, .. } = check.running;
-    let queries = async {
-        let lagging = check.find_lagging_targets().await?;
-        Ok((lagging, check.find_targets_with_gaps().await?))
-    };
-    match check.outage.cause {
-        OutageCause::Rules => Ok(Default::default()),
-        OutageCause::Region(_) => queries.await,
-        _ => shared.run_with_eval_permit(&group.tenant, || queries).await,
     }
 }
 

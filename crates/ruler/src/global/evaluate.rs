@@ -142,6 +142,11 @@ impl RunningGroup {
         }
 
         self.record_region_outages_between_evaluations(state, &sources, &coverage);
+        if !self.recovery.lock().has_gap() {
+            state.outages.ended.clear();
+        }
+        let timeout = self.shared.settings.catch_up_timeout;
+        (state.outages).apply_timeout(coverage.own_region.as_deref(), timeout);
         let hold = (state.outages).update_hold(rule, &sources, &coverage.regions, due.eval_time);
         // The regions that an alert depends on decide whether it resolves.
         let hold = hold.map(|hold| match is_strict {

@@ -207,6 +207,7 @@ impl RunningGroup {
             }
         }
 
+        self.load_region_outages(&mut states);
         let now = self.shared.clock.now_ms();
         for state in &mut states {
             let all_evidence = state

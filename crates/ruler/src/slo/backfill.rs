@@ -371,6 +371,7 @@ impl RunningGroup {
             }
 
             tokio::time::sleep(interval).await;
+            self.wait_until_gap_is_filled().await;
             interval = (interval * 4).min(CHECK_INTERVAL.1);
         }
     }

@@ -4,9 +4,10 @@
 //! Each node records when it was running and could store samples of every shard. Storage was
 //! available at a given time if any node recorded that: losing one node is not an outage, but a
 //! frozen single node or a lost quorum is. Scraping is judged by each node alone, because a scraper
-//! that is cut off sees itself running.
+//! that is cut off sees itself running. Only the time before its start comes from the others.
 
 mod periods;
+mod scraping;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,14 +21,17 @@ use parking_lot::Mutex;
 use replication::Replication;
 use replication::coordination::Responder;
 use ruler::{Outage, OutageCause};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
 
 use self::periods::Periods;
+use self::scraping::ScrapingHistory;
 use super::restore_guard::RestoreGuard;
 
 /// The name of the RPC handler through which nodes request each other's periods of availability.
 const HANDLER_NAME: &str = "availability";
+/// Asks for the periods of scraping. Earlier versions respond with those of storing.
+const SCRAPING_REQUEST: &[u8] = b"scraping";
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for fetching the periods of another node.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,17 +52,9 @@ pub(super) struct Availability {
     default_tenant: TenantId,
     storing: Mutex<Periods>,
     scraping: Mutex<ScrapingHistory>,
+    has_scraping_history: OnceCell<()>,
     /// When the periods of the other nodes were last added to `storing`.
     fetched_at: tokio::sync::Mutex<Option<Instant>>,
-}
-
-/// The periods in which scraping is not known to have failed.
-#[derive(Default)]
-struct ScrapingHistory {
-    periods: Periods,
-    /// The start of the current period, if the last observation found a scraper.
-    since: Option<i64>,
-    is_observed: bool,
 }
 
 impl Availability {
@@ -78,6 +74,7 @@ impl Availability {
             default_tenant,
             storing: Mutex::default(),
             scraping: Mutex::default(),
+            has_scraping_history: OnceCell::new(),
             fetched_at: tokio::sync::Mutex::default(),
         });
         replication
@@ -113,7 +110,9 @@ impl Availability {
             if !has_history && self.storing.lock().is_ongoing(now) {
                 has_history = true;
                 let this = Arc::clone(&self);
-                tokio::spawn(async move { this.fetch_periods_of_peers().await });
+                tokio::spawn(async move {
+                    tokio::join!(this.fetch_periods_of_peers(), this.fetch_scraping_history())
+                });
             }
             tokio::time::sleep(OBSERVE_INTERVAL).await;
         }
@@ -134,24 +133,18 @@ impl Availability {
             storing.add([(now, now)], now);
         }
 
-        let mut scraping = self.scraping.lock();
-        let unassigned = self.roles.borrow().unassigned.clone();
-        if let Some(unassigned) = unassigned {
-            let start = if scraping.is_observed { now } else { 0 };
-            scraping.since =
-                (!unassigned.contains(&"scrape")).then(|| scraping.since.unwrap_or(start));
-            scraping.is_observed = true;
-        }
-        let current = scraping.since.map(|since| (since.min(now), now));
-        scraping.periods.add(current, now);
+        let roles = self.roles.borrow();
+        let has_scraper = roles.unassigned.as_ref().map(|it| !it.contains(&"scrape"));
+        self.scraping.lock().observe(has_scraper, now);
         now
     }
 
     fn known_outages(&self, tenant: &TenantId, since: i64, now: i64) -> Vec<Outage> {
         let mut outages = self.storing.lock().outages(&OutageCause::Storage, now);
-        let scraping = self.scraping.lock();
-        if scraping.is_observed && tenant.members().any(|it| it == self.default_tenant) {
-            outages.extend(scraping.periods.outages(&OutageCause::Scraping, now));
+        if let Some(periods) = self.scraping.lock().periods()
+            && tenant.members().any(|it| it == self.default_tenant)
+        {
+            outages.extend(periods.outages(&OutageCause::Scraping, now));
         }
         outages.extend(self.restore_guard.outage_of(tenant));
         outages.retain(|outage| outage.end.is_none_or(|end| end > since));
@@ -160,6 +153,7 @@ impl Availability {
 
     /// Returns the outages that affect `tenant` and had not ended at `since`, in ms.
     pub(super) async fn outages_since(&self, tenant: &TenantId, since: i64) -> Vec<Outage> {
+        self.fetch_scraping_history().await;
         let outages = self.known_outages(tenant, since, self.observe());
         if outages.iter().all(|it| it.cause != OutageCause::Storage) {
             return outages;
@@ -170,37 +164,65 @@ impl Availability {
 
     async fn fetch_periods_of_peers(&self) {
         let mut fetched_at = self.fetched_at.lock().await;
-        let is_due = fetched_at.is_none_or(|at| at.elapsed() >= OBSERVE_INTERVAL);
-        let Some(replication) = self.replication.upgrade().filter(|_| is_due) else {
+        if fetched_at.is_some_and(|at| at.elapsed() < OBSERVE_INTERVAL) {
             return;
+        }
+        let periods = self.request_periods(&[]).await.into_iter().flatten();
+        self.storing.lock().add(periods, self.clock.now_ms());
+        *fetched_at = Some(Instant::now());
+    }
+
+    /// Takes over what the storage nodes saw of scraping before this node started.
+    async fn fetch_scraping_history(&self) {
+        let fetch = || async {
+            let histories = self.request_periods(SCRAPING_REQUEST).await;
+            self.scraping.lock().inherit(histories, self.clock.now_ms());
+        };
+        self.has_scraping_history.get_or_init(fetch).await;
+    }
+
+    /// Returns the periods of each storage node that responds with some.
+    async fn request_periods(&self, request: &[u8]) -> Vec<Vec<(i64, i64)>> {
+        let Some(replication) = self.replication.upgrade() else {
+            return Vec::new();
         };
         // Stateless nodes of earlier versions do not notice full disks.
-        let mut nodes =
-            Vec::from_iter(replication.member_names().into_iter().map(|(node, _)| node));
-        nodes.retain(|node| *node != replication.node_id() && replication.is_storage_node(*node));
+        let mut nodes = replication.member_names();
+        nodes.retain(|(node, _)| {
+            *node != replication.node_id() && replication.is_storage_node(*node)
+        });
         let coordinator = replication.coordinator();
         drop(replication);
 
-        // A node that does not respond contributes no periods, so rules rather wait.
-        let responses = nodes.into_iter().map(|node| {
-            let response = coordinator.send_request_to_node(node, HANDLER_NAME, Vec::new());
-            async {
-                let response = tokio::time::timeout(TIMEOUT, response).await.ok()?.ok()?;
-                serde_json::from_slice::<Vec<(i64, i64)>>(&response).ok()
+        let responses = nodes.into_iter().map(|(node, name)| {
+            let response = coordinator.send_request_to_node(node, HANDLER_NAME, request.to_vec());
+            async move {
+                let Ok(Ok(response)) = tokio::time::timeout(TIMEOUT, response).await else {
+                    tracing::debug!(node = name, "no response to a request for past outages");
+                    return None;
+                };
+                serde_json::from_slice(&response).ok()
             }
         });
         let periods = join_all(Vec::from_iter(responses)).await;
-        (self.storing.lock()).add(periods.into_iter().flatten().flatten(), self.clock.now_ms());
-        *fetched_at = Some(Instant::now());
+        periods.into_iter().flatten().collect()
     }
 }
 
 impl Responder for Availability {
-    fn respond(&self, _request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(async {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move {
             self.observe();
-            serde_json::to_vec(self.storing.lock().as_slice())
-                .map_err(|error| Failure::internal(error.to_string()))
+            let response = if request == SCRAPING_REQUEST {
+                let scraping = self.scraping.lock();
+                let periods = scraping
+                    .periods()
+                    .filter(|_| self.has_scraping_history.initialized());
+                serde_json::to_vec(&periods.map(Periods::as_slice))
+            } else {
+                serde_json::to_vec(self.storing.lock().as_slice())
+            };
+            response.map_err(|error| Failure::internal(error.to_string()))
         })
     }
 }

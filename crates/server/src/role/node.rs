@@ -186,7 +186,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         horizon_known_sender,
     ));
 
-    let restore_guard = RestoreGuard::new(&replication, &settings, &mut registry);
+    let restore_guard = RestoreGuard::new(&replication, &flags, &settings, &mut registry);
     restore_guard.restrict_config_for_restore_drill(&mut loaded);
     let queue = (flags.data_dir.join("remote-write"), Some(&replication));
     let remote_write = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));

@@ -4,7 +4,8 @@
 //! A restored cluster has the rules, receivers and firing alerts of the original, but no current
 //! samples: it would resolve real incidents and page about absent series. Its rules run, and `hold`
 //! decides which notifications are held back. The coordination store records when each tenant's
-//! samples arrived again, under `restored/CLUSTER_ID/TENANT`.
+//! samples arrived again, under `restored/CLUSTER_ID/TENANT`, and when the backup began, under
+//! `restored/CLUSTER_ID`.
 
 mod hold;
 mod sink;
@@ -16,6 +17,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use api::Notifications;
+use config::flags::ServeFlags;
 use model::seam::{Clock, ClusterView as _};
 use model::{Failure, TenantId};
 use parking_lot::{Mutex, RwLock};
@@ -28,7 +30,9 @@ use replication::{Operator, Replication, RestoreMode};
 use ruler::notifier::Alertmanagers;
 use ruler::{Outage, OutageCause};
 
-use self::hold::{AlertFacts, NotificationHold};
+use self::hold::{AlertFacts, NotificationHold, find_last_resumption};
+use super::records::ReplicatedRecords;
+use super::rules::coordination::PREFIX;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DRILL_BANNER: &str = "This cluster is a restore drill: it sends no notifications, forwards no samples and makes no backups.";
@@ -44,6 +48,9 @@ pub(super) struct RestoreGuard {
     clock: Arc<dyn Clock>,
     hold: RwLock<NotificationHold>,
     has_all_rules: AtomicBool,
+    rule_records: ReplicatedRecords,
+    /// The start of the backup, if this node's own directory was restored from one.
+    backup_start: Option<i64>,
     /// The time at which this node first stored current samples of each tenant.
     first_write_times: Mutex<BTreeMap<TenantId, i64>>,
     held_tenants: Family<[(&'static str, String); 1], Gauge>,
@@ -51,9 +58,17 @@ pub(super) struct RestoreGuard {
     drill: Gauge,
 }
 
+fn restore_key(replication: &Replication) -> Option<String> {
+    match replication.identity().membership {
+        MembershipState::Member { cluster_id, .. } => Some(format!("restored/{cluster_id:016x}")),
+        _ => None,
+    }
+}
+
 impl RestoreGuard {
     pub(super) fn new(
         replication: &Arc<Replication>,
+        flags: &ServeFlags,
         settings: &api::Settings,
         registry: &mut Registry,
     ) -> Arc<Self> {
@@ -61,9 +76,16 @@ impl RestoreGuard {
         let hold = NotificationHold::new(
             settings.default_tenant.clone(),
             settings.tenancy_enabled,
+            flags.rules_catch_up_timeout.0,
             clock.now_ms(),
         );
+        let backup_start = backup::read_start_of_restored_backup(&flags.data_dir).unwrap_or_else(|error| {
+            tracing::error!(%error, "failed to read the name of the backup from which this node was restored");
+            None
+        });
         let guard = Self {
+            rule_records: ReplicatedRecords::new(replication.coordinator(), PREFIX),
+            backup_start,
             replication: Arc::downgrade(replication),
             clock,
             hold: RwLock::new(hold),
@@ -103,15 +125,30 @@ impl RestoreGuard {
     /// Returns the time from the backup until the samples of `tenant` arrived again.
     pub(super) fn outage_of(&self, tenant: &TenantId) -> Option<Outage> {
         (self.restore_mode() == Some(RestoreMode::Hold)).then(|| {
-            let resumed_at = &self.hold.read().resumed_at;
-            let latest = |latest: i64, member| Some(latest.max(*resumed_at.get(&member)?));
+            let start = self.backup_start.or_else(|| self.read_backup_start());
+            let start = start.unwrap_or(Outage::UNKNOWN_START);
             Outage {
                 cause: OutageCause::Restore,
-                start: Outage::UNKNOWN_START,
+                start,
+                // Shards that were exported later have samples after the start.
                 confirmed_at: Outage::UNKNOWN_START,
-                end: tenant.members().try_fold(0, latest),
+                end: find_last_resumption(
+                    &self.hold.read().resumed_at,
+                    &tenant.members().collect(),
+                ),
             }
         })
+    }
+
+    fn read_backup_start(&self) -> Option<i64> {
+        let replication = self.replication.upgrade()?;
+        let record = replication
+            .coordinator()
+            .get(restore_key(&replication)?.as_bytes());
+        let record = record.inspect_err(
+            |error| tracing::error!(%error, "failed to read when the restored backup began"),
+        );
+        String::from_utf8(record.ok()??).ok()?.parse().ok()
     }
 
     /// Removes remote write and backups from a configuration if this cluster is a restore drill.
@@ -176,9 +213,7 @@ impl RestoreGuard {
         scrape_interval: i64,
         is_complete: bool,
     ) {
-        self.hold
-            .write()
-            .compute_hold_delays_from_alerting_rules(groups, scrape_interval);
+        self.hold.write().set_rules(groups, scrape_interval);
         self.has_all_rules.store(is_complete, Ordering::Relaxed);
     }
 
@@ -231,11 +266,20 @@ impl RestoreGuard {
         replication: &Arc<Replication>,
         may_end: bool,
     ) -> Result<(), Failure> {
-        let MembershipState::Member { cluster_id, .. } = replication.identity().membership else {
+        let Some(key) = restore_key(replication) else {
             return Ok(());
         };
-        let prefix = format!("restored/{cluster_id:016x}/");
+        let prefix = format!("{key}/");
         let coordinator = replication.coordinator();
+        let record_time = |key: String, time: i64| {
+            let write = (key.clone().into(), Some(time.to_string().into()));
+            coordinator.compare_and_set(vec![(key.into(), None)], vec![write])
+        };
+        if let Some(start) = self.backup_start
+            && coordinator.get(key.as_bytes())?.is_none()
+        {
+            record_time(key, start).await?;
+        }
         let now = self.clock.now_ms();
 
         let parse = |(key, time): (Vec<u8>, Vec<u8>)| {
@@ -250,6 +294,9 @@ impl RestoreGuard {
         let mut unrecorded = self.first_write_times.lock().clone();
         unrecorded.retain(|tenant, _| !resumed_at.contains_key(tenant));
         self.hold.write().resumed_at = resumed_at;
+        let has_caught_up =
+            |group, after| ruler::has_group_caught_up(&self.rule_records, group, after);
+        self.hold.write().update_rules(has_caught_up, now);
 
         self.held_tenants.clear();
         for tenant in self.hold.read().tenants_awaiting_samples() {
@@ -259,14 +306,7 @@ impl RestoreGuard {
         }
 
         for (tenant, since) in unrecorded {
-            let key = format!("{prefix}{tenant}").into_bytes();
-            if coordinator
-                .compare_and_set(
-                    vec![(key.clone(), None)],
-                    vec![(key, Some(since.to_string().into_bytes()))],
-                )
-                .await?
-            {
+            if record_time(format!("{prefix}{tenant}"), since).await? {
                 tracing::info!(%tenant, "samples arrive again after the restore; the tenant's notifications resume");
             }
         }

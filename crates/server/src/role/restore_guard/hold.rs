@@ -1,14 +1,17 @@
 //! Decides which notifications of a restored cluster are held back. Times are in ms.
+//!
+//! All wait until their tenant's samples arrive. Alerts that begin after that have passed the holds
+//! of the rules, and are notified at once. Older ones may be out of date, so they also wait until
+//! their rule groups have caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Labels, TenantId};
 use ruler::built_in::QUORUM_LOST;
-use ruler::{Group, RecordedWindows, RuleKind};
+use ruler::{Group, RuleKind};
 
-/// The number of scrape intervals after a tenant's first sample until all its series have the two
-/// samples that `rate()` needs.
-const WARM_UP_SCRAPES: i64 = 3;
+/// The number of scrape intervals in which other senders are expected to resend their alerts.
+const RESEND_SCRAPES: i64 = 3;
 /// The name prefix of Isobar's bundled self-monitoring alerts. They need no tenant's samples, and
 /// they report held notifications and pending deletions.
 const SELF_MONITORING_PREFIX: &str = "Isobar";
@@ -25,35 +28,56 @@ pub(super) struct AlertFacts<'a> {
     pub(super) is_from_rule: bool,
 }
 
-/// The longest times in ms that the rules of an alert need to resolve or to fire once samples
-/// arrive again.
-#[derive(Clone, Default)]
-struct RuleDelays {
-    /// The tenants whose samples the rules read.
+/// The alerting rules of a tenant that have one name.
+#[derive(Default)]
+struct AlertRules {
+    /// The tenants whose samples they read.
     sources: BTreeSet<TenantId>,
-    to_resolve: i64,
-    to_fire: i64,
-    /// Whether the rule can fire falsely because its range windows are not yet filled with samples.
-    fires_on_undercount: bool,
+    /// The query offsets of their groups, by ID hash.
+    groups: BTreeMap<u128, i64>,
+    /// The time that an alert needs to fire again, if the backup has it as notified but not as firing.
+    time_to_fire: i64,
+    caught_up_at: Option<i64>,
+}
+
+impl AlertRules {
+    fn are_resolutions_final(&self, now: i64) -> bool {
+        (self.caught_up_at).is_some_and(|at| now - at >= self.time_to_fire)
+    }
 }
 
 pub(super) struct NotificationHold {
     default_tenant: TenantId,
     has_tenancy: bool,
+    catch_up_timeout: i64,
     started_at: i64,
     scrape_interval: i64,
-    /// How long the alerting rules need to fire or resolve once samples arrive again, by tenant and
-    /// alert name.
-    rules: BTreeMap<TenantId, BTreeMap<String, RuleDelays>>,
+    /// The rules by tenant and alert name.
+    rules: BTreeMap<TenantId, BTreeMap<String, AlertRules>>,
     /// The time at which each tenant's samples started to arrive again after the restore.
     pub(super) resumed_at: BTreeMap<TenantId, i64>,
 }
 
+/// Returns the time by which the samples of all `tenants` had started to arrive.
+pub(super) fn find_last_resumption(
+    resumed_at: &BTreeMap<TenantId, i64>,
+    tenants: &BTreeSet<TenantId>,
+) -> Option<i64> {
+    let latest = |latest: i64, tenant| Some(latest.max(*resumed_at.get(tenant)?));
+    tenants.iter().try_fold(0, latest)
+}
+
 impl NotificationHold {
-    pub(super) fn new(default_tenant: TenantId, has_tenancy: bool, started_at: i64) -> Self {
+    pub(super) fn new(
+        default_tenant: TenantId,
+        has_tenancy: bool,
+        catch_up_timeout: i64,
+        started_at: i64,
+    ) -> Self {
         Self {
             default_tenant,
             has_tenancy,
+            catch_up_timeout,
             started_at,
             scrape_interval: 0,
             rules: BTreeMap::new(),
@@ -61,42 +85,38 @@ impl NotificationHold {
         }
     }
 
-    pub(super) fn compute_hold_delays_from_alerting_rules(
-        &mut self,
-        groups: &[Group],
-        scrape_interval: i64,
-    ) {
+    pub(super) fn set_rules(&mut self, groups: &[Group], scrape_interval: i64) {
         self.scrape_interval = scrape_interval;
-        self.rules.clear();
-
-        let windows = RecordedWindows::new(groups);
+        let previous = std::mem::take(&mut self.rules);
         for group in groups {
-            for rule in group
-                .rules
-                .iter()
-                .filter(|rule| !rule.name.starts_with(SELF_MONITORING_PREFIX))
-            {
-                let RuleKind::Alerting {
-                    for_duration: hold,
-                    keep_firing_for: keep_firing,
-                    ..
-                } = rule.kind
-                else {
-                    continue;
-                };
-                let tenant_rules = self.rules.entry(group.tenant.clone()).or_default();
-                let longest = tenant_rules.entry(rule.name.clone()).or_default();
+            for rule in group.rules.iter() {
+                if let RuleKind::Alerting { for_duration, .. } = rule.kind
+                    && !rule.name.starts_with(SELF_MONITORING_PREFIX)
+                {
+                    let by_name = self.rules.entry(group.tenant.clone()).or_default();
+                    let rules = by_name.entry(rule.name.clone()).or_default();
+                    rules.sources.extend(group.queried_tenant().members());
+                    rules.groups.insert(group.id_hash(), group.query_offset);
+                    rules.time_to_fire =
+                        (rules.time_to_fire).max(for_duration.saturating_add(group.interval));
+                    rules.caught_up_at = (previous.get(&group.tenant))
+                        .and_then(|by_name| by_name.get(&rule.name)?.caught_up_at);
+                }
+            }
+        }
+    }
 
-                let evaluations = group.query_offset + 2 * group.interval;
-                longest.sources.extend(group.queried_tenant().members());
-                let warm_up = windows.alert_warm_up_after_gap(group.queried_tenant(), rule);
-                let to_resolve = warm_up
-                    .false_firing
-                    .saturating_add(keep_firing + evaluations);
-                let to_fire = warm_up.false_resolution.saturating_add(hold + evaluations);
-                longest.to_resolve = longest.to_resolve.max(to_resolve);
-                longest.to_fire = longest.to_fire.max(to_fire);
-                longest.fires_on_undercount |= warm_up.false_firing > 0;
+    /// Records which rules have caught up. `has_caught_up` tells that for a group's ID hash, by an
+    /// evaluation after the given time.
+    pub(super) fn update_rules(&mut self, has_caught_up: impl Fn(u128, i64) -> bool, now: i64) {
+        for rules in self.rules.values_mut().flat_map(BTreeMap::values_mut) {
+            if rules.caught_up_at.is_none()
+                && let Some(resumed_at) = find_last_resumption(&self.resumed_at, &rules.sources)
+            {
+                // A target that was unreachable has a fresh `up`, which is right after its next scrape.
+                let scraped_at = resumed_at + self.scrape_interval;
+                let is_done = |(id, offset): (&u128, &i64)| has_caught_up(*id, scraped_at + offset);
+                rules.caught_up_at = rules.groups.iter().all(is_done).then_some(now);
             }
         }
     }
@@ -116,11 +136,11 @@ impl NotificationHold {
 
         // If no tenant is recorded as the alert's owner, its tenant label may just be a label of a
         // series of the default tenant.
-        let find_rule = |tenant| self.rules.get(tenant)?.get(name);
-        let delays = find_rule(alert_tenant).or_else(|| find_rule(default));
+        let find_rules = |tenant| self.rules.get(tenant)?.get(name);
+        let rules = find_rules(alert_tenant).or_else(|| find_rules(default));
 
         // Alerts that external senders post to this cluster do not depend on its samples.
-        let is_external = !(alert.is_from_rule || alert.is_resolved && delays.is_some());
+        let is_external = !(alert.is_from_rule || alert.is_resolved && rules.is_some());
         let is_current = self.started_at
             <= if alert.is_resolved {
                 alert.starts_at
@@ -133,40 +153,23 @@ impl NotificationHold {
             return false;
         }
 
-        let resumed_at = match delays {
-            Some(delays) => self.time_when_all_sources_resumed(delays),
+        let resumed_at = match rules {
+            Some(rules) => find_last_resumption(&self.resumed_at, &rules.sources),
             None => self.resumed_at.get(alert_tenant).copied(),
         };
-        let Some(resumed_at) = resumed_at else {
-            return true;
-        };
-        let no_delays = RuleDelays::default();
-        let delays = delays.unwrap_or(&no_delays);
-        if alert.starts_at >= resumed_at && (alert.is_resolved || !delays.fires_on_undercount) {
-            return false;
+        match (resumed_at, rules) {
+            (None, _) => true,
+            (Some(at), _) if alert.starts_at >= at => false,
+            (Some(at), None) => !self.have_senders_resent(at, now),
+            (Some(_), Some(rules)) if alert.is_resolved => !rules.are_resolutions_final(now),
+            (Some(at), Some(rules)) => {
+                rules.caught_up_at.is_none() && now - at < self.catch_up_timeout
+            }
         }
-
-        // After a restore, the alert may have started or ended only because samples were missing.
-        // Hold its notification until its rule has had time to correct that.
-        now - resumed_at < self.time_until_alert_is_reliable(delays, alert.is_resolved)
     }
 
-    fn time_when_all_sources_resumed(&self, rule: &RuleDelays) -> Option<i64> {
-        let mut times = rule
-            .sources
-            .iter()
-            .map(|tenant| self.resumed_at.get(tenant));
-        times.try_fold(i64::MIN, |latest, time| Some(latest.max(*time?)))
-    }
-
-    fn time_until_alert_is_reliable(&self, delays: &RuleDelays, is_resolved: bool) -> i64 {
-        if is_resolved {
-            delays
-                .to_fire
-                .saturating_add(WARM_UP_SCRAPES * self.scrape_interval)
-        } else {
-            delays.to_resolve.saturating_add(self.scrape_interval)
-        }
+    fn have_senders_resent(&self, resumed_at: i64, now: i64) -> bool {
+        now - resumed_at >= RESEND_SCRAPES * self.scrape_interval
     }
 
     /// Returns the tenants that alerting rules read but that have sent no samples since the restore.
@@ -180,19 +183,9 @@ impl NotificationHold {
     /// Returns whether the restored cluster is in use and the notifications of no rule need to be
     /// held back any longer.
     pub(super) fn can_release_all_notifications(&self, now: i64) -> bool {
-        let has_settled = |resumed_at: &i64, delays: &RuleDelays| {
-            now - resumed_at
-                >= self
-                    .time_until_alert_is_reliable(delays, true)
-                    .max(self.time_until_alert_is_reliable(delays, false))
-        };
-        self.resumed_at
-            .values()
-            .any(|resumed_at| has_settled(resumed_at, &RuleDelays::default()))
-            && self.rules.values().flat_map(BTreeMap::values).all(|rule| {
-                self.time_when_all_sources_resumed(rule)
-                    .is_some_and(|resumed_at| has_settled(&resumed_at, rule))
-            })
+        let mut rules = self.rules.values().flat_map(BTreeMap::values);
+        (self.resumed_at.values()).any(|at| self.have_senders_resent(*at, now))
+            && rules.all(|rules| rules.are_resolutions_final(now))
     }
 }
 
@@ -200,141 +193,99 @@ impl NotificationHold {
 mod tests {
     use super::*;
 
-    #[test]
-    fn rule_alerts_are_held_until_their_tenant_resumes_but_posted_alerts_are_not() {
-        let [shop, bank] = ["shop", "bank"].map(|name| TenantId::new(name).unwrap());
-        let mut hold = NotificationHold::new(TenantId::anonymous(), true, 1000);
-        hold.scrape_interval = 10;
-        hold.rules.insert(
-            shop.clone(),
-            [(
-                "Down".to_owned(),
-                RuleDelays {
-                    sources: [shop.clone()].into(),
-                    to_resolve: 5,
-                    to_fire: 100,
-                    fires_on_undercount: false,
-                },
-            )]
-            .into(),
-        );
-        let labels = &Labels::from_pairs([("alertname", "Down"), ("tenant", "shop")]).unwrap();
-        let firing = AlertFacts {
-            labels,
-            owner: None,
-            starts_at: 0,
-            updated_at: 1500,
-            is_resolved: false,
-            is_from_rule: true,
-        };
-        let resolved = AlertFacts {
-            is_resolved: true,
-            is_from_rule: false,
-            ..firing
-        };
-
-        hold.resumed_at.insert(bank, 1000);
-        assert!(
-            hold.should_hold_notification(&firing, 9000)
-                && hold.should_hold_notification(&resolved, 9000)
-                && !hold.can_release_all_notifications(9000)
-        );
-        assert!(!hold.should_hold_notification(
-            &AlertFacts {
-                is_from_rule: false,
-                ..firing
-            },
-            1500
-        ));
-
-        hold.resumed_at.insert(shop, 2000);
-        assert!(
-            !hold.should_hold_notification(
-                &AlertFacts {
-                    starts_at: 2001,
-                    ..firing
-                },
-                2001
-            ),
-            "a new incident pages at once"
-        );
-        assert!(
-            hold.should_hold_notification(&firing, 2014)
-                && !hold.should_hold_notification(&firing, 2015)
-        );
-        assert!(
-            hold.should_hold_notification(&resolved, 2129)
-                && !hold.should_hold_notification(&resolved, 2130)
-        );
-        assert!(
-            !hold.can_release_all_notifications(2129) && hold.can_release_all_notifications(2130)
-        );
-    }
-
-    #[test]
-    fn rule_across_tenants_waits_for_its_sources_and_not_for_its_owner() {
-        let text =
-            "groups: [{name: g, source_tenants: [a, b], rules: [{alert: Down, expr: up == 0}]}]";
+    /// Returns the hold of a node that started at 1000, with a rule that reads the tenants `a` and `b`.
+    fn new_hold() -> NotificationHold {
+        let text = "groups: [{name: g, source_tenants: [a, b], rules: [{alert: Down, expr: up == 0, for: 90ms}]}]";
         let defaults = ruler::Defaults {
             interval: 10,
             query_offset: 0,
         };
         let groups = ruler::load_rule_groups_from_text("f", text, defaults, &Default::default());
-        let mut hold = NotificationHold::new(TenantId::anonymous(), true, 1000);
-        hold.compute_hold_delays_from_alerting_rules(&groups.unwrap(), 10);
-
-        hold.resumed_at.insert(TenantId::new("a").unwrap(), 2000);
-        assert!(
-            hold.tenants_awaiting_samples()
-                .map(TenantId::as_str)
-                .eq(["b"])
-        );
-        assert!(!hold.can_release_all_notifications(9000));
-        hold.resumed_at.insert(TenantId::new("b").unwrap(), 2000);
-        assert!(hold.can_release_all_notifications(9000));
+        let mut hold = NotificationHold::new(TenantId::anonymous(), true, 600, 1000);
+        hold.set_rules(&groups.unwrap(), 10);
+        hold
     }
 
-    #[test]
-    fn low_traffic_alert_is_held_after_restore_until_its_range_has_samples() {
-        let tenant = TenantId::anonymous();
-        let mut hold = NotificationHold::new(tenant.clone(), false, 1000);
-        let delays = RuleDelays {
-            sources: [tenant.clone()].into(),
-            to_resolve: 600,
-            to_fire: 600,
-            fires_on_undercount: true,
-        };
-        hold.rules
-            .insert(tenant.clone(), [("LowTraffic".to_owned(), delays)].into());
-        hold.resumed_at.insert(tenant, 2000);
-
-        let labels = &Labels::from_pairs([("alertname", "LowTraffic")]).unwrap();
-        let firing = AlertFacts {
-            labels,
-            owner: None,
-            starts_at: 2100,
-            updated_at: 2100,
-            is_resolved: false,
-            is_from_rule: true,
-        };
-        assert!(
-            hold.should_hold_notification(&firing, 2599)
-                && !hold.should_hold_notification(&firing, 2600)
-        );
+    fn resume(hold: &mut NotificationHold, tenant: &str) {
+        hold.resumed_at.insert(TenantId::new(tenant).unwrap(), 2000);
     }
 
-    #[test]
-    fn alerts_about_the_restored_cluster_itself_are_not_held() {
-        let hold = NotificationHold::new(TenantId::anonymous(), true, 1000);
-        let labels = &Labels::from_pairs([("alertname", "IsobarDeletionPending")]).unwrap();
-        let firing = AlertFacts {
+    fn old_alert(labels: &Labels) -> AlertFacts<'_> {
+        AlertFacts {
             labels,
             owner: None,
             starts_at: 0,
             updated_at: 1500,
             is_resolved: false,
             is_from_rule: true,
+        }
+    }
+
+    #[test]
+    fn rule_alerts_are_held_until_their_tenant_resumes_but_posted_alerts_are_not() {
+        let mut hold = new_hold();
+        let labels = Labels::empty().with_label("alertname", "Down");
+        let new = AlertFacts {
+            starts_at: 2001,
+            ..old_alert(&labels)
         };
+        let posted = AlertFacts {
+            is_from_rule: false,
+            ..new
+        };
+
+        resume(&mut hold, "a");
+        assert!(hold.should_hold_notification(&new, 9000));
+        assert!(!hold.should_hold_notification(&posted, 2001));
+        resume(&mut hold, "b");
+        assert!(!hold.should_hold_notification(&new, 2001));
+    }
+
+    #[test]
+    fn rule_across_tenants_waits_for_its_sources_and_not_for_its_owner() {
+        let mut hold = new_hold();
+        resume(&mut hold, "a");
+        hold.update_rules(|_, _| true, 3000);
+        let awaited = hold.tenants_awaiting_samples();
+        assert!(awaited.map(TenantId::as_str).eq(["b"]));
+        assert!(!hold.can_release_all_notifications(9000));
+
+        resume(&mut hold, "b");
+        hold.update_rules(|_, _| true, 3000);
+        assert!(hold.can_release_all_notifications(9000));
+    }
+
+    #[test]
+    fn alerts_from_before_the_restore_wait_until_their_rules_have_caught_up() {
+        let mut hold = new_hold();
+        let labels = Labels::empty().with_label("alertname", "Down");
+        let firing = old_alert(&labels);
+        let resolved = AlertFacts {
+            is_resolved: true,
+            ..firing
+        };
+        let held = |hold: &NotificationHold, now| {
+            [&firing, &resolved].map(|alert| hold.should_hold_notification(alert, now))
+        };
+        resume(&mut hold, "a");
+        resume(&mut hold, "b");
+
+        hold.update_rules(|_, after| after < 2005, 2005);
+        assert_eq!(held(&hold, 2599), [true, true]);
+        assert_eq!(held(&hold, 2600), [false, true], "the catch-up timeout");
+
+        hold.update_rules(|_, after| after < 2100, 2100);
+        assert_eq!(held(&hold, 2199), [false, true]);
+        assert!(!hold.can_release_all_notifications(2199));
+        assert_eq!(held(&hold, 2200), [false, false]);
+        assert!(hold.can_release_all_notifications(2200));
+    }
+
+    #[test]
+    fn alerts_about_the_restored_cluster_itself_are_not_held() {
+        let hold = new_hold();
+        let labels = Labels::empty().with_label("alertname", "IsobarDeletionPending");
+        let firing = old_alert(&labels);
 
         assert!(!hold.should_hold_notification(&firing, 1500));
         let resolved = AlertFacts {

@@ -13,7 +13,7 @@ use promql::{Expr, ExprKind};
 use crate::rule::{Group, Rule};
 
 /// The PromQL functions whose result grows with the part of the window that has samples.
-pub(crate) const ACCUMULATING: [&str; 7] = [
+pub(super) const ACCUMULATING: [&str; 7] = [
     "rate",
     "increase",
     "delta",
@@ -31,22 +31,22 @@ const MAX_DEPTH: usize = 5;
 /// The warm-up times of a rule: how long its result may be wrong after a gap in its input samples,
 /// in ms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WarmUp {
+pub(super) struct WarmUp {
     /// How long after a gap in the samples an alert may resolve although its condition is true, in
     /// ms.
-    pub false_resolution: i64,
+    pub(super) false_resolution: i64,
     /// How long after a gap in the samples an alert may fire although its condition is false, in
     /// ms.
-    pub false_firing: i64,
+    pub(super) false_firing: i64,
 }
 
 /// The warm-up window of each metric that recording rules write, by tenant, in ms.
 #[derive(Debug, Default)]
-pub struct RecordedWindows(BTreeMap<TenantId, BTreeMap<String, i64>>);
+pub(super) struct RecordedWindows(BTreeMap<TenantId, BTreeMap<String, i64>>);
 
 impl RecordedWindows {
     /// Computes the warm-up window of every metric that the recording rules in `groups` write.
-    pub fn new(groups: &[Group]) -> Self {
+    pub(super) fn new(groups: &[Group]) -> Self {
         let mut windows = Self::default();
         for _ in 0..MAX_DEPTH {
             let mut next = Self::default();
@@ -66,7 +66,7 @@ impl RecordedWindows {
 
     /// Returns how long after a gap in the samples an alerting rule that reads `tenant` may resolve
     /// or fire wrongly.
-    pub fn alert_warm_up_after_gap(&self, tenant: &TenantId, rule: &Rule) -> WarmUp {
+    pub(super) fn alert_warm_up_after_gap(&self, tenant: &TenantId, rule: &Rule) -> WarmUp {
         WarmUp {
             false_resolution: self.undercount_duration_after_sample_gap(tenant, &rule.tree),
             false_firing: self.false_firing_duration_after_sample_gap(tenant, &rule.tree),
