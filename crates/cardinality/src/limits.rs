@@ -73,8 +73,9 @@ enum Request {
     Memory(u64, String),
     /// Notifies every node of scrapes with which targets went down. Older nodes reject it.
     FailedScrapes(Vec<u64>),
-    /// Requests the age in ms of the oldest count of a tenant's series. Older nodes reject it.
-    CountAge(String),
+    /// Requests the age in ms of the oldest count of a tenant's series, and that of the last grant
+    /// in any of these scopes. Older nodes reject it.
+    CountAges(String, Vec<Scope>),
 }
 
 /// Enforces tenant limits and the memory limit on one node.
@@ -336,10 +337,14 @@ impl Limiter {
             Request::Report(from, counts) => self
                 .lock_tenant_usage_ledger()?
                 .replace_shard_series_counts(from, counts, self.clock.monotonic_time())?,
-            Request::CountAge(tenant) => {
+            Request::CountAges(tenant, scopes) => {
                 let ledger = self.lock_tenant_usage_ledger()?;
-                let age = ledger.age_of_oldest_count(&tenant, self.clock.monotonic_time());
-                return Ok(vec![age.as_millis() as u64]);
+                let now = self.clock.monotonic_time();
+                let ages = [
+                    ledger.age_of_oldest_count(&tenant, now),
+                    ledger.age_of_last_grant(&tenant, &scopes, now),
+                ];
+                return Ok(ages.map(|age| age.as_millis() as u64).into());
             }
             Request::FailedScrapes(keys) => self
                 .failed_scrapes

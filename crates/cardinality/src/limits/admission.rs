@@ -11,7 +11,7 @@ use replication::{Exclusions, RejectedSeries, SeriesAdmission};
 use storage::Shard;
 
 use super::Limiter;
-use super::backlog::{BacklogBatch, is_backlog};
+use super::backlog::{BacklogBatch, delivery_lag};
 use super::candidates::{Candidate, ResolvedBatch};
 use super::claims::Scope;
 use super::growth::GrowthSketch;
@@ -73,7 +73,8 @@ impl Limiter {
             let candidates: Vec<_> = candidates.collect();
             if !candidates.is_empty() {
                 let has_failed = |time| self.failed_scrapes.lock().contains(tenant, time);
-                let backlog = is_backlog(batch, now_ms).then(|| BacklogBatch {
+                let backlog = delivery_lag(batch, now_ms).map(|lag_ms| BacklogBatch {
+                    lag_ms,
                     is_scrape: batch.origin == WriteOrigin::Scrape,
                     ending_series: resolved.find_ending_series(&candidates, since, has_failed),
                 });

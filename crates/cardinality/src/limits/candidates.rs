@@ -238,6 +238,17 @@ impl<'a> ResolvedBatch<'a> {
         since: i64,
         keeps_room: impl Fn(i64) -> bool,
     ) -> Vec<Labels> {
+        let ShardBatch {
+            samples,
+            histograms,
+            ..
+        } = self.batch;
+        if !samples.iter().any(|sample| is_stale(sample.value))
+            && !histograms.iter().any(|(_, histogram)| histogram.is_stale())
+        {
+            return Vec::new();
+        }
+
         // A sender may list a series once for each of its samples.
         let mut last_samples = HashMap::new();
         for (position, (series, reference)) in self.batch.series.iter().zip(&self.refs).enumerate()

@@ -12,7 +12,7 @@ use roaring::RoaringTreemap;
 use storage::Shard;
 use tokio::sync::OwnedMutexGuard;
 
-use super::backlog::{BacklogBatch, BacklogWait};
+use super::backlog::{BacklogBatch, Counts};
 use super::candidates::{Candidate, KnownSeries};
 use super::claims::{Claims, Scope};
 use super::failed_scrapes::FailedScrapes;
@@ -292,7 +292,18 @@ impl Limiter {
         remove_already_counted_series(shard, tenant, &led.known, &mut series);
         let limits = Arc::clone(&account.limits);
         let usage = account.tenants.entry(tenant.clone()).or_default();
-        series.retain(|candidate| !usage.admitted.contains_key(&candidate.labels));
+        let now = self.clock.monotonic_time();
+        let backlog = backlog.filter(|batch| usage.backlog.record_write(now, batch));
+        series.retain(|candidate| {
+            let Some(admitted) = usage.admitted.get_mut(&candidate.labels) else {
+                return true;
+            };
+            // A deferred write keeps the room that it has. Granting it again would look like progress.
+            if backlog.is_some() {
+                admitted.since = now;
+            }
+            false
+        });
 
         let (mut claims, units) =
             Claims::from_candidate_series(limits.for_tenant(tenant.as_str()), &series);
@@ -389,52 +400,44 @@ impl Limiter {
         }
 
         // No recount frees room under a daily limit.
-        if exceeded
-            .iter()
-            .any(|(_, scope, _)| !scope.is_daily_series_limit())
-        {
-            if let Some(backlog) = backlog {
-                // The buffers of all targets are stored in parallel, so the target that this one
-                // replaced may end only after the next recount.
-                let ends_at_recount = !backlog.is_scrape && outage.is_none();
-                self.defer_backlog(&mut usage.backlog, tenant, ends_at_recount)
-                    .await?;
+        let scopes = exceeded.iter().map(|(_, scope, _)| scope);
+        let scopes: HashSet<_> = scopes
+            .filter(|scope| !scope.is_daily_series_limit())
+            .collect();
+        let scopes: Vec<_> = scopes.into_iter().cloned().collect();
+        let mut undecided = scopes.clone();
+        undecided.retain(|scope| !usage.backlog.is_exceeded(now, scope));
+        if let Some(batch) = backlog.as_ref().filter(|_| !undecided.is_empty()) {
+            let counts = match outage {
+                Some(_) => Counts::Missing,
+                None => self.request_count_ages(tenant, undecided).await,
+            };
+            if usage.backlog.should_defer(now, batch, counts) {
+                let reason = format!(
+                    "tenant {tenant} is at a series limit; its ended series are being counted"
+                );
+                return Err(Failure::unavailable(reason, RETRY_AFTER));
             }
-            usage.backlog.record_rejection(now);
-        } else if backlog.is_some() {
+        }
+        if backlog.is_some() {
             usage.backlog.record_progress();
         }
+        usage.backlog.record_rejections(now, scopes);
         Ok(exceeded)
     }
 
-    /// Fails with a retryable error if a backlog that does not fit may yet get room.
-    async fn defer_backlog(
-        &self,
-        wait: &mut BacklogWait,
-        tenant: &TenantId,
-        ends_at_recount: bool,
-    ) -> Result<(), Failure> {
-        let now = self.clock.monotonic_time();
-        if wait.is_tenant_at_limit(now) {
-            return Ok(());
-        }
-
-        let mut count_age = None;
-        if ends_at_recount {
-            match self
-                .send_request_to_usage_ledger(Request::CountAge(tenant.to_string()))
-                .await
-            {
-                Ok(age) => count_age = age.first().copied().map(Duration::from_millis),
-                Err(error) => tracing::debug!(%error, "the age of the series counts is unknown"),
+    async fn request_count_ages(&self, tenant: &TenantId, scopes: Vec<Scope>) -> Counts {
+        let request = Request::CountAges(tenant.to_string(), scopes);
+        match self.send_request_to_usage_ledger(request).await.as_deref() {
+            Ok(&[count, grant]) => Counts::Aged {
+                count: Duration::from_millis(count),
+                grant: Duration::from_millis(grant),
+            },
+            response => {
+                tracing::debug!(?response, "the age of the series counts is unknown");
+                Counts::OfUnknownAge
             }
         }
-        if !wait.should_defer(now, count_age) {
-            return Ok(());
-        }
-        let reason =
-            format!("tenant {tenant} is at a series limit; its ended series are being counted");
-        Err(Failure::unavailable(reason, RETRY_AFTER))
     }
 }
 

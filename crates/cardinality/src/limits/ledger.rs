@@ -10,6 +10,7 @@ use model::limits::LimitUsage;
 use model::{Failure, TenantLimits};
 use serde::{Deserialize, Serialize};
 
+use super::backlog;
 use super::claims::{Claims, Scope};
 use super::rate::TokenBucket;
 use super::reserves::Reserve;
@@ -47,6 +48,8 @@ pub(super) struct DailyCount {
 #[derive(Debug, Default)]
 pub(super) struct TenantAccount {
     shards: HashMap<u32, HashMap<Scope, u64>>,
+    /// When series were last admitted in each scope, if recently.
+    granted_at: HashMap<Scope, Duration>,
     pub(super) created: DailyCount,
     pub(super) samples: TokenBucket,
 }
@@ -106,9 +109,12 @@ impl Ledger {
     ) -> Result<(), Failure> {
         self.reject_stale_shard_leader_term(from)?;
         self.reported_at.insert(from.0, now);
-        self.tenants
-            .values_mut()
-            .for_each(|account| drop(account.shards.remove(&from.0)));
+        for account in self.tenants.values_mut() {
+            account.shards.remove(&from.0);
+            account
+                .granted_at
+                .retain(|_, at| now < *at + backlog::MEMORY);
+        }
         for (tenant, counts) in counts {
             self.tenants
                 .entry(tenant)
@@ -125,6 +131,20 @@ impl Ledger {
         let shards = account.iter().flat_map(|account| account.shards.keys());
         let oldest = shards.filter_map(|shard| self.reported_at.get(shard)).min();
         oldest.map_or(Duration::ZERO, |at| now.saturating_sub(*at))
+    }
+
+    /// Returns how long this ledger has admitted no series of `tenant` in any of `scopes`.
+    pub(super) fn age_of_last_grant(
+        &self,
+        tenant: &str,
+        scopes: &[Scope],
+        now: Duration,
+    ) -> Duration {
+        let account = self.tenants.get(tenant);
+        let grants = scopes
+            .iter()
+            .filter_map(|scope| account?.granted_at.get(scope));
+        now.saturating_sub(*grants.max().unwrap_or(&self.started_at))
     }
 
     /// Reserves capacity for the requested series that fit within the tenant's series limits.
@@ -182,6 +202,7 @@ impl Ledger {
                 account.created.series += granted;
             } else if granted > 0 {
                 shard_counts.insert(scope.clone(), count + granted);
+                account.granted_at.insert(scope.clone(), now);
             }
         }
 
