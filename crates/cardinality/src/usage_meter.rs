@@ -4,6 +4,7 @@
 //! through it, so a tenant's usage is the sum over all nodes.
 
 mod ha_replicas;
+mod targets;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -23,6 +24,7 @@ use replication::coordination::Responder;
 use tokio::time::Instant;
 
 use self::ha_replicas::ReplicaWrites;
+use self::targets::TargetCounts;
 use crate::{
     RETRY_AFTER, decode_json_message, encode_json_message, run_on_blocking_thread,
     upgrade_weak_ref_unless_node_is_stopping,
@@ -41,6 +43,7 @@ type CountsByTenant = BTreeMap<String, u64>;
 #[derive(Debug, Default)]
 struct Measurements {
     active_series: BTreeMap<ShardId, Vec<(TenantId, u64)>>,
+    targets: BTreeMap<ShardId, TargetCounts>,
     /// Readings of the counters of stored samples, oldest first.
     stored_samples: VecDeque<(Instant, CountsByTenant)>,
     ha_replicas: ReplicaWrites,
@@ -99,23 +102,30 @@ impl UsageMeter {
         }
     }
 
-    /// Counts the series of the shards that this node leads, and returns how long that took. Fails
-    /// once the node is stopping.
+    /// Counts the series and targets of the shards that this node leads, and returns how long that
+    /// took. Fails once the node is stopping.
     async fn count_active_series(&self) -> Result<Duration, Failure> {
-        let (shards, since) = {
+        let (shards, now_ms) = {
             let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
             let now_ms = replication.cluster_wall_clock().now_ms();
-            (replication.shards_led_by_this_node(), now_ms - ACTIVE_MS)
+            (replication.shards_led_by_this_node(), now_ms)
         };
-        let (counts, duration) = run_on_blocking_thread(move || {
+        let (series, targets, duration) = run_on_blocking_thread(move || {
             let started = Instant::now();
-            let counts = shards
-                .into_iter()
-                .map(|(shard, _)| (shard.id(), shard.count_active_series_by_tenant(since)));
-            (counts.collect(), started.elapsed())
+            let (mut series, mut targets) = (BTreeMap::new(), BTreeMap::new());
+            for (shard, _) in shards {
+                let id = shard.id();
+                series.insert(id, shard.count_active_series_by_tenant(now_ms - ACTIVE_MS));
+                match TargetCounts::count_in_shard(&shard, now_ms) {
+                    Ok(counts) => drop(targets.insert(id, counts)),
+                    Err(error) => tracing::warn!(shard = id.0, %error, "failed to count targets"),
+                }
+            }
+            (series, targets, started.elapsed())
         })
         .await?;
-        self.measurements.lock().active_series = counts;
+        let mut measurements = self.measurements.lock();
+        (measurements.active_series, measurements.targets) = (series, targets);
         Ok(duration)
     }
 
@@ -132,19 +142,21 @@ impl UsageMeter {
         Ok(())
     }
 
-    /// Returns the active series by tenant. A shard that has a new leader is left to that node.
-    fn active_series_of_led_shards(&self) -> CountsByTenant {
+    /// Returns the shards to report. One that has a new leader is left to that node.
+    fn led_shards(&self) -> Vec<ShardId> {
         let replication = self.replication.upgrade();
-        let led_shards = replication.map(|replication| replication.shards_led_by_this_node());
+        let shards = replication
+            .iter()
+            .flat_map(|replication| replication.shards_led_by_this_node());
+        shards.map(|(shard, _)| shard.id()).collect()
+    }
+
+    fn active_series_of_led_shards(&self) -> CountsByTenant {
+        let led_shards = self.led_shards();
         let measurements = self.measurements.lock();
         let mut totals = CountsByTenant::new();
-        for (shard, _) in led_shards.iter().flatten() {
-            for (tenant, count) in measurements
-                .active_series
-                .get(&shard.id())
-                .into_iter()
-                .flatten()
-            {
+        for shard in &led_shards {
+            for (tenant, count) in measurements.active_series.get(shard).into_iter().flatten() {
                 *totals.entry(tenant.to_string()).or_default() += count;
             }
         }
@@ -223,6 +235,17 @@ impl Collector for UsageMeter {
                 .encode_family(&[("tenant", tenant.as_str())])?
                 .encode_gauge(&(count as f64))?;
         }
-        self.measurements.lock().ha_replicas.encode(&mut encoder)
+
+        let led_shards = self.led_shards();
+        let measurements = self.measurements.lock();
+        let mut targets = TargetCounts::default();
+        for counts in led_shards
+            .iter()
+            .filter_map(|shard| measurements.targets.get(shard))
+        {
+            targets.add(counts);
+        }
+        targets.encode(&mut encoder)?;
+        measurements.ha_replicas.encode(&mut encoder)
     }
 }

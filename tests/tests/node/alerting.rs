@@ -590,6 +590,7 @@ fn self_monitoring_alerts_have_runbooks_and_use_documented_metrics() -> Result<(
 
     let output = Command::new(testkit::node::binary_path())
         .args(["test", "rules", "deploy/rules/isobar_test.yml"])
+        .arg("deploy/rules/isobar_hours_test.yml")
         .current_dir(&root)
         .output()?;
     ensure!(

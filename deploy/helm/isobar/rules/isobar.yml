@@ -247,43 +247,56 @@ groups:
     annotations:
       summary: Two senders seem to write the same series, as seen on {{ $labels.instance }}
       runbook_url: docs/operate/runbooks.md#isobarsamplesinterleaved
+  # A dead sender looks like a retired one, so all alerts on senders end after six hours.
   # Ages are measured from the nodes' last scrape, so that senders are not blamed while the nodes are not scraped.
   # The number of changes leaves out tenants that write only occasionally.
   - alert: IsobarSenderStopped
     expr: |
       max by (sender_tenant) (label_replace(
         scalar(max(timestamp(up{job="isobar"}) and up{job="isobar"} == 1))
-        - max by (tenant) (max_over_time(isobar_tenant_last_remote_write_timestamp_seconds[6h])) > 180
-        and max by (tenant) (changes(isobar_tenant_last_remote_write_timestamp_seconds[6h])) >= 60,
+        - max by (tenant) (max_over_time(isobar_tenant_last_remote_write_timestamp_seconds[6h])) > 180 < 6 * 3600
+        and max by (tenant) (changes(isobar_tenant_last_remote_write_timestamp_seconds[7h])) >= 60,
       "sender_tenant", "$1", "tenant", "(.*)"))
     for: 4m
     labels: {severity: page}
     annotations:
       summary: All remote write senders of tenant {{ $labels.sender_tenant }} have stopped
+      description: This alert resolves six hours after the last write, even if the sender has not returned
       runbook_url: docs/operate/runbooks.md#isobarsenderstopped
   - alert: IsobarSenderStopped
     expr: |
       max by (sender_tenant, pair) (label_replace(
         scalar(max(timestamp(up{job="isobar"}) and up{job="isobar"} == 1))
-        - max by (tenant, pair) (max_over_time(isobar_ha_last_write_timestamp_seconds[6h])) > 180,
+        - max by (tenant, pair) (max_over_time(isobar_ha_last_write_timestamp_seconds[6h])) > 180 < 6 * 3600,
       "sender_tenant", "$1", "tenant", "(.*)"))
     for: 4m
     labels: {severity: ticket}
     annotations:
       summary: All replicas of the HA pair {{ $labels.pair }} of tenant {{ $labels.sender_tenant }} have stopped
+      description: This alert resolves six hours after the last write, even if the sender has not returned
       runbook_url: docs/operate/runbooks.md#isobarsenderstopped
-  # A removed target gets a staleness marker, so only the `up` of a stopped sender grows old. The second term leaves out
-  # targets that have returned or were replaced.
+  # The first term starts the alert if targets have stopped and none have replaced them. Its median ignores the counts during
+  # restarts. Nodes count a stopped target for ten minutes, so the second term continues it until the job has its former size.
   - alert: IsobarTargetsStopped
     expr: |
-      max_over_time((count by (job) (time() - timestamp(up) > 180))[1h:1m])
-      unless count by (job) (time() - timestamp(up) <= 180) >= min_over_time((
-        count by (job) (up offset 5m) and count by (job) (time() - timestamp(up) > 180)
-      )[1h:1m])
-    for: 4m
+      (
+        sum by (sender_tenant, scrape_job) (isobar_sender_targets{state="stopped"})
+        unless sum by (sender_tenant, scrape_job) (isobar_sender_targets{state="current"})
+        >= quantile_over_time(0.5, sum by (sender_tenant, scrape_job) (isobar_sender_targets{state="current"})[30m:1m])
+      ) or (
+        max_over_time((
+          sum by (sender_tenant, scrape_job) (isobar_sender_targets{state="current"} offset 15m)
+          and sum by (sender_tenant, scrape_job) (isobar_sender_targets{state="stopped"})
+        )[350m:5m])
+        > (sum by (sender_tenant, scrape_job) (isobar_sender_targets{state="current"})
+          or 0 * max by (sender_tenant, scrape_job) (last_over_time(ALERTS{alertname="IsobarTargetsStopped"}[10m])))
+        and on (sender_tenant, scrape_job) last_over_time(ALERTS{alertname="IsobarTargetsStopped", alertstate="firing"}[10m])
+      )
+    for: 3m
     labels: {severity: ticket}
     annotations:
-      summary: Samples of {{ $value }} targets of job {{ $labels.job }} have stopped, although the targets were not removed
+      summary: Samples of targets of job {{ $labels.scrape_job }} of tenant {{ $labels.sender_tenant }} have stopped, although the targets were not removed
+      description: This alert resolves six hours after the last write, even if the sender has not returned
       runbook_url: docs/operate/runbooks.md#isobartargetsstopped
   # The second term leaves out a single sender whose replica name changes at a restart.
   - alert: IsobarPairHasOneReplica
@@ -293,12 +306,13 @@ groups:
         and max_over_time((count by (tenant, pair) (
           time() - max by (tenant, pair, sender) (isobar_ha_last_write_timestamp_seconds) < 180
           and max by (tenant, pair, sender) (isobar_ha_last_write_timestamp_seconds offset 5m)
-        ))[12h:5m]) > 1,
+        ))[6h:5m]) > 1,
       "sender_tenant", "$1", "tenant", "(.*)"))
     for: 15m
     labels: {severity: ticket}
     annotations:
       summary: Only one replica of the HA pair {{ $labels.pair }} of tenant {{ $labels.sender_tenant }} still writes
+      description: This alert resolves six hours after the last write, even if the sender has not returned
       runbook_url: docs/operate/runbooks.md#isobarpairhasonereplica
   # While targets churn, the lists of the nodes differ briefly.
   - alert: IsobarTargetsNotScraped

@@ -495,6 +495,7 @@ tests:
     - exp_labels: {sender_tenant: dead, severity: page}
       exp_annotations:
         summary: All remote write senders of tenant dead have stopped
+        description: This alert resolves six hours after the last write, even if the sender has not returned
         runbook_url: docs/operate/runbooks.md#isobarsenderstopped
 - name: senders are not blamed while the nodes are not scraped
   interval: 1m
@@ -526,6 +527,7 @@ tests:
     - exp_labels: {sender_tenant: t, pair: half, severity: ticket}
       exp_annotations:
         summary: Only one replica of the HA pair half of tenant t still writes
+        description: This alert resolves six hours after the last write, even if the sender has not returned
         runbook_url: docs/operate/runbooks.md#isobarpairhasonereplica
   - eval_time: 35m
     alertname: IsobarSenderStopped
@@ -533,28 +535,39 @@ tests:
     - exp_labels: {sender_tenant: t, pair: dead, severity: ticket}
       exp_annotations:
         summary: All replicas of the HA pair dead of tenant t have stopped
+        description: This alert resolves six hours after the last write, even if the sender has not returned
         runbook_url: docs/operate/runbooks.md#isobarsenderstopped
-- name: targets whose sender stops, and those that are removed, replaced or return
+- name: targets whose sender stops, and those that are removed, replaced, move to another node, or return and are scaled down
   interval: 1m
   input_series:
-  - {series: 'up{job="dead", instance="a"}', values: '1x10'}
-  - {series: 'up{job="shared", instance="a"}', values: '1x10'}
-  - {series: 'up{job="shared", instance="b"}', values: '1x30'}
-  - {series: 'up{job="removed", instance="a"}', values: '1x10 stale'}
-  - {series: 'up{job="back", instance="a"}', values: '1x10 _x8 1x20'}
-  - {series: 'up{job="replaced", instance="a"}', values: '1x10'}
-  - {series: 'up{job="replaced", instance="b"}', values: '_x11 1x20'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="shared", state="current"}', values: '4x34 2x50'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="shared", state="stopped"}', values: '_x35 2x9 stale'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="removed", state="current"}', values: '4x30 2x50'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="replaced", state="current"}', values: '4x30 6x3 4 _ 4x15 2x30'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="replaced", state="stopped"}', values: '_x35 2x9 stale'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="moved", state="current"}', values: '4x35 stale'}
+  - {series: 'isobar_sender_targets{instance="b", sender_tenant="t", scrape_job="moved", state="current"}', values: '_x38 4x50'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="moved", state="stopped"}', values: '_x35 2x9 stale'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="back", state="current"}', values: '4x34 2x14 4x14 1x20'}
+  - {series: 'isobar_sender_targets{instance="a", sender_tenant="t", scrape_job="back", state="stopped"}', values: '_x35 2x9 stale'}
+  promql_expr_test:
+  - expr: sum by (alertname, scrape_job, pair) (ALERTS{alertstate="firing", sender_tenant="t"})
+    eval_time: 39m
+    exp_samples:
+    - {labels: '{alertname="IsobarTargetsStopped", scrape_job="shared"}', value: 1}
+    - {labels: '{alertname="IsobarTargetsStopped", scrape_job="back"}', value: 1}
+  - expr: sum by (alertname, scrape_job, pair) (ALERTS{alertstate="firing", sender_tenant="t"})
+    eval_time: 51m
+    exp_samples:
+    - {labels: '{alertname="IsobarTargetsStopped", scrape_job="shared"}', value: 1}
   alert_rule_test:
-  - eval_time: 25m
+  - eval_time: 70m
     alertname: IsobarTargetsStopped
     exp_alerts:
-    - exp_labels: {job: dead, severity: ticket}
+    - exp_labels: {sender_tenant: t, scrape_job: shared, severity: ticket}
       exp_annotations:
-        summary: Samples of 1 targets of job dead have stopped, although the targets were not removed
-        runbook_url: docs/operate/runbooks.md#isobartargetsstopped
-    - exp_labels: {job: shared, severity: ticket}
-      exp_annotations:
-        summary: Samples of 1 targets of job shared have stopped, although the targets were not removed
+        summary: Samples of targets of job shared of tenant t have stopped, although the targets were not removed
+        description: This alert resolves six hours after the last write, even if the sender has not returned
         runbook_url: docs/operate/runbooks.md#isobartargetsstopped
 - name: targets that no node scrapes
   interval: 1m

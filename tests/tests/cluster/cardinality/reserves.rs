@@ -319,3 +319,34 @@ fn backlog_with_churn_fits_and_an_honor_labels_target_keeps_its_room() -> Result
     assert_eq!(write(&[series("pushed", 9, 1.0)])?, "");
     Ok(())
 }
+
+#[test]
+fn stopped_targets_are_counted_for_every_tenant() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = start_node(dir.path(), &config_with_overrides(""), &[])?;
+    let now = now_ms();
+    let up = |instance| {
+        Series::from_labels(&[("__name__", "up"), ("job", "shop"), ("instance", instance)])
+            .with_float(now - 400_000, 1.0)
+    };
+    let series = [
+        up("up").with_float(now, 1.0),
+        up("down").with_float(now, 0.0),
+        up("removed").with_float(now - 390_000, model::stale_nan()),
+        up("stopped"),
+    ];
+    assert_eq!(
+        ApiClient::for_tenant(&node, "b").write_with_retry(&series)?,
+        ""
+    );
+    eventually("the targets are counted", || {
+        let metrics = node.http_get("/metrics")?.1;
+        for (state, count) in [("current", 2), ("stopped", 1)] {
+            let line = format!(
+                r#"isobar_sender_targets{{sender_tenant="b",scrape_job="shop",state="{state}"}} {count}"#
+            );
+            ensure!(metrics.contains(&line), "no {line}");
+        }
+        Ok(())
+    })
+}
