@@ -394,6 +394,14 @@ def check_routes(program):
     refused(program, "need frontends.enabled", frontends, "--set=ingress.enabled=true")
 
 
+def check_receivers(program, isobar):
+    pager = "--set=receivers.pager.webhook_configs[0].url=https://hooks.example/pager"
+    hold_against_program(render(program, pager), isobar)
+    assert "alertmanager_file" not in only(render(program, "--set=receivers=null"), "ConfigMap", "isobar")["data"]["prometheus.yml"]
+    refused(program, "not both", pager, "--set=config.isobar.alertmanager_file=own.yml")
+    refused(program, "receivers.pager is missing", pager.replace(".pager", ".team"))
+
+
 def check_cold_storage(program, isobar):
     """Only storage pods and their restore get the bucket, and `enabled: false` keeps it."""
     cold = "--set=coldStorage.objstoreSecret=cold,coldStorage.after=7d,backup.objstoreSecret=bucket,frontends.enabled=true"
@@ -465,6 +473,7 @@ def check(program, isobar):
     assert pools == {"StatefulSet": "nvme", "Deployment": "general", "Job": "general"}, pools
     check_web(program)
     check_routes(program)
+    check_receivers(program, isobar)
     check_cold_storage(program, isobar)
     check_upgrades(program)
     print("upgrades keep secret and certificates, and take no node away without a drain")

@@ -80,18 +80,14 @@ config: {}
 
 # Files beside prometheus.yml, by name: rules, alertmanager.yml, targets.
 files: {}
-# files:
-#   alertmanager.yml: |
-#     route:
-#       receiver: team
-#       routes:
-#       - {matchers: [alertname="IsobarWatchdog"], receiver: switch, group_interval: 1m, repeat_interval: 1m}
-#       # The shipped rules page with `page`, the built-in alerts with `critical`.
-#       - {matchers: [severity=~"page|critical"], receiver: pager}
-#     receivers:
-#     - {name: team, slack_configs: [{api_url_file: /etc/isobar/secrets/slack-url, channel: '#alerts'}]}
-#     - {name: pager, pagerduty_configs: [{routing_key_file: /etc/isobar/secrets/pagerduty-key}]}
-#     - {name: switch, webhook_configs: [{url_file: /etc/isobar/secrets/switch-url, send_resolved: false}]}
+
+# Alertmanager receivers, without their names. The chart routes severity=~"page|critical" to `pager`, IsobarWatchdog to `deadMansSwitch`,
+# and all other alerts to `team`. For your own routes, set `config.isobar.alertmanager_file` instead.
+receivers: {}
+# receivers:
+#   pager: {pagerduty_configs: [{routing_key_file: /etc/isobar/secrets/pagerduty-key}]}
+#   team: {slack_configs: [{api_url_file: /etc/isobar/secrets/slack-url, channel: '#alerts'}]}
+#   deadMansSwitch: {webhook_configs: [{url_file: /etc/isobar/secrets/switch-url}]}
 
 # A Secret whose keys are files in /etc/isobar/secrets, for the *_file settings (password_file, slack_api_url_file, …).
 filesSecret: ""

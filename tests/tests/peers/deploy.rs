@@ -520,9 +520,11 @@ fn the_chart_builds_the_installation_of_the_production_guide() -> Result<()> {
         return Ok(());
     };
     let dir = tempfile::tempdir()?;
-    for file in ["values.yaml", "alertmanager.yml"] {
-        std::fs::write(dir.path().join(file), guide::code_block(file)?)?;
-    }
+    std::fs::write(
+        dir.path().join("values.yaml"),
+        guide::code_block("values.yaml")?,
+    )?;
+    let routing: Value = serde_saphyr::from_str(&guide::code_block("alertmanager.yml")?)?;
     let mut flags = guide::command_flags("in each region")?;
     flags.retain(|flag| flag.starts_with("--values") || flag.starts_with("--set"));
     let rendered = run_command_and_capture_stdout(render.args(flags).current_dir(dir.path()))?;
@@ -544,6 +546,15 @@ fn the_chart_builds_the_installation_of_the_production_guide() -> Result<()> {
         roles.push(flag("--role=")?.to_owned());
 
         let config = in_pod(flag("--config.file=")?);
+        let read = |path: &Path| -> Result<Value> {
+            Ok(serde_saphyr::from_str(&std::fs::read_to_string(path)?)?)
+        };
+        let settings = read(&config)?;
+        let file = settings["isobar"]["alertmanager_file"]
+            .as_str()
+            .context("no routing")?;
+        assert_eq!(read(&config.with_file_name(file))?, routing);
+
         let output = Command::new(&binary)
             .args(["check", "config"])
             .arg(config)

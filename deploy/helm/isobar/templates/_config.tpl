@@ -42,6 +42,10 @@
 {{- range $path, $text := .Files.Glob "rules/isobar.yml" }}{{ $_ := set $own (printf "chart-%s" (base $path)) (include "isobar.linked" (list $ $text)) }}{{ end }}
 {{- $_ := set $config "rule_files" (concat ($config.rule_files | default list) (keys $own | sortAlpha)) }}
 {{- end }}
+{{- if .Values.receivers }}
+{{- $_ := set $own "chart-alertmanager.yml" (include "isobar.routing" .) }}
+{{- $config = merge $config (dict "isobar" (dict "alertmanager_file" "chart-alertmanager.yml")) }}
+{{- end }}
 {{- /* Frontends neither scrape nor evaluate. */}}
 {{- $frontend := omit (deepCopy $config) "scrape_configs" "scrape_config_files" "rule_files" "alerting" }}
 {{- with $frontend.isobar }}{{ $_ := unset . "prometheus_operator" }}{{ $_ := unset . "slo_files" }}{{ with .federation }}{{ $_ := unset . "slo_files" }}{{ $_ := unset . "rule_files" }}{{ end }}{{ end }}
