@@ -102,7 +102,9 @@ pub fn config_fingerprint(path: &Path) -> Result<u64, String> {
         for file in
             golang::glob::expand_file_glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())?
         {
-            let content = std::fs::read(&file).map_err(|e| format!("{}: {e}", file.display()))?;
+            // The reload reports an unreadable file, or ignores it if this node does not use it.
+            let content =
+                std::fs::read(&file).unwrap_or_else(|error| error.to_string().into_bytes());
             for part in [file.as_os_str().as_encoded_bytes(), &content] {
                 hasher.write_usize(part.len());
                 hasher.write(part);
@@ -142,6 +144,9 @@ mod tests {
             seen.push(current_fingerprint());
         }
         assert!(seen[..6].windows(2).all(|pair| pair[0] != pair[1]) && seen[5] == seen[6]);
+
+        std::fs::create_dir(dir.path().join("more-unreadable.yml")).unwrap();
+        assert_ne!(current_fingerprint(), seen[6]);
 
         write("p.yml", "a: [\n");
         assert_ne!(current_fingerprint(), seen[6]);
