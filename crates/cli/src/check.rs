@@ -472,6 +472,36 @@ mod tests {
                 "{matchers}: {text}"
             );
         }
+
+        // An earlier route takes some alerts from the pager.
+        for (matchers, warning) in [
+            ("team=db", None),
+            ("alertname=IsobarWatchdog", None),
+            ("alertname=IsobarShardWithoutLeader", None),
+            ("alertname=~Isobar(ClockWrong|NodeDown)", None),
+            ("alertname=~Isobar.*", None),
+            ("role=scrape", Some(r#"["chat"] (IsobarNoNodeForRole),"#)),
+            (
+                "alertname=~.*Missing",
+                Some(r#"["chat"] (IsobarSendersMissing),"#),
+            ),
+            ("job=isobar", Some(r#"shipped pages reach ["chat"]"#)),
+            (
+                "severity=critical, alertname!=IsobarQuorumLost",
+                Some(r#"["chat"] (IsobarCannotStore, "#),
+            ),
+        ] {
+            let routing = format!(
+                "route: {{receiver: chat, routes: [{{matchers: [{matchers}]}}, {{matchers: [severity=~page|critical], receiver: pager}}]}}\n\
+                 receivers: [{{name: chat}}, {{name: pager}}]"
+            );
+            std::fs::write(dir.path().join("am.yml"), routing).unwrap();
+            let text = format!("isobar: {{alertmanager_file: am.yml}}\n{shipped}");
+            let report = check_config_text(dir.path(), &text);
+            assert!(report.is_valid, "{report:?}");
+            let is_found = report.stdout.contains(warning.unwrap_or("WARNING"));
+            assert_eq!(is_found, warning.is_some(), "{matchers}: {report:?}");
+        }
     }
 
     #[test]
