@@ -181,7 +181,8 @@ pub(super) fn render_cluster_status(status: &Value) -> String {
     let leaderless = json_u64_field(status, "shardsWithoutLeader");
     let under_replicated = json_u64_field(status, "underReplicatedShards");
     let unreachable = members.iter().filter(|m| m["answers"] != true).count();
-    let health = if leaderless == 0 && under_replicated == 0 && unreachable == 0 {
+    let has_full_disk = members.iter().any(|m| m["diskFull"] == true);
+    let health = if leaderless == 0 && under_replicated == 0 && unreachable == 0 && !has_full_disk {
         "healthy"
     } else {
         "NOT HEALTHY"
@@ -350,6 +351,14 @@ NOTE: a certificate runs out
 
         let waiting = json!({"node": "0a", "waitsFor": "1 of 3 nodes to form a cluster are here"});
         assert!(render_cluster_status(&waiting).contains("not in its cluster: 1 of 3"));
+    }
+
+    #[test]
+    fn cluster_with_a_full_disk_is_not_healthy() {
+        for (is_full, health) in [(false, "(healthy)"), (true, "(NOT HEALTHY)")] {
+            let status = json!({"members": [{"answers": true, "diskFull": is_full}]});
+            assert!(render_cluster_status(&status).contains(health));
+        }
     }
 
     #[test]
