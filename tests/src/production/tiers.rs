@@ -34,8 +34,8 @@ pub struct TierAction {
     pub name: &'static str,
     /// What the installation must be started with.
     pub needs: Option<Equipment>,
-    /// In a short run, the actions of a lane share an installation. To save CPU, only that of
-    /// lane 0 has more than one storage node, and keeps its second region.
+    /// In a short run, the actions of a lane share an installation. To save CPU, only those of
+    /// lane 0 get more than one storage node and keep their second region, also in a soak.
     lane: usize,
     run: fn(&mut Installation) -> Result<()>,
 }
