@@ -12,6 +12,7 @@
 //! | `warm_up` | how long a gap lowers its value |
 //! | `selector` | one set of series that a rule waits for |
 //! | `check` | the queries that find its lagging targets |
+//! | `resumed` | the targets that have no backlog, because their scraper was down too |
 //! | `backlog` | what they have shown so far |
 //! | `wait` | follows one outage until its targets have caught up |
 //! | `hold` | the outputs of a rule that must not change in one evaluation |
@@ -27,6 +28,7 @@ mod inputs;
 mod outage;
 mod records;
 mod recovery;
+mod resumed;
 mod selector;
 mod sensitivity;
 mod wait;

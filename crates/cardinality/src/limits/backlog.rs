@@ -25,8 +25,8 @@ const SCRAPE_COMMIT_MARGIN: Duration = Duration::from_secs(60);
 /// A time in which every working shard recounts, and a sender retries.
 const ROUND: Duration = Duration::from_secs(120);
 /// The number of consecutive rounds in which a sender may fall behind. One is not enough, because
-/// another sender may have returned with an older backlog.
-const MAX_LOSING_ROUNDS: u32 = 3;
+/// another sender may have returned with an older backlog. Three would exceed the lookback delta.
+const MAX_LOSING_ROUNDS: u32 = 2;
 /// How long a wait, a grant or a rejection is remembered.
 pub(super) const MEMORY: Duration = Duration::from_secs(300);
 
@@ -254,7 +254,7 @@ mod tests {
         for counts in [aged(0, 0), Counts::OfUnknownAge] {
             assert_eq!(
                 rejected_at(|now| (batch(HOUR + now / 2), counts)),
-                Some(360)
+                Some(240)
             );
         }
     }

@@ -9,6 +9,7 @@ use model::seam::SeriesData;
 use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, TimeRange, is_stale};
 use parking_lot::Mutex;
 
+use super::resumed::find_targets_of_resumed_scrapers;
 use super::selector::{Selector, TARGET_LABELS, only_metric_name};
 use super::{Outage, OutageCause};
 use crate::group::RunningGroup;
@@ -278,9 +279,13 @@ impl BacklogCheck<'_> {
     /// Returns the targets of the jobs that nobody scraped during the outage, and that have been
     /// scraped twice since. They have no backlog, so what they still lack has ended.
     async fn find_targets_without_backlog(&self) -> Result<BTreeSet<Labels>, Failure> {
-        // After a restore, the samples of all senders have a gap.
-        let is_restore = self.outage.cause == OutageCause::Restore;
-        let Some((range, until)) = self.end_of_outage().filter(|_| !is_restore) else {
+        let may_apply = match self.outage.cause {
+            OutageCause::Scraping => true,
+            // The samples of all senders have a gap.
+            OutageCause::Restore => false,
+            _ => self.have_senders_retried,
+        };
+        let Some((range, until)) = self.end_of_outage().filter(|_| may_apply) else {
             return Ok(BTreeSet::new());
         };
         let mut selector = self.selector.possible_targets();
@@ -301,22 +306,12 @@ impl BacklogCheck<'_> {
             return Ok(BTreeSet::new());
         }
 
-        // A sender can have a job of the same name, but its series also have external labels.
-        let job = |up: &Labels| {
-            let names = Vec::from_iter(up.iter().map(|(name, _)| name.to_owned()));
-            (keep_labels(up, &TARGET_LABELS[..2]), names)
-        };
-        let resumed = BTreeSet::from_iter(resumed.keys().map(job));
-        let (mut own, mut others) = (BTreeSet::new(), BTreeSet::new());
-        for up in self.query(&before).await?.keys() {
-            let targets = if resumed.contains(&job(up)) {
-                &mut own
-            } else {
-                &mut others
-            };
-            targets.insert(keep_labels(up, &TARGET_LABELS));
-        }
-        Ok(&own - &others)
+        let before = self.query(&before).await?;
+        let targets = before.keys().map(|up| (up, resumed.contains_key(up)));
+        Ok(find_targets_of_resumed_scrapers(
+            targets,
+            self.outage.cause == OutageCause::Scraping,
+        ))
     }
 
     async fn count_series(

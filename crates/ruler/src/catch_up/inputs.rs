@@ -35,9 +35,7 @@ pub(crate) struct RecordingRules {
 pub(crate) struct Inputs {
     /// The selectors of all series that senders may write.
     pub(super) selectors: Vec<Selector>,
-    /// Whether the rule is a recording rule.
-    pub(super) is_recorded: bool,
-    /// Whether a range is longer than the lookback delta, in which a rare series has no sample.
+    /// Whether an alert has a range beyond the lookback delta, in which a rare series has no sample.
     pub(super) may_read_rare_series: bool,
     /// The lengths of all range selectors.
     pub(super) ranges: BTreeSet<i64>,
@@ -127,7 +125,6 @@ impl RecordingRules {
 
     pub(super) fn find_inputs(&self, group: &Group, rule: &Rule) -> Inputs {
         let mut inputs = Inputs {
-            is_recorded: !rule.is_alerting(),
             separate_labels: TARGET_LABELS.into(),
             query_offset: group.query_offset,
             warm_up: self

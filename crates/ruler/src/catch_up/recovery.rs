@@ -68,7 +68,8 @@ impl RunningGroup {
     pub(crate) fn inputs_of(&self, rule: &Rule) -> Inputs {
         let recording_rules = self.shared.recording_rules.read();
         let mut inputs = recording_rules.find_inputs(&self.group, rule);
-        inputs.may_read_rare_series = inputs.ranges.last() > Some(&self.shared.settings.lookback);
+        inputs.may_read_rare_series =
+            rule.is_alerting() && inputs.ranges.last() > Some(&self.shared.settings.lookback);
         inputs
     }
 

@@ -419,7 +419,7 @@ async fn nobody_waits_for_a_pod_that_was_removed_while_nothing_scraped_its_job()
     for has_sender in [false, true] {
         let mut it = Installation::start().await;
         it.push_other("up", it.now() - MINUTE * i64::from(has_sender)..it.now());
-        it.begin_outage(OutageCause::Storage, 20);
+        it.begin_outage(OutageCause::Scraping, 20);
         it.restart(20).await;
         it.delivered.insert("b", it.now());
         it.run(2, &["b"]).await;

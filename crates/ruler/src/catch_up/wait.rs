@@ -135,10 +135,10 @@ impl Wait {
     /// Returns the selectors that a rule waits for. Where its own cannot show all their senders,
     /// it also waits for every target that could be one.
     fn awaited_selectors(&self, inputs: &Inputs) -> Vec<Selector> {
-        let is_inconclusive = |selector: &&Selector| match inputs.is_recorded {
-            // That could stop the recording of other senders for as long as scrapers are dead.
-            true => self.outage.end.is_some() && self.had_no_series(selector),
-            false => inputs.may_read_rare_series || self.had_no_series(selector),
+        // While scrapers are dead, this wait has no deadline, and would hide other senders' incidents.
+        let is_over = self.outage.end.is_some();
+        let is_inconclusive = |selector: &&Selector| {
+            is_over && (inputs.may_read_rare_series || self.had_no_series(selector))
         };
         let targets =
             (inputs.raw_selectors().filter(is_inconclusive)).map(Selector::possible_targets);
@@ -351,7 +351,7 @@ impl Wait {
     }
 
     pub(super) fn outputs_of_lagging_targets(&self, inputs: &Inputs) -> Outputs {
-        let backlogs: Option<Vec<_>> = self.backlogs_of(inputs).collect();
+        let backlogs: Option<Vec<_>> = inputs.selectors.iter().map(|it| self.backlog(it)).collect();
         let targets = backlogs.map(|all| all.into_iter().flat_map(Backlog::lagging).collect());
         self.outputs(inputs, targets.as_ref())
     }

@@ -116,7 +116,8 @@ impl NotificationHold {
                 // A target that was unreachable has a fresh `up`, which is right after its next scrape.
                 let scraped_at = resumed_at + self.scrape_interval;
                 let is_done = |(id, offset): (&u128, &i64)| has_caught_up(*id, scraped_at + offset);
-                rules.caught_up_at = rules.groups.iter().all(is_done).then_some(now);
+                let is_late = now - resumed_at >= self.catch_up_timeout;
+                rules.caught_up_at = (is_late || rules.groups.iter().all(is_done)).then_some(now);
             }
         }
     }
@@ -162,9 +163,7 @@ impl NotificationHold {
             (Some(at), _) if alert.starts_at >= at => false,
             (Some(at), None) => !self.have_senders_resent(at, now),
             (Some(_), Some(rules)) if alert.is_resolved => !rules.are_resolutions_final(now),
-            (Some(at), Some(rules)) => {
-                rules.caught_up_at.is_none() && now - at < self.catch_up_timeout
-            }
+            (Some(_), Some(rules)) => rules.caught_up_at.is_none(),
         }
     }
 
@@ -251,7 +250,7 @@ mod tests {
         assert!(!hold.can_release_all_notifications(9000));
 
         resume(&mut hold, "b");
-        hold.update_rules(|_, _| true, 3000);
+        hold.update_rules(|_, _| false, 2000 + hold.catch_up_timeout);
         assert!(hold.can_release_all_notifications(9000));
     }
 
@@ -272,7 +271,6 @@ mod tests {
 
         hold.update_rules(|_, after| after < 2005, 2005);
         assert_eq!(held(&hold, 2599), [true, true]);
-        assert_eq!(held(&hold, 2600), [false, true], "the catch-up timeout");
 
         hold.update_rules(|_, after| after < 2100, 2100);
         assert_eq!(held(&hold, 2199), [false, true]);
