@@ -75,6 +75,16 @@ pub(super) fn restart_process() -> std::io::Error {
         .exec()
 }
 
+/// Restores the name by which `ps` and `pkill` know the process after [`restart_process`].
+pub(super) fn restore_process_name() {
+    const NAME_FILE: &str = "/proc/self/comm";
+    if std::fs::read(NAME_FILE).is_ok_and(|name| name == b"exe\n")
+        && let Err(error) = std::fs::write(NAME_FILE, "isobar")
+    {
+        tracing::warn!(%error, "failed to restore the name of the process");
+    }
+}
+
 /// The outcome of the last configuration load.
 #[derive(Debug, Default)]
 pub(super) struct ReloadState {

@@ -79,6 +79,7 @@ pub(super) fn load_config(
 /// immediately. Updates `flags` with the bound addresses and with the settings that feature flags
 /// enable.
 pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Startup> {
+    process::restore_process_name();
     process::configure_allocators();
     // The warnings are among the inactive settings of the configuration, which are logged below.
     let (enabled, _) = features::parse_feature_flags(&flags.features);
