@@ -291,6 +291,7 @@ impl RunningGroup {
                     if completed == 2 {
                         self.restore_pending_alerts().await;
                     }
+                    Box::pin(self.continue_backlog_checks(eval_time)).await;
                 }
                 Claim::Lost => return,
                 Claim::TimedOut => self.count_missed_evaluations(1),

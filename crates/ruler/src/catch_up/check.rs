@@ -55,6 +55,8 @@ pub(super) struct BacklogCheck<'a> {
     pub(super) have_senders_retried: bool,
     /// Whether rules have stopped waiting.
     pub(super) is_late: bool,
+    /// The results by expression, shared with the other checks at `time`.
+    pub(super) target_results: &'a Mutex<BTreeMap<String, BTreeMap<Labels, f64>>>,
 }
 
 impl BacklogCheck<'_> {
@@ -131,14 +133,15 @@ impl BacklogCheck<'_> {
         let fresh = self.fresh_series();
         let lagging = format!("{before} unless {fresh}");
         let mut lagging = self.count_series(&TARGET_LABELS, &lagging).await?;
+        if !lagging.is_empty() {
+            let complete = self.find_targets_without_backlog().await?;
+            lagging.retain(|target, _| !complete.contains(target));
+        }
+        if !lagging.is_empty() && self.have_senders_retried {
+            self.remove_active_instances(&mut lagging).await?;
+        }
         if lagging.is_empty() {
             return Ok(BTreeSet::new());
-        }
-
-        let complete = self.find_targets_without_backlog().await?;
-        lagging.retain(|target, _| !complete.contains(target));
-        if self.have_senders_retried {
-            self.remove_active_instances(&mut lagging).await?;
         }
 
         let job_labels = &TARGET_LABELS[..2];
@@ -164,13 +167,16 @@ impl BacklogCheck<'_> {
         &self,
         lagging: &mut BTreeMap<Labels, f64>,
     ) -> Result<(), Failure> {
-        let count = async |expr: String| self.count_series(&TARGET_LABELS, &expr).await;
+        let by = TARGET_LABELS.join(", ");
+        let count = |expr: String| self.query_targets(format!("count by ({by}) ({expr})"));
         let selector = &self.selector.possible_targets();
         let targets = BacklogCheck { selector, ..*self };
         // Senders that differ only in an external label have one `up` each.
         let senders = count(targets.series_before_outage()).await?;
         let returned = count(targets.fresh_series()).await?;
-        let fresh = count(self.fresh_series()).await?;
+        let fresh = self
+            .count_series(&TARGET_LABELS, &self.fresh_series())
+            .await?;
         lagging.retain(|target, series| match senders.get(target) {
             _ if target.get("instance").is_none() => true,
             None => !self.is_late || fresh.get(target) <= Some(series),
@@ -301,12 +307,12 @@ impl BacklogCheck<'_> {
             up.selector_in_region(),
             up.series_with_samples(range, until)
         );
-        let resumed = self.query(&resumed).await?;
+        let resumed = self.query_targets(resumed).await?;
         if resumed.is_empty() {
             return Ok(BTreeSet::new());
         }
 
-        let before = self.query(&before).await?;
+        let before = self.query_targets(before).await?;
         let targets = before.keys().map(|up| (up, resumed.contains_key(up)));
         Ok(find_targets_of_resumed_scrapers(
             targets,
@@ -321,6 +327,16 @@ impl BacklogCheck<'_> {
     ) -> Result<BTreeMap<Labels, f64>, Failure> {
         self.query(&format!("count by ({}) ({expr})", by.join(", ")))
             .await
+    }
+
+    /// Runs a query of `up`, which many selectors have in common, only once.
+    async fn query_targets(&self, expr: String) -> Result<BTreeMap<Labels, f64>, Failure> {
+        if let Some(result) = self.target_results.lock().get(&expr) {
+            return Ok(result.clone());
+        }
+        let result = self.query(&expr).await?;
+        self.target_results.lock().insert(expr, result.clone());
+        Ok(result)
     }
 
     async fn query(&self, expr: &str) -> Result<BTreeMap<Labels, f64>, Failure> {

@@ -4,6 +4,7 @@
 //! released before a recording rule of the group that it reads.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use model::scope::REGION_LABEL;
 
@@ -243,6 +244,24 @@ impl RunningGroup {
         (recovery.waits, recovery.has_caught_up) = (remaining, has_caught_up);
         recovery.missing_senders = missing;
         holds
+    }
+
+    /// Uses the first half of the interval for the checks that did not fit before the evaluation
+    /// at `time`. A large group would otherwise not finish them before the timeout.
+    pub(crate) async fn continue_backlog_checks(&self, time: i64) {
+        let mut waits = self.recovery.lock().waits.clone();
+        if waits.is_empty() {
+            return;
+        }
+        let clock = &self.shared.clock;
+        let rest = (time + self.group.interval / 2 - clock.now_ms()).max(0);
+        let deadline = clock.monotonic_time() + Duration::from_millis(rest.unsigned_abs());
+        let inputs = Vec::from_iter(self.group.rules.iter().map(|it| self.awaited_inputs_of(it)));
+        for wait in waits.iter_mut().filter(|wait| time < wait.deadline) {
+            wait.check_backlogs_until(self, &inputs, time, deadline)
+                .await;
+        }
+        self.recovery.lock().waits = waits;
     }
 
     /// Holds a rule that reads a range of recorded series until their gap is filled.

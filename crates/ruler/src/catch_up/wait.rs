@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use model::Labels;
 use model::scope::SOURCE_REGION_LABEL;
+use parking_lot::Mutex;
 
 use super::backlog::Backlog;
 use super::check::BacklogCheck;
@@ -24,7 +25,7 @@ const DELIVERY_TIME: i64 = 15_000;
 const RETURN_TIME: i64 = 2 * MINUTE;
 /// A gap is negligible in a range that is this many times as long.
 const NEGLIGIBLE_GAP_RATIO: i64 = 10;
-/// The time after which an evaluation starts no further checks.
+/// The time for which checks may delay the rules of an evaluation.
 const MAX_CHECK_TIME: Duration = Duration::from_secs(5);
 /// The number of targets that the reason for a hold names.
 const NAMED_TARGETS: usize = 3;
@@ -69,6 +70,19 @@ impl Wait {
         inputs: &[Inputs],
         time: i64,
     ) {
+        let deadline = running.shared.clock.monotonic_time() + MAX_CHECK_TIME;
+        self.check_backlogs_until(running, inputs, time, deadline)
+            .await;
+    }
+
+    /// Runs the checks that are still due at `time`, and starts none after the monotonic `deadline`.
+    pub(super) async fn check_backlogs_until(
+        &mut self,
+        running: &RunningGroup,
+        inputs: &[Inputs],
+        time: i64,
+        deadline: Duration,
+    ) {
         let Some(since) = self.outage.samples_expected_since(time) else {
             return;
         };
@@ -81,7 +95,8 @@ impl Wait {
         // A reload may have removed the rule that read a selector.
         self.backlogs.retain(|key, _| open.contains_key(key));
         open.retain(|key, _| {
-            (self.backlogs.get(key)).is_none_or(|it| it.lagging().next().is_some())
+            (self.backlogs.get(key))
+                .is_none_or(|it| it.checked_at != time && it.lagging().next().is_some())
         });
 
         let RunningGroup { group, shared, .. } = running;
@@ -98,9 +113,9 @@ impl Wait {
         // evaluation come first in the next.
         let mut open = Vec::from_iter(open);
         open.sort_by_key(|(key, _)| self.backlogs.get(key).map(|backlog| backlog.checked_at));
-        let started = shared.clock.monotonic_time();
+        let target_results = &Mutex::default();
         for (key, selector) in open {
-            if shared.clock.monotonic_time() > started + MAX_CHECK_TIME {
+            if shared.clock.monotonic_time() > deadline || running.stop.is_cancelled() {
                 break;
             }
             let check = BacklogCheck {
@@ -108,6 +123,7 @@ impl Wait {
                 outage: &self.outage,
                 selector: &selector,
                 is_late,
+                target_results,
                 time,
                 max_age: (time - since).min(max_age + group.query_offset.max(0)),
                 have_senders_retried: is_late

@@ -86,7 +86,7 @@ impl Expected {
                 .hosts
                 .api(PROMETHEUS)
                 .query_samples(query, self.period.end)?;
-            let stored = frontend.query_samples(query, self.period.end)?;
+            let stored = it.api().query_samples(query, self.period.end)?;
             ensure!(
                 stored == scraped,
                 "I1 lost: Prometheus has {scraped:?}, and Isobar {stored:?}"
