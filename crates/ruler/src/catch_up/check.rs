@@ -53,6 +53,8 @@ pub(super) struct BacklogCheck<'a> {
     pub(super) max_age: i64,
     /// Whether the backoff of all senders has passed since the recovery.
     pub(super) have_senders_retried: bool,
+    /// Whether the selector has not been checked for this outage yet.
+    pub(super) is_first: bool,
     /// Whether rules have stopped waiting.
     pub(super) is_late: bool,
     /// The results by expression, shared with the other checks at `time`.
@@ -60,30 +62,29 @@ pub(super) struct BacklogCheck<'a> {
 }
 
 impl BacklogCheck<'_> {
-    pub(super) async fn run(&self) -> Result<Findings, Failure> {
-        let RunningGroup { group, shared, .. } = self.running;
-        let queries = async {
-            let before = self.count_series(&[], &self.series_before_outage()).await?;
-            if before.is_empty() {
-                return Ok(Findings {
-                    had_no_series: true,
-                    ..Findings::default()
-                });
-            }
-            let lagging = self.find_lagging_targets().await?;
-            Ok(Findings {
-                had_no_series: false,
-                silent: self.find_silent_targets(&lagging).await?,
-                lagging,
-                finishing: self.find_finishing_targets().await?,
-                gaps: self.find_targets_with_gaps().await?,
-            })
-        };
-        match self.outage.cause {
-            OutageCause::Rules => Ok(Findings::default()),
-            OutageCause::Region(_) => queries.await,
-            _ => shared.run_with_eval_permit(&group.tenant, || queries).await,
+    pub(super) async fn run(self) -> Result<Findings, Failure> {
+        if self.outage.cause == OutageCause::Rules {
+            return Ok(Findings::default());
         }
+        if self.is_first
+            && self
+                .count_series(&[], &self.series_before_outage())
+                .await?
+                .is_empty()
+        {
+            return Ok(Findings {
+                had_no_series: true,
+                ..Findings::default()
+            });
+        }
+        let lagging = self.find_lagging_targets().await?;
+        Ok(Findings {
+            had_no_series: false,
+            silent: self.find_silent_targets(&lagging).await?,
+            lagging,
+            finishing: self.find_finishing_targets().await?,
+            gaps: self.find_targets_with_gaps().await?,
+        })
     }
 
     fn queries(&self) -> &dyn Queries {
@@ -273,6 +274,12 @@ impl BacklogCheck<'_> {
         };
         let (before, now) = (self.series_before_outage(), self.selector_in_region());
         let during = self.series_with_samples(range, until);
+        let lacking = self
+            .count_series(&[], &format!("{before} unless {during}"))
+            .await?;
+        if lacking.is_empty() {
+            return Ok(BTreeSet::new());
+        }
         // The second part finds the jobs whose pods were replaced meanwhile.
         let expr = format!(
             "({before} and {now} unless {during}) or \

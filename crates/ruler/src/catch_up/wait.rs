@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use futures::future::join_all;
 use model::Labels;
 use model::scope::SOURCE_REGION_LABEL;
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ const RETURN_TIME: i64 = 2 * MINUTE;
 const NEGLIGIBLE_GAP_RATIO: i64 = 10;
 /// The time for which checks may delay the rules of an evaluation.
 const MAX_CHECK_TIME: Duration = Duration::from_secs(5);
+/// The number of checks that run at once. They mostly wait for round trips.
+const CHECKS_PER_BATCH: usize = 16;
 /// The number of targets that the reason for a hold names.
 const NAMED_TARGETS: usize = 3;
 
@@ -109,32 +112,46 @@ impl Wait {
             false => lookback.min(group.interval.max(MINUTE) + DELIVERY_TIME),
         };
 
-        // One check at a time leaves the permits to other groups. Those that do not fit into this
+        // One batch at a time leaves the permits to other groups. Checks that do not fit into this
         // evaluation come first in the next.
         let mut open = Vec::from_iter(open);
         open.sort_by_key(|(key, _)| self.backlogs.get(key).map(|backlog| backlog.checked_at));
         let target_results = &Mutex::default();
-        for (key, selector) in open {
+        for batch in open.chunks(CHECKS_PER_BATCH) {
             if shared.clock.monotonic_time() > deadline || running.stop.is_cancelled() {
                 break;
             }
-            let check = BacklogCheck {
-                running,
-                outage: &self.outage,
-                selector: &selector,
-                is_late,
-                target_results,
-                time,
-                max_age: (time - since).min(max_age + group.query_offset.max(0)),
-                have_senders_retried: is_late
-                    || self.outage.end_before(time - RETURN_TIME).is_some(),
+            let checks = Vec::from_iter(batch.iter().map(|(key, selector)| {
+                let check = BacklogCheck {
+                    running,
+                    outage: &self.outage,
+                    selector,
+                    is_first: !self.backlogs.contains_key(key),
+                    is_late,
+                    target_results,
+                    time,
+                    max_age: (time - since).min(max_age + group.query_offset.max(0)),
+                    have_senders_retried: is_late
+                        || self.outage.end_before(time - RETURN_TIME).is_some(),
+                };
+                check.run()
+            }));
+            let results = match self.outage.region() {
+                Some(_) => join_all(checks).await,
+                None => {
+                    shared
+                        .run_with_eval_permit(&group.tenant, || join_all(checks))
+                        .await
+                }
             };
-            match check.run().await {
-                Ok(findings) => (self.backlogs.entry(key))
-                    .or_insert_with(|| Backlog::new(&findings, time))
-                    .update(findings, time),
-                Err(error) => {
-                    tracing::warn!(group = %group.name, %selector, %error, "failed to check whether senders have caught up; waiting for them");
+            for ((key, _), result) in batch.iter().zip(results) {
+                match result {
+                    Ok(findings) => (self.backlogs.entry(key.clone()))
+                        .or_insert_with(|| Backlog::new(&findings, time))
+                        .update(findings, time),
+                    Err(error) => {
+                        tracing::warn!(group = %group.name, selector = key, %error, "failed to check whether senders have caught up; waiting for them");
+                    }
                 }
             }
         }
