@@ -228,6 +228,9 @@ fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     create_silence_via_api(browser, "c", &time_intervals)?;
     browser.wait_for_text("only sunday 02:00–04:00 Europe/Berlin")?;
     browser.click_element(&js_for_element_with_text("button", "Expire"), 0)?;
+    // Until then, the button is that of the silence before.
+    browser.wait_for_text("Expired: n=\"c\"")?;
+    browser.wait_for_text("Nothing is silenced.")?;
     browser.click_element(&js_for_element_with_text("button", "Silence again"), 0)?;
     browser.wait_for_text("No firing alert matches")?;
     browser.click_element(&js_for_element_with_text("dialog button", "Silence"), 0)?;
