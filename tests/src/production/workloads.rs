@@ -69,6 +69,8 @@ pub(super) fn create_production_test_workloads(
     history: history::History,
 ) -> Result<Vec<Box<dyn Workload>>> {
     let mut workloads: Vec<Box<dyn Workload>> = vec![
+        // First, or its no-data alert fires and resolves while a busy machine writes the history.
+        Box::new(slo::Slo::default()),
         Box::new(history),
         Box::new(samples::Samples::new(plan.seed)),
         Box::new(tenants::Tenants::default()),
@@ -79,7 +81,6 @@ pub(super) fn create_production_test_workloads(
         Box::new(ha_pair::HaPair::default()),
         Box::new(deltas::Deltas::default()),
         Box::new(aggregation::Aggregation::default()),
-        Box::new(slo::Slo::default()),
         Box::new(alerting::Alerting::new()?),
         Box::new(saved_dashboards::SavedDashboards::default()),
         Box::new(silences::Silences::default()),
