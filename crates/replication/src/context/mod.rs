@@ -476,7 +476,7 @@ impl Context {
             .cloned()
     }
 
-    /// Returns the local Raft group of a shard or of the meta state.
+    /// Returns the Raft group of the newest local replica of a shard or of the meta state.
     pub(crate) fn raft_group_for_shard_or_meta(
         &self,
         subject: Subject,
@@ -484,7 +484,8 @@ impl Context {
         let groups = self.groups.read();
         let found = groups
             .values()
-            .find(|group| group.state_machine().raft_group_id_for_snapshot_transfer() == subject);
+            .filter(|group| group.state_machine().raft_group_id_for_snapshot_transfer() == subject)
+            .max_by_key(|group| group.id);
         let missing =
             || Failure::unavailable(format!("{subject:?} is not on this node"), RETRY_AFTER);
         found.map(Arc::clone).ok_or_else(missing)

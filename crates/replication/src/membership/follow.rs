@@ -172,8 +172,12 @@ impl Membership {
                 while let Err(error) =
                     start_shard(&membership.local, shard, replica, founders.clone()).await
                 {
-                    if membership.should_stop() || membership.context.is_replica_removed(replica) {
+                    if membership.should_stop() {
                         return;
+                    }
+                    if membership.context.is_replica_removed(replica) {
+                        // It may have been opened after its removal was handled.
+                        return replica_removal::delete_replicas_moved_off_this_node(&membership);
                     }
                     if !error.is_disk_full() {
                         tracing::error!(shard = shard.0, %error, "failed to start a shard");

@@ -124,11 +124,9 @@ impl LocalShards {
                     .map(RaftResponse::Transfer)
                     .map_err(|error| failed(&error))
             }
-            // Ignore the metadata in the Raft snapshot message: the snapshot is fetched separately
-            // and carries its own log position, which may be newer.
-            Message::Snapshot { vote, meta: _ } => {
+            Message::Snapshot { vote, meta } => {
                 group.wake_from_hibernation();
-                catch_up::fetch_and_install_snapshot(self, &group, from, vote)
+                catch_up::fetch_and_install_snapshot(self, &group, from, vote, meta.last_log_id)
                     .await
                     .map(RaftResponse::Snapshot)
             }

@@ -29,7 +29,7 @@ use crate::raft::group::Group;
 use crate::raft::install::{FetchedSnapshot, snapshot_applied_state, snapshot_log_id};
 use crate::raft::state_machine::VirtualSnapshot;
 use crate::raft::target::Target;
-use crate::raft::types::{RaftVote, SnapshotMeta, Types};
+use crate::raft::types::{RaftLogId, RaftVote, SnapshotMeta, Types};
 use crate::shard::LocalShards;
 
 const VERSION: u8 = 1;
@@ -136,12 +136,14 @@ pub(crate) fn serve_raft_snapshot_request(
 }
 
 /// Fetches the snapshot of `group` from the node `from`, which offered it as the leader of `vote`,
-/// and installs it. A group runs one transfer at a time; further offers wait for it.
+/// and installs it. It may be newer than the `offered` position. A group runs one transfer at a time;
+/// further offers wait for it.
 pub(crate) async fn fetch_and_install_snapshot(
     local: &Arc<LocalShards>,
     group: &Arc<Group>,
     from: NodeId,
     vote: RaftVote,
+    offered: Option<RaftLogId>,
 ) -> Result<SnapshotResponse<Types>, Failure> {
     let _transfer_guard = group.catch_up_lock().lock().await;
     if !local
@@ -171,6 +173,15 @@ pub(crate) async fn fetch_and_install_snapshot(
     .await?;
 
     let mark = snapshot_applied_state(&incoming)?.unwrap_or_default();
+    // The leader takes success to mean that this replica has every entry up to its offer.
+    if mark.last < offered {
+        let reason = format!(
+            "{}: the fetched state is older than the offered one",
+            group.name
+        );
+        tracing::error!(fetched = ?mark.last, ?offered, "{reason}");
+        return Err(Failure::unavailable(reason, RETRY_AFTER));
+    }
     let meta = SnapshotMeta {
         last_log_id: mark.last,
         last_membership: mark.membership,

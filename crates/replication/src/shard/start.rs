@@ -7,6 +7,7 @@ use storage::Shard;
 use storage::log::GroupId;
 
 use crate::ReplicationError;
+use crate::context::Context;
 use crate::raft::group::{Group, InitialMembers};
 use crate::raft::target::Target;
 use crate::shard::write::ShardHandle;
@@ -82,13 +83,33 @@ pub(crate) async fn start_replica(
         group.raft().runtime_config().elect(false);
         opened.set_read_rejection_reason(Some(reason));
     }
-    local
-        .context
-        .groups
-        .write()
-        .insert(replica.0, Arc::clone(&group));
+    if !register_unless_removed(&local.context, &group) {
+        discard_group(&local.context, &group).await?;
+        return Err(to_group_error(&"it has left this node"));
+    }
     drop(permit);
     Ok((group, opened))
+}
+
+/// Checks under the lock, so that a concurrent removal either finds the group or is seen here.
+fn register_unless_removed(context: &Context, group: &Arc<Group>) -> bool {
+    let mut groups = context.groups.write();
+    let is_placed = !context.is_replica_removed(ReplicaId(group.id.0));
+    if is_placed {
+        groups.insert(group.id.0, Arc::clone(group));
+    }
+    is_placed
+}
+
+/// Stops the group of a replica that was removed while it started, and deletes its log.
+async fn discard_group(context: &Context, group: &Group) -> Result<(), ReplicationError> {
+    group.stop_and_drain(&context.raft.pool).await;
+    // The removal must be durable before the replica's vote is deleted.
+    let store = Arc::clone(&context.store);
+    let flush = move || store.meta_table().flush();
+    let flushed = context.raft.pool.run_blocking(flush).await;
+    flushed.map_err(|error| ReplicationError::raft_group_error(&group.name, error))??;
+    Ok(context.log.remove_group(group.id, Box::new(|_| {}))?)
 }
 
 /// Waits until a replica has caught up, then puts it into service.

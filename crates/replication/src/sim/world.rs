@@ -5,6 +5,7 @@ mod leadership;
 mod operator;
 mod placement;
 mod recovery;
+mod replica_start;
 mod scripted;
 mod splits;
 
