@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use model::seam::BoxFuture;
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 
 use crate::state::RecordChange;
 use crate::state_store::{AlertStateStore, WriteError};
@@ -23,6 +24,8 @@ pub(crate) struct FileStateStore {
     records: Arc<Mutex<Records>>,
     /// Locked during I/O, so that a hanging disk blocks only one thread.
     path: Arc<tokio::sync::Mutex<PathBuf>>,
+    /// Failed reads and writes of the file.
+    pub(crate) failures: Counter,
 }
 
 impl FileStateStore {
@@ -30,6 +33,7 @@ impl FileStateStore {
         Self {
             records: Arc::default(),
             path: Arc::new(path.into()),
+            failures: Counter::default(),
         }
     }
 
@@ -63,6 +67,7 @@ impl AlertStateStore for FileStateStore {
     fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(async {
             let records = self.access_file(read_records).await.unwrap_or_else(|error| {
+                self.failures.inc();
                 tracing::warn!(%error, "failed to read the state of built-in alerts; those sent before this start are not resolved");
                 Records::new()
             });
@@ -91,6 +96,7 @@ impl AlertStateStore for FileStateStore {
             let records = Arc::clone(&self.records);
             let write = self.access_file(move |path| write_records(path, &records));
             if let Err(error) = write.await {
+                self.failures.inc();
                 tracing::warn!(%error, "failed to save the state of built-in alerts; they are sent anyway");
             }
             Ok(())

@@ -77,14 +77,13 @@ impl Alerting {
     /// Creates the alerting service, which stays idle until the first configuration is applied.
     pub fn new(dependencies: &AlertingDependencies, registry: &mut Registry) -> Self {
         let metrics = Metrics::new(registry);
-        let built_in = DispatcherShared::new(
-            dependencies,
-            Arc::new(FileStateStore::new(
-                dependencies.built_in_state_file.clone(),
-            )),
-            metrics.clone(),
-            false,
+        let store = FileStateStore::new(dependencies.built_in_state_file.clone());
+        registry.register(
+            "isobar_alerting_built_in_state_failures",
+            "Failures to read or save the state of built-in alerts",
+            store.failures.clone(),
         );
+        let built_in = DispatcherShared::new(dependencies, Arc::new(store), metrics.clone(), false);
         Self {
             shared: DispatcherShared::new(
                 dependencies,

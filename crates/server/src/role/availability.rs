@@ -9,6 +9,7 @@
 mod periods;
 mod scraping;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,12 +17,14 @@ use api::{Notifications, Readiness};
 use drift::RoleStatus;
 use futures::future::join_all;
 use model::seam::{BoxFuture, Clock};
-use model::{Failure, TenantId};
+use model::{Failure, LogLimit, TenantId};
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
 use replication::Replication;
 use replication::coordination::Responder;
 use ruler::{Outage, OutageCause};
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::periods::Periods;
@@ -52,7 +55,9 @@ pub(super) struct Availability {
     default_tenant: TenantId,
     storing: Mutex<Periods>,
     scraping: Mutex<ScrapingHistory>,
-    has_scraping_history: OnceCell<()>,
+    has_scraping_history: AtomicBool,
+    failed_requests: Counter,
+    failure_log: LogLimit,
     /// When the periods of the other nodes were last added to `storing`.
     fetched_at: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -65,6 +70,7 @@ impl Availability {
         restore_guard: Arc<RestoreGuard>,
         default_tenant: TenantId,
         (readiness, notifications): (Arc<Readiness>, Arc<Notifications>),
+        registry: &mut Registry,
     ) -> Arc<Self> {
         let availability = Arc::new(Self {
             replication: Arc::downgrade(replication),
@@ -74,9 +80,16 @@ impl Availability {
             default_tenant,
             storing: Mutex::default(),
             scraping: Mutex::default(),
-            has_scraping_history: OnceCell::new(),
+            has_scraping_history: AtomicBool::new(false),
+            failed_requests: Counter::default(),
+            failure_log: LogLimit::default(),
             fetched_at: tokio::sync::Mutex::default(),
         });
+        registry.register(
+            "isobar_outage_history_failures",
+            "Requests for past outages to which no storage node responded",
+            availability.failed_requests.clone(),
+        );
         replication
             .coordinator()
             .register_peer_request_handler(HANDLER_NAME, Arc::clone(&availability) as _);
@@ -111,7 +124,10 @@ impl Availability {
                 has_history = true;
                 let this = Arc::clone(&self);
                 tokio::spawn(async move {
-                    tokio::join!(this.fetch_periods_of_peers(), this.fetch_scraping_history())
+                    while !this.has_scraping_history() && this.replication.strong_count() > 0 {
+                        this.fetch_periods_of_peers().await;
+                        tokio::time::sleep(TIMEOUT).await;
+                    }
                 });
             }
             tokio::time::sleep(OBSERVE_INTERVAL).await;
@@ -153,7 +169,6 @@ impl Availability {
 
     /// Returns the outages that affect `tenant` and had not ended at `since`, in ms.
     pub(super) async fn outages_since(&self, tenant: &TenantId, since: i64) -> Vec<Outage> {
-        self.fetch_scraping_history().await;
         let outages = self.known_outages(tenant, since, self.observe());
         if outages.iter().all(|it| it.cause != OutageCause::Storage) {
             return outages;
@@ -167,27 +182,40 @@ impl Availability {
         if fetched_at.is_some_and(|at| at.elapsed() < OBSERVE_INTERVAL) {
             return;
         }
-        let periods = self.request_periods(&[]).await.into_iter().flatten();
-        self.storing.lock().add(periods, self.clock.now_ms());
+        // Until both histories have arrived, the time before this node's start counts as an outage.
+        if self.fetch_scraping_history().await
+            && let Some(periods) = self.request_periods(&[]).await
+        {
+            let periods = periods.into_iter().flatten();
+            self.storing.lock().add(periods, self.clock.now_ms());
+        }
         *fetched_at = Some(Instant::now());
     }
 
-    /// Takes over what the storage nodes saw of scraping before this node started.
-    async fn fetch_scraping_history(&self) {
-        let fetch = || async {
-            let histories = self.request_periods(SCRAPING_REQUEST).await;
-            self.scraping.lock().inherit(histories, self.clock.now_ms());
-        };
-        self.has_scraping_history.get_or_init(fetch).await;
+    fn has_scraping_history(&self) -> bool {
+        self.has_scraping_history.load(Ordering::Acquire)
     }
 
-    /// Returns the periods of each storage node that responds with some.
-    async fn request_periods(&self, request: &[u8]) -> Vec<Vec<(i64, i64)>> {
-        let Some(replication) = self.replication.upgrade() else {
-            return Vec::new();
-        };
-        // Stateless nodes of earlier versions do not notice full disks.
+    /// Takes over what the storage nodes saw of scraping before this node started. Returns whether
+    /// that is known.
+    async fn fetch_scraping_history(&self) -> bool {
+        if !self.has_scraping_history()
+            && let Some(histories) = self.request_periods(SCRAPING_REQUEST).await
+        {
+            self.scraping.lock().inherit(histories, self.clock.now_ms());
+            self.has_scraping_history.store(true, Ordering::Release);
+        }
+        self.has_scraping_history()
+    }
+
+    /// Returns the periods of each other storage node that has some, or `None` if all fail to respond.
+    async fn request_periods(&self, request: &[u8]) -> Option<Vec<Vec<(i64, i64)>>> {
+        let replication = self.replication.upgrade()?;
         let mut nodes = replication.member_names();
+        if nodes.is_empty() {
+            return None;
+        }
+        // Stateless nodes of earlier versions do not notice full disks.
         nodes.retain(|(node, _)| {
             *node != replication.node_id() && replication.is_storage_node(*node)
         });
@@ -204,8 +232,19 @@ impl Availability {
                 serde_json::from_slice(&response).ok()
             }
         });
-        let periods = join_all(Vec::from_iter(responses)).await;
-        periods.into_iter().flatten().collect()
+        let responses: Vec<Option<Option<_>>> = join_all(Vec::from_iter(responses)).await;
+        if responses.is_empty() || responses.iter().any(Option::is_some) {
+            return Some(responses.into_iter().flatten().flatten().collect());
+        }
+        self.failed_requests.inc();
+        let now = Instant::now().into_std();
+        if let Some(count) = self.failure_log.record_events_and_take_count_to_log(1, now) {
+            tracing::warn!(
+                count,
+                "no storage node reports past outages; unobserved time counts as an outage"
+            );
+        }
+        None
     }
 }
 
@@ -215,9 +254,7 @@ impl Responder for Availability {
             self.observe();
             let response = if request == SCRAPING_REQUEST {
                 let scraping = self.scraping.lock();
-                let periods = scraping
-                    .periods()
-                    .filter(|_| self.has_scraping_history.initialized());
+                let periods = scraping.periods().filter(|_| self.has_scraping_history());
                 serde_json::to_vec(&periods.map(Periods::as_slice))
             } else {
                 serde_json::to_vec(self.storing.lock().as_slice())

@@ -271,6 +271,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
             Arc::clone(&restore_guard),
             settings.default_tenant.clone(),
             (Arc::clone(&readiness), Arc::clone(&notifications)),
+            &mut registry,
         ),
         restore_guard: Arc::clone(&restore_guard),
         may_alert: config_comparison.watch_alerting_lease_eligibility(),

@@ -148,7 +148,11 @@ impl RestoreGuard {
         let record = record.inspect_err(
             |error| tracing::error!(%error, "failed to read when the restored backup began"),
         );
-        String::from_utf8(record.ok()??).ok()?.parse().ok()
+        let start = String::from_utf8_lossy(&record.ok()??).parse();
+        let start = start.inspect_err(
+            |error| tracing::error!(%error, "the recorded start of the restored backup is invalid"),
+        );
+        start.ok()
     }
 
     /// Removes remote write and backups from a configuration if this cluster is a restore drill.
