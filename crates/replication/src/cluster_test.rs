@@ -18,6 +18,7 @@ use tokio::net::TcpListener;
 use crate::config::PeerSecret;
 use crate::data_dir::{BootstrapAgreement, DataDir, MembershipState};
 use crate::meta::members::Member;
+use crate::node::write_obstacle::Announcer;
 use crate::node_test::{
     START_MS, build_test_write_batch, expected_samples, read_shard_samples,
     replication_config_for_tests, run_async_test,
@@ -1089,6 +1090,35 @@ fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
         drop(leaving);
         nodes.push(sites[target].restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+        for node in nodes {
+            node.shutdown().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn full_disks_are_announced_without_waiting_for_the_exchange_of_statuses() {
+    run_async_test(async {
+        // With this round trip, the regular exchange is over a minute apart.
+        let (_sites, _, nodes) = start_three_nodes_with(3, |config| ReplicationConfig {
+            min_free_bytes: Some(if config.node_name == "a" { 0 } else { u64::MAX }),
+            round_trip: Duration::from_secs(2),
+            ..config
+        })
+        .await;
+        let healthy = &nodes[0].parts.context;
+        assert_eq!(Announcer::default().announce_change(healthy).await, 0);
+
+        for node in &nodes[1..] {
+            let (context, mut announcer) = (&node.parts.context, Announcer::default());
+            eventually_async("both peers have acknowledged the full disk", async || {
+                context.reachable_members().len() == 2
+                    && announcer.announce_change(context).await == 0
+            })
+            .await;
+        }
+        let statuses = nodes[0].parts.local.connectivity.last_statuses();
+        assert_eq!(statuses.values().filter(|it| it.is_disk_full()).count(), 2);
         for node in nodes {
             node.shutdown().await.unwrap();
         }

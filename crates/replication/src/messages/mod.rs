@@ -141,6 +141,8 @@ pub(crate) enum Request {
     Command(Vec<u8>),
     /// Requests the receiver's view of the cluster.
     Status,
+    /// Makes the receiver fetch the sender's status, because its ability to store has changed.
+    StatusChanged,
     /// Transfers the leadership of a shard to another node. The receiver must be the leader.
     TransferLeader { shard: ShardId, to: NodeId },
     /// Deletes samples of a shard. The receiver must be its leader.

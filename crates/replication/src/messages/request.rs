@@ -35,6 +35,7 @@ impl Request {
             | Self::Recovery(_)
             | Self::BeginReplacement { .. }
             | Self::EndReplacement { .. }
+            | Self::StatusChanged
             | Self::Incarnation => 2,
         }
     }
@@ -91,6 +92,7 @@ impl Request {
                 out.write_bytes(bytes);
             }
             Self::Status => out.write_u8(5),
+            Self::StatusChanged => out.write_u8(25),
             Self::TransferLeader { shard, to } => {
                 out.write_u8(6);
                 out.write_u64(u64::from(shard.0));
@@ -239,6 +241,7 @@ impl Request {
                 },
                 4 => Self::Command(input.read_bytes()?.to_vec()),
                 5 => Self::Status,
+                25 => Self::StatusChanged,
                 6 => Self::TransferLeader {
                     shard: input.read_shard_id()?,
                     to: NodeId(input.read_u64()?),

@@ -72,6 +72,7 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
         },
         Request::Command(vec![1, 2]),
         Request::Status,
+        Request::StatusChanged,
         Request::TransferLeader {
             shard: ShardId(3),
             to: NodeId(9),

@@ -79,7 +79,8 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
     let monitor = Arc::clone(local);
     local.context.raft.data_runtime.spawn(async move {
         let mut worse_streak = 0;
-        let mut all_links_up = true;
+        // A restarted node has missed the announcements of its peers.
+        let mut all_links_up = false;
         while !monitor.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(
                 timeouts.rpc_timeout

@@ -7,6 +7,7 @@ use model::seam::Clock as _;
 use model::{Failure, LogIndex, NodeId};
 use rpc::{AdmissionKind, Identity as PeerIdentity};
 
+use crate::error::RETRY_AFTER;
 use crate::membership;
 use crate::messages::{Request, Response};
 use crate::node::recover_online::survivor;
@@ -115,6 +116,15 @@ async fn handle_rpc_restricted_to_cluster_members(
             }
         }
         Request::Status => Response::Status(status::local_node_status(local).encode()),
+        Request::StatusChanged => match local.request_node_status(from).await {
+            Some(_) => Response::Done,
+            None => {
+                return Err(Failure::unavailable(
+                    "failed to fetch the status",
+                    RETRY_AFTER,
+                ));
+            }
+        },
         request @ (Request::TransferLeader { .. }
         | Request::Delete { .. }
         | Request::Fence { .. }

@@ -71,7 +71,7 @@ mod shutdown;
 mod snapshot;
 pub(crate) mod snapshot_pins;
 mod status;
-mod write_obstacle;
+pub(crate) mod write_obstacle;
 
 pub use backup::BackupTrigger;
 pub use cold::{ColdUsage, DiskRoom};
@@ -125,6 +125,7 @@ impl NodeParts {
             crate::split::spawn_split_tasks(local);
             hibernate::spawn_hibernation_tasks(context);
             connectivity::spawn_connectivity_checks(local);
+            write_obstacle::spawn_announcer(context);
             restart::spawn_replica_supervisor(membership);
             state_comparison::spawn_replica_comparison_loop(local);
             scrub::start_scrubbing(local);

@@ -1,10 +1,23 @@
 //! Determines from the last status of each node whether disks keep a shard from accepting writes.
+//!
+//! Rules keep evaluating until their node knows of the obstacle. The regular exchange of statuses
+//! can take a minute, so a node announces at once when its ability to store changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use model::NodeId;
 
 use super::Replication;
+use crate::context::Context;
+use crate::messages::Request;
 use crate::messages::status::NodeStatus;
 use crate::shard::status::local_node_status;
+
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a voting replica can do for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +31,19 @@ enum Voter {
 }
 
 impl Voter {
+    fn of_local_storage(context: &Context) -> Self {
+        let guard = &context.disk_guard;
+        if context.fatal_storage_error().is_some() {
+            Self::Failed
+        } else if guard.rejects_replicated_entries(|| context.log.available_bytes()) {
+            Self::OutOfSpace
+        } else if guard.is_full() {
+            Self::LowOnSpace
+        } else {
+            Self::Healthy
+        }
+    }
+
     /// Returns the state of `replica` on a reachable node, or `None` if it does not vote.
     fn from_status(status: &NodeStatus, replica: u64) -> Option<Self> {
         match status.replicas.get(&replica) {
@@ -39,11 +65,49 @@ fn can_commit(voters: &[Voter]) -> bool {
     voters.contains(&Voter::Healthy) && accepting.count() * 2 > voters.len()
 }
 
+/// The state of this node's storage that each member has acknowledged.
+#[derive(Default)]
+pub(crate) struct Announcer(BTreeMap<NodeId, Voter>);
+
+impl Announcer {
+    /// Notifies the reachable members that know another state. Returns how many those were.
+    pub(crate) async fn announce_change(&mut self, context: &Context) -> usize {
+        let state = Voter::of_local_storage(context);
+        let mut nodes = context.reachable_members();
+        nodes.retain(|node| *self.0.get(node).unwrap_or(&Voter::Healthy) != state);
+
+        // The member sends a request of its own before it responds.
+        let timeout = 2 * context.raft.timeouts.rpc_timeout;
+        let requests = (nodes.iter())
+            .map(|node| context.send_request(*node, &Request::StatusChanged, timeout));
+        for (node, response) in nodes.iter().zip(join_all(Vec::from_iter(requests)).await) {
+            match response {
+                // This includes the rejection by an earlier version.
+                Ok(_) => drop(self.0.insert(*node, state)),
+                Err(error) => {
+                    tracing::debug!(node = context.node_name(*node), %error, "failed to announce the state of the disk; retrying");
+                }
+            }
+        }
+        nodes.len()
+    }
+}
+
+pub(super) fn spawn_announcer(context: &Arc<Context>) {
+    let (runtime, context) = (&context.raft.data_runtime, Arc::clone(context));
+    runtime.spawn(async move {
+        let mut announcer = Announcer::default();
+        while !context.stopping.load(Ordering::Relaxed) {
+            tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+            announcer.announce_change(&context).await;
+        }
+    });
+}
+
 impl Replication {
     /// Returns a sentence that names the nodes whose full disks or failed storage make writes to at
     /// least one shard fail. Unreachable nodes alone are no such obstacle; see
-    /// [`Replication::has_lost_quorum`]. Sends no request: nodes exchange their status every few
-    /// seconds.
+    /// [`Replication::has_lost_quorum`]. Sends no request.
     pub fn write_obstacle(&self) -> Option<String> {
         let (context, local) = (&self.parts.context, &self.parts.local);
         let cluster = context.cluster.load_full()?;
