@@ -140,8 +140,9 @@ impl TenantLimits {
             self.max_series,
             self.max_series_per_metric,
             self.max_new_series_per_day,
+            self.reserved_series,
             self.max_metadata,
-        ] != [0; 4]
+        ] != [0; 5]
             || !self.limits_per_label_set.is_empty()
     }
 
@@ -365,8 +366,8 @@ mod tests {
             (limits.reserved_series_limit(), limits.metadata_limit())
         };
         assert_eq!(
-            [sizes(0, 5), sizes(2, 0), sizes(2, 5)],
-            [(0, 0), (20_000, 20_000), (5, 20_000)]
+            [sizes(0, 0), sizes(0, 5), sizes(2, 0), sizes(2, 5)],
+            [(0, 0), (5, 100_000), (20_000, 20_000), (5, 20_000)]
         );
         assert_eq!(sizes(2_000_000, 0), (2_000_000, 200_000));
     }
