@@ -32,6 +32,9 @@ Usage: isobar tsdb salvage DIR
 
 Makes the data directory DIR of a stopped node usable again after corruption: reads all data, quarantines
 corrupt records, and lists the discarded data. Changes nothing if there is no corruption.
+
+This is for data that no other node has. A replica whose Raft log is salvaged never votes again if its group has
+other replicas: it is rebuilt from them, unless `isobar cluster recover` accepts their loss.
 ";
 
 /// Runs `isobar tsdb` with the arguments that follow the command name.

@@ -8,6 +8,7 @@
 //!      db/          storage's database, with the day files in days/
 //!      incoming/    snapshots being fetched from other nodes, one directory per replica
 //!      OTHERS, DAMAGED, damaged/   see `corruption`
+//!      SALVAGED     see `salvaged`
 //! ```
 //!
 //! Only the owner may read the directory. The NODE file also reveals whether the directory is a
@@ -29,6 +30,7 @@ use crate::meta::members::Member;
 
 pub(crate) mod corruption;
 mod node_file;
+pub(crate) mod salvaged;
 pub(crate) mod secret;
 
 use node_file::{OLD_FORMAT, creation_time_ns, read_node_file, write_node_file};

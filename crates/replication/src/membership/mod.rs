@@ -39,7 +39,7 @@ pub(crate) use handlers::{
     respond_to_bootstrap_proposal, respond_to_peer_hello, response_if_node_was_removed,
 };
 pub(crate) use operator_notes::collect_cluster_status_messages;
-pub(crate) use stale_dir::respond_to_stale_data_dir_check;
+pub(crate) use stale_dir::{read_latest_cluster_state_and_voters, respond_to_stale_data_dir_check};
 
 mod bootstrap;
 mod bootstrap_state;

@@ -26,6 +26,7 @@ use crate::ReplicationError;
 use crate::context::{COMMIT_RPC_TIMEOUT, Context};
 use crate::data_dir::MembershipState;
 use crate::data_dir::corruption::{DataDirPart, KnownPeers};
+use crate::data_dir::salvaged::SALVAGED_REASON;
 use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
@@ -450,6 +451,9 @@ pub(super) fn detect_node_corruption(
     }
     if !context.data_dir.known_peers().have_all_data {
         return Ok(None);
+    }
+    if (context.data_dir.salvaged_replicas()?).contains(&meta_replica) {
+        return Ok(Some(format!("the meta group: {SALVAGED_REASON}")));
     }
 
     let group = GroupId(meta_replica);

@@ -24,7 +24,8 @@ use std::sync::atomic::Ordering;
 use futures::future::join_all;
 use model::{Failure, NodeId, ReplicaId};
 use openraft::EntryPayload;
-use storage::log::GroupId;
+use storage::Store;
+use storage::log::{GroupId, Wal};
 
 use super::{CHECK_INTERVAL, RPC_TIMEOUT, handlers};
 use crate::ReplicationError;
@@ -163,14 +164,15 @@ impl LocalReplicas {
 /// Reads the latest cluster state and meta group voters from this node's disk, including unapplied
 /// log entries. After a crash the latest of both, even the very first state, may be only in the
 /// log, where it is unknown whether they were committed.
-fn read_latest_cluster_state_and_voters(
-    context: &Context,
+pub(crate) fn read_latest_cluster_state_and_voters(
+    store: &Arc<Store>,
+    log: &Arc<Wal>,
     meta_replica: u64,
 ) -> Result<(Option<Cluster>, BTreeSet<u64>), ReplicationError> {
-    let mark = Target::Meta(Arc::clone(&context.store)).last_applied_state()?;
+    let mark = Target::Meta(Arc::clone(store)).last_applied_state()?;
     let mut voters = mark.membership.membership().voter_ids().collect();
 
-    let log = GroupLog::new(Arc::clone(&context.log), GroupId(meta_replica));
+    let log = GroupLog::new(Arc::clone(log), GroupId(meta_replica));
     let mut commands = Vec::new();
     // A corrupt meta log is treated as empty here, because it is repaired separately.
     for payload in log
@@ -185,7 +187,7 @@ fn read_latest_cluster_state_and_voters(
     }
 
     Ok((
-        meta::preview_cluster_state_after_commands(context.store.meta_table(), commands)?,
+        meta::preview_cluster_state_after_commands(store.meta_table(), commands)?,
         voters,
     ))
 }
@@ -203,14 +205,23 @@ pub(super) async fn verify_data_dir(
         return Ok(());
     }
 
-    let (stored, voters) = read_latest_cluster_state_and_voters(&membership.context, meta_replica)?;
-    let local = LocalReplicas::read_from_disk(
+    let Context {
+        store,
+        log,
+        data_dir,
+        ..
+    } = &*membership.context;
+    let (stored, voters) = read_latest_cluster_state_and_voters(store, log, meta_replica)?;
+    let is_salvaged = data_dir.salvaged_replicas()?.contains(&meta_replica);
+    let mut local = LocalReplicas::read_from_disk(
         &membership.context,
         stored.as_ref(),
         &voters,
         founders.len(),
         meta_replica,
     );
+    // The entries that added the other voters may be among the lost ones.
+    local.is_sole_meta_voter &= !is_salvaged;
     let history = membership.context.data_dir.logical_age_and_was_copied();
     let mut members = stored.map_or(founders, |cluster| cluster.members);
     // A member has no address in the cluster state if it was just restored from a backup. It must
@@ -246,7 +257,10 @@ pub(super) async fn verify_data_dir(
 
         let evidence = records
             .values()
-            .find_map(|record| local.find_evidence_of_stale_data_dir(history, record));
+            .find_map(|record| local.find_evidence_of_stale_data_dir(history, record))
+            .or_else(|| {
+                is_salvaged.then(|| "the Raft log of the meta group was salvaged".to_owned())
+            });
         if let Some(reason) = evidence {
             return request_replacement_of_stale_replicas(
                 membership,
@@ -515,7 +529,9 @@ pub(crate) fn respond_to_stale_data_dir_check(
     // age counter for its data directory, a lower one proves that directory stale, whether or not
     // the announcement was committed.
     let cluster = match context.data_dir.identity().meta_group_replica_id() {
-        Some(meta_replica) => read_latest_cluster_state_and_voters(context, meta_replica)?.0,
+        Some(meta_replica) => {
+            read_latest_cluster_state_and_voters(&context.store, &context.log, meta_replica)?.0
+        }
         None => None,
     };
     let Some(cluster) = cluster else {
@@ -618,6 +634,11 @@ pub(super) fn delete_data_of_removed_replicas(membership: &Membership, cluster: 
         }
     }
 
+    if let Err(error) =
+        (context.data_dir).retain_salvaged(|id| !cluster.is_replica_removed(ReplicaId(id)))
+    {
+        tracing::warn!(%error, "failed to update the list of salvaged replicas");
+    }
     super::repair::delete_quarantined_corrupt_data(context);
     if membership.rebuild_reason.lock().take().is_some() {
         tracing::info!("rebuilding the replicas of this node");

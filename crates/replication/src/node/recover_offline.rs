@@ -95,6 +95,7 @@ impl Replication {
         )?;
         pool.stop();
         log.close()?;
+        data_dir.retain_salvaged(|_| false)?;
         data_dir.set_recovering(false)?;
 
         let names = |keep: &dyn Fn(&NodeId) -> bool| {

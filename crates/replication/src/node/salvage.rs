@@ -2,8 +2,10 @@
 //!
 //! Entries whose data the database holds durably need no log. Beyond them, each group keeps its
 //! entries up to the first corrupt one. Everything discarded is reported by group and entry index,
-//! and the corrupt files are set aside.
+//! and the corrupt files are set aside. Only a group's sole replica continues afterwards; the others
+//! are rebuilt (`data_dir::salvaged`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use model::seam::SystemClock;
@@ -14,7 +16,9 @@ use storage::{StorageError, Store};
 use super::SalvageLine;
 use crate::ReplicationError;
 use crate::config::ReplicationConfig;
+use crate::data_dir::salvaged::SALVAGED_REASON;
 use crate::data_dir::{DataDir, Identity};
+use crate::membership::read_latest_cluster_state_and_voters;
 use crate::meta::{self, Cluster};
 use crate::node::raft_group_names_by_replica_id;
 use crate::raft::encoding::AppliedMark;
@@ -119,12 +123,13 @@ pub(crate) fn salvage_data_dir(
     let names = raft_group_names_by_replica_id(cluster.as_ref(), identity.node, meta_replica);
 
     let marks = durable_log_ids(&store, cluster.as_ref(), &identity)?;
-    let report = Wal::salvage(&files, config.log.clone(), &marks)?;
+    let report = Wal::salvage(&files, config.log.clone(), &marks, &|groups| {
+        data_dir.mark_salvaged(groups.iter().map(|it| it.group.0))
+    })?;
+    let group_name =
+        |id: u64| (names.get(&id).cloned()).unwrap_or_else(|| format!("group {}", GroupId(id)));
     for group in report {
-        let name = names
-            .get(&group.group.0)
-            .cloned()
-            .unwrap_or_else(|| format!("group {}", group.group));
+        let name = group_name(group.group.0);
         let kept = group
             .kept_last
             .map_or("none".to_owned(), |id| format!("up to {}", id.index));
@@ -158,6 +163,46 @@ pub(crate) fn salvage_data_dir(
             return Err(error.into());
         }
     }
+
+    if !data_dir.salvaged_replicas()?.is_empty() {
+        let shared = find_replicas_with_peers(&data_dir, &store, &log)?;
+        let withheld =
+            data_dir.retain_salvaged(|id| shared.as_ref().is_none_or(|it| it.contains(&id)))?;
+        lines.extend(withheld.iter().map(|id| SalvageLine {
+            group: group_name(*id),
+            text: SALVAGED_REASON.to_owned(),
+        }));
+    }
     log.close()?;
     Ok(lines)
+}
+
+/// Returns the local replicas whose groups have other replicas, or `None` if all may have. The
+/// salvaged cluster state may be outdated, so the peers that the node last recorded count too.
+fn find_replicas_with_peers(
+    data_dir: &DataDir,
+    store: &Arc<Store>,
+    log: &Arc<Wal>,
+) -> Result<Option<BTreeSet<u64>>, ReplicationError> {
+    let (identity, peers) = (data_dir.identity(), data_dir.known_peers());
+    let Some(meta_replica) = identity
+        .meta_group_replica_id()
+        .filter(|_| !peers.have_all_data)
+    else {
+        return Ok(None);
+    };
+    let (cluster, voters) = read_latest_cluster_state_and_voters(store, log, meta_replica)?;
+    let mut replicas = BTreeSet::new();
+    if peers.addresses.len() > 1 || voters.iter().any(|id| *id != meta_replica) {
+        replicas.insert(meta_replica);
+    }
+    let Some(cluster) = cluster else {
+        return Ok(peers.addresses.is_empty().then_some(replicas));
+    };
+    for (shard, replica, _) in cluster.replicas_on(identity.node) {
+        if cluster.replicas[&shard].len() > 1 {
+            replicas.insert(replica.0);
+        }
+    }
+    Ok(Some(replicas))
 }

@@ -8,6 +8,7 @@ use storage::log::GroupId;
 
 use crate::ReplicationError;
 use crate::context::Context;
+use crate::data_dir::salvaged::SALVAGED_REASON;
 use crate::raft::group::{Group, InitialMembers};
 use crate::raft::target::Target;
 use crate::shard::write::ShardHandle;
@@ -53,6 +54,13 @@ pub(crate) async fn start_replica(
         .map_err(|error| to_group_error(&error))?;
     if local.context.is_replica_removed(replica) {
         return Err(to_group_error(&"it has left this node"));
+    }
+
+    if (local.context.data_dir.salvaged_replicas()?).contains(&replica.0) {
+        return Err(ReplicationError::Corrupt {
+            group: name.clone(),
+            reason: SALVAGED_REASON.to_owned(),
+        });
     }
 
     let store = Arc::clone(&local.context.store);

@@ -30,7 +30,7 @@ pub enum LogError {
     /// A record that had been fsynced fails its checksum or is missing. Only the record's Raft
     /// group is affected.
     #[error(
-        "WAL: group {group} is corrupt at {at}: {what}; `isobar tsdb salvage` recovers the intact data"
+        "WAL: group {group} is corrupt at {at}: {what}; if no other replica is left, `isobar tsdb salvage` recovers the intact data"
     )]
     Corrupt {
         /// The Raft group whose log is corrupt.
@@ -42,7 +42,7 @@ pub enum LogError {
     },
     /// A segment file is missing, although other segments prove that it existed.
     #[error(
-        "WAL {place}: segment {name} is missing; restore the file, or recover the intact data with `isobar tsdb salvage`"
+        "WAL {place}: segment {name} is missing; restore the file or, if no other replica is left, recover the intact data with `isobar tsdb salvage`"
     )]
     SegmentMissing {
         /// The WAL directory from which the segment is missing.

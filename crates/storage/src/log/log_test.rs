@@ -511,12 +511,10 @@ fn wal_salvage_keeps_the_entries_before_the_corruption() {
     ));
     drop(log);
 
-    let report = Wal::salvage(
-        &(Arc::new(files.clone()) as Arc<dyn LogFiles>),
-        small_wal_config(),
-        &[],
-    )
-    .expect("salvages");
+    let shared: Arc<dyn LogFiles> = Arc::new(files.clone());
+    let fail = |_: &[SalvagedGroup]| Err(std::io::Error::other("the disk is full"));
+    Wal::salvage(&shared, small_wal_config(), &[], &fail).expect_err("changes nothing");
+    let report = Wal::salvage(&shared, small_wal_config(), &[], &|_| Ok(())).expect("salvages");
     assert_eq!(report.len(), 1);
     let lost = &report[0];
     assert_eq!((lost.group, lost.lost_from), (G1, Some(25)));

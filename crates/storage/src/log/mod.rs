@@ -333,13 +333,15 @@ impl Wal {
     /// directory. `durable` has the entry up to which each group's state is stored elsewhere: no
     /// entry up to it is needed, and the group continues at least from there.
     ///
-    /// The log must not be open. Returns the losses; intact groups are not listed.
+    /// The log must not be open. Returns the losses; intact groups are not listed. `record_losses`
+    /// gets them before any change, because afterwards the log shows no sign of them.
     pub fn salvage(
         files: &Arc<dyn LogFiles>,
         config: LogConfig,
         durable: &[(GroupId, LogId)],
+        record_losses: &dyn Fn(&[SalvagedGroup]) -> std::io::Result<()>,
     ) -> Result<Vec<SalvagedGroup>, LogError> {
-        salvage::salvage_wal(files, config, durable)
+        salvage::salvage_wal(files, config, durable, record_losses)
     }
 
     /// Returns the Raft groups in the WAL, sorted by id, each with its state and its corruption

@@ -33,6 +33,7 @@ pub(crate) fn salvage_wal(
     files: &Arc<dyn LogFiles>,
     config: LogConfig,
     durable: &[(GroupId, LogId)],
+    record_losses: &dyn Fn(&[SalvagedGroup]) -> std::io::Result<()>,
 ) -> Result<Vec<SalvagedGroup>, LogError> {
     let dir_name = files.display_name();
     let mut scanned = scan::replay_wal_segments(&**files, true)?;
@@ -85,6 +86,7 @@ pub(crate) fn salvage_wal(
         return Ok(report);
     }
 
+    record_losses(&report).map_err(LogError::map_io_error(&dir_name, "record the losses"))?;
     for &seq in &old_segments {
         files
             .copy_to_quarantine(&wal_segment_file_name(seq))

@@ -1,0 +1,83 @@
+//! The SALVAGED file: the ids of the replicas whose Raft log a salvage has changed, one per line.
+//!
+//! Such a replica may lack entries that it acknowledged, or a vote that it cast. With a lagging
+//! replica it could elect a leader that overrules an intact one, so it never starts under its id.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::{DataDir, replace_file_durably};
+use crate::ReplicationError;
+
+const FILE: &str = "SALVAGED";
+
+/// The reason why a salvaged replica does not start.
+pub(crate) const SALVAGED_REASON: &str = "its Raft log was salvaged and may lack acknowledged writes, so it does not vote; \
+     bring the other replicas back, or accept the loss with `isobar cluster recover`";
+
+impl DataDir {
+    pub(crate) fn salvaged_replicas(&self) -> Result<BTreeSet<u64>, ReplicationError> {
+        self.read_salvaged_file()
+            .map_err(self.salvaged_file_error("read"))
+    }
+
+    /// Durably adds `replicas`.
+    pub(crate) fn mark_salvaged(&self, replicas: impl Iterator<Item = u64>) -> io::Result<()> {
+        let mut all = self.read_salvaged_file()?;
+        all.extend(replicas);
+        self.write_salvaged_file(&all)
+    }
+
+    /// Durably removes the replicas for which `keep` returns false, and returns the others.
+    pub(crate) fn retain_salvaged(
+        &self,
+        keep: impl Fn(u64) -> bool,
+    ) -> Result<BTreeSet<u64>, ReplicationError> {
+        let mut replicas = self.salvaged_replicas()?;
+        if replicas.extract_if(.., |id| !keep(*id)).count() > 0 {
+            self.write_salvaged_file(&replicas)
+                .map_err(self.salvaged_file_error("write"))?;
+        }
+        Ok(replicas)
+    }
+
+    fn salvaged_file_error(
+        &self,
+        action: &'static str,
+    ) -> impl FnOnce(io::Error) -> ReplicationError + use<> {
+        ReplicationError::io(self.dir.join(FILE).display().to_string(), action)
+    }
+
+    fn read_salvaged_file(&self) -> io::Result<BTreeSet<u64>> {
+        match std::fs::read_to_string(self.dir.join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+            text => (text?.lines())
+                .map(|line| line.parse().map_err(io::Error::other))
+                .collect(),
+        }
+    }
+
+    fn write_salvaged_file(&self, replicas: &BTreeSet<u64>) -> io::Result<()> {
+        let text = String::from_iter(replicas.iter().map(|id| format!("{id}\n")));
+        replace_file_durably(&self.dir, &self.dir.join(FILE), text.as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marks_accumulate_and_an_unreadable_file_is_an_error() {
+        let temp = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(temp.path(), None).unwrap();
+        assert_eq!(data_dir.salvaged_replicas().unwrap(), [].into());
+        data_dir.mark_salvaged([7, 8].into_iter()).unwrap();
+        data_dir.mark_salvaged([9].into_iter()).unwrap();
+        data_dir.retain_salvaged(|id| id != 8).unwrap();
+        assert_eq!(data_dir.salvaged_replicas().unwrap(), [7, 9].into());
+
+        std::fs::write(temp.path().join(FILE), "7\n?\n").unwrap();
+        data_dir.salvaged_replicas().unwrap_err();
+    }
+}
