@@ -1097,6 +1097,58 @@ fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
 }
 
 #[test]
+fn new_nodes_do_not_bootstrap_while_a_join_address_is_unanswered() {
+    run_async_test(async {
+        // This port accepts connections and never responds, like a node behind a firewall.
+        let (old, _unresponsive) = Site::new("old").await;
+        let (a, b) = (Site::new("a").await, Site::new("b").await);
+        let join = [&a.0, &b.0, &old].map(|site| site.address.clone());
+        let mut nodes = Vec::new();
+        for (site, listener) in [a, b] {
+            nodes.push((
+                site.start_node(listener, site.node_config(&join, 2)).await,
+                site,
+            ));
+        }
+        for (node, _) in &nodes {
+            eventually_async("the node names the address", async || {
+                let reason = node.startup_progress().waiting_reason;
+                reason.contains(&format!("may already exist at {}", old.address))
+            })
+            .await;
+            assert_eq!(node.identity().membership, MembershipState::Empty);
+        }
+        for (node, _site) in nodes {
+            node.shutdown().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_node_reports_calls_from_a_second_cluster_of_its_name() {
+    run_async_test(async {
+        let mut nodes = Vec::new();
+        for name in ["a", "b"] {
+            let (site, listener) = Site::new(name).await;
+            let node = site.start_node(listener, site.node_config(&[], 1)).await;
+            wait_until_ready(&[&node]).await;
+            nodes.push((node, site));
+        }
+        let (caller, (called, site)) = (&nodes[0].0.parts.context, &nodes[1]);
+        eventually_async("the status has a note", async || {
+            let request = crate::messages::Request::Status;
+            let response = caller.send_request_to_address(&site.address, &request, TIMEOUT);
+            response.await.unwrap_err();
+            (called.admin_status_notices().concat()).contains("a second cluster of the same name")
+        })
+        .await;
+        for (node, _site) in nodes {
+            node.shutdown().await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn full_disks_are_announced_without_waiting_for_the_exchange_of_statuses() {
     run_async_test(async {
         // With this round trip, the regular exchange is over a minute apart.

@@ -101,6 +101,9 @@ pub struct ReplicationConfig {
     /// `--cluster.bootstrap-expect`: how many empty nodes bootstrap a cluster. Default 1, at least
     /// 1.
     pub bootstrap_expect: usize,
+    /// Whether `bootstrap_expect` is known to count all storage nodes, as the size of a StatefulSet
+    /// does. Only then can a bootstrap ignore unanswered addresses. Default false.
+    pub expects_all_nodes: bool,
     /// `--cluster.replication-factor` of a newly bootstrapped cluster: 1, 3 or 5. `None` = 3 if at
     /// least three nodes bootstrap, otherwise 1.
     pub replication_factor: Option<usize>,
@@ -205,6 +208,7 @@ impl Default for ReplicationConfig {
             zone: String::new(),
             join: Vec::new(),
             bootstrap_expect: 1,
+            expects_all_nodes: false,
             replication_factor: None,
             owns_name: false,
             shards: Self::DEFAULT_SHARDS,

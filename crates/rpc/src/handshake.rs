@@ -33,6 +33,9 @@ const NONCE_LEN: usize = 32;
 const PROOF_LEN: usize = 32;
 const MAX_MESSAGE_LEN: usize = 1024;
 
+/// Marks the rejection of a node whose cluster has the same name, but another id.
+pub(crate) const TWO_CLUSTERS: &str = "two clusters that are both named";
+
 const STATUS_OK: u8 = 0;
 const STATUS_REJECTED: u8 = 1;
 
@@ -198,7 +201,7 @@ fn check_peer_protocol_version_and_cluster(
     }
     if peer.cluster_id != local.cluster_id && peer.cluster_id != 0 && local.cluster_id != 0 {
         return Err(handshake_rejection_error(format!(
-            "nodes {} and {} belong to two clusters that are both named {:?} (ids {:016x} and {:016x})",
+            "nodes {} and {} belong to {TWO_CLUSTERS} {:?} (ids {:016x} and {:016x})",
             peer.node, local.node, local.cluster_name, peer.cluster_id, local.cluster_id
         )));
     }

@@ -234,6 +234,9 @@ async fn accept_peer_connections(listener: TcpListener, server: Arc<ServerState>
                 Ok(Err((kind, reason))) => {
                     server.metrics.count_rejection(kind);
                     server.log_rejected_connection(from, &reason);
+                    if reason.contains(handshake::TWO_CLUSTERS) {
+                        server.service.report_second_cluster(from.ip());
+                    }
                 }
                 Err(_) => {
                     server.metrics.count_rejection("timeout");

@@ -65,6 +65,12 @@ pub trait PeerService: Send + Sync + 'static {
         from.to_string()
     }
 
+    /// Reports that a caller at `from` was rejected because it claims to belong to another cluster
+    /// of the same name. The claim is not authenticated.
+    fn report_second_cluster(&self, from: std::net::IpAddr) {
+        let _ = from;
+    }
+
     /// Handles a Raft message for `group` and returns the encoded response. Messages from one
     /// caller on one lane arrive in the order they were sent.
     fn handle_raft_message(

@@ -139,6 +139,11 @@ impl StatefulSet {
         self.bootstrap_expect
     }
 
+    /// Whether this process has ever read the StatefulSet from the Kubernetes API server.
+    pub fn was_read(&self) -> bool {
+        self.was_read.load(Ordering::Relaxed)
+    }
+
     /// Returns whether this node bootstraps the cluster without other nodes.
     pub fn is_sole_bootstrap_node(&self) -> bool {
         self.bootstrap_expect == 1 && self.pod_ordinal(&self.pod) == Some(0)

@@ -5,7 +5,8 @@
 //! others' agreement. A node agrees to one set only and persists that. Once all have agreed, the
 //! cluster is created. Two nodes that see different sets can never both bootstrap, because some
 //! node would have to agree to both. A node with a join list never bootstraps alone, whatever size
-//! it expects.
+//! it expects. Nor does any node while an address of that list is unanswered, because a member of the
+//! cluster may be there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,6 +47,8 @@ pub(crate) struct BootstrapState {
     /// Whether `--cluster.join` lists any address.
     has_join_list: bool,
     seen: BTreeMap<NodeId, SeenPeer>,
+    /// The entries of `--cluster.join` that did not respond to the last hello.
+    pub(super) unanswered: Vec<String>,
 }
 
 impl BootstrapState {
@@ -55,6 +58,7 @@ impl BootstrapState {
             expected_nodes,
             has_join_list,
             seen: BTreeMap::new(),
+            unanswered: Vec::new(),
         }
     }
 
@@ -100,6 +104,16 @@ impl BootstrapState {
             .values()
             .map(|seen| seen.hello.from.address.clone())
             .collect()
+    }
+
+    /// Returns why this node cannot rule out that its cluster already exists.
+    pub(crate) fn doubt_about_existing_cluster(&self) -> Option<String> {
+        (!self.unanswered.is_empty()).then(|| {
+            format!(
+                "the cluster may already exist at {}: wait for a response, or remove that from --cluster.join",
+                self.unanswered.join(", ")
+            )
+        })
     }
 
     /// Decides whether this node joins an existing cluster, initiates a bootstrap or waits.
@@ -170,6 +184,9 @@ impl BootstrapState {
             return BootstrapStep::Wait("two nodes have the same name (--node.name)".to_owned());
         }
 
+        if let Some(reason) = self.doubt_about_existing_cluster() {
+            return BootstrapStep::Wait(reason);
+        }
         if view.first() != Some(&self.local_node.node) {
             return BootstrapStep::Wait(
                 "waiting for the node with the lowest ID to bootstrap the cluster".to_owned(),
@@ -320,6 +337,24 @@ mod tests {
         );
         node1.remove_unresponsive_peers(NOW + Duration::from_secs(10));
         assert_eq!(node1.nodes_without_cluster().len(), 1);
+    }
+
+    #[test]
+    fn an_unanswered_join_address_blocks_the_bootstrap() {
+        let mut node = BootstrapState::new(test_node_join_info(1), 2, true);
+        node.record_peer_hello_response(
+            build_bootstrap_hello_message(2, Phase::Empty, 2, &[1, 2]),
+            NOW,
+        );
+        node.unanswered = vec!["old:9095".into()];
+        assert!(
+            matches!(node.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("old:9095"))
+        );
+        node.unanswered.clear();
+        assert!(matches!(
+            node.next_bootstrap_step(),
+            BootstrapStep::Initiate(_)
+        ));
     }
 
     #[test]

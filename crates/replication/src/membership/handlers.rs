@@ -124,6 +124,10 @@ pub(crate) async fn respond_to_bootstrap_proposal(
     }
 
     if agreed.is_none() {
+        // The initiator may have a shorter list of addresses.
+        if let Some(reason) = membership.bootstrap.lock().doubt_about_existing_cluster() {
+            return Ok(Response::Rejected(reason));
+        }
         membership
             .set_membership_state(MembershipState::Bootstrapping(proposed))
             .await?;

@@ -75,7 +75,8 @@ impl Membership {
     /// peers that rejected this node, and the errors of failed requests, with those for nodes of
     /// other clusters first.
     pub(super) async fn exchange_hellos(&self) -> (Vec<String>, Vec<String>) {
-        let mut addresses = self.resolve_join_addresses().await;
+        let listed = self.resolve_join_addresses().await;
+        let mut addresses = listed.clone();
         addresses.extend(self.known_addresses.lock().iter().cloned());
         addresses.extend(self.bootstrap.lock().peer_addresses());
         for node in self.context.peers.peer_ids() {
@@ -93,9 +94,19 @@ impl Membership {
             self.context
                 .send_request_to_address(address, &hello, RPC_TIMEOUT)
         });
+        let responses = Vec::from_iter(addresses.iter().zip(join_all(requests).await));
+        if !self.context.config.expects_all_nodes {
+            let failed = (responses.iter()).filter(|(address, it)| {
+                listed.contains(*address) && !matches!(it, Ok(Response::Hello(_)))
+            });
+            let mut unanswered = Vec::from_iter(failed.map(|(address, _)| (*address).clone()));
+            unanswered.extend(self.unresolved_names.lock().iter().cloned());
+            self.bootstrap.lock().unanswered = unanswered;
+        }
+
         let mut rejections = Vec::new();
         let mut errors = Vec::new();
-        for (address, response) in addresses.iter().zip(join_all(requests).await) {
+        for (address, response) in responses {
             match response {
                 Ok(Response::Hello(hello)) => self.handle_hello_response(hello, address),
                 Ok(Response::Rejected(reason)) => rejections.push(reason),

@@ -93,6 +93,8 @@ pub(crate) struct Membership {
     removal_reports: AtomicU32,
     /// Why all replicas of this node are being rebuilt, until the rebuild is complete.
     rebuild_reason: Mutex<Option<String>>,
+    /// The address from which another cluster of the same name last called, and the monotonic time.
+    pub(crate) second_cluster: Mutex<Option<(std::net::IpAddr, Duration)>>,
     /// How often this node has rebuilt its replicas since it started, because its data directory
     /// was an outdated copy.
     pub(crate) stale_rebuilds: AtomicU64,
@@ -127,6 +129,7 @@ impl Membership {
             is_removed: AtomicBool::new(false),
             removal_reports: AtomicU32::new(0),
             rebuild_reason: Mutex::default(),
+            second_cluster: Mutex::default(),
             stale_rebuilds: AtomicU64::new(0),
             #[cfg(test)]
             skips_stale_check: AtomicBool::new(false),

@@ -14,6 +14,8 @@ const EXPIRY_WARNING_S: i64 = 30 * 86_400;
 /// necessarily the same one, before the currently broken links are reported. This keeps a node that
 /// starts or stops from being reported as a broken link.
 const BROKEN_LINK_CHECKS: u32 = 5;
+/// How long a call from another cluster of the same name is reported.
+const SECOND_CLUSTER_LIFETIME: Duration = Duration::from_secs(60);
 /// How often the warning about an expiring peer certificate is logged.
 const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(86_400);
 
@@ -48,6 +50,14 @@ pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<St
         ));
     }
     notes.extend(membership.local.corrupt.corruption_status_messages());
+    if let Some((address, at)) = *membership.second_cluster.lock()
+        && context.clock.monotonic_time() < at + SECOND_CLUSTER_LIFETIME
+    {
+        notes.push(format!(
+            "a node at {address} belongs to a second cluster of the same name, and tries to reach this node; if this node \
+             should be its member, start it with an empty data directory and --cluster.join"
+        ));
+    }
 
     let Some(cluster) = context.cluster.load_full() else {
         return notes;

@@ -157,6 +157,13 @@ impl PeerService for PeerHandler {
         cluster.map_or_else(|| from.to_string(), |cluster| cluster.display_name(from))
     }
 
+    fn report_second_cluster(&self, from: std::net::IpAddr) {
+        if let Some(parts) = self.parts.upgrade() {
+            let now = parts.context.clock.monotonic_time();
+            *parts.membership.second_cluster.lock() = Some((from, now));
+        }
+    }
+
     fn handle_raft_message(
         &self,
         from: NodeId,
