@@ -81,7 +81,6 @@ enum Request {
 /// Enforces tenant limits and the memory limit on one node.
 pub struct Limiter {
     replication: Weak<Replication>,
-    query_footprint: memory::QueryFootprint,
     clock: Arc<dyn Clock>,
     limits: ArcSwap<LimitTable>,
     memory_limit: u64,
@@ -103,18 +102,15 @@ pub struct Limiter {
 
 impl Limiter {
     /// Starts enforcing `limits`. New series are rejected while the process uses more than
-    /// `memory_limit` bytes, excluding the `query_footprint`. Must be called within a Tokio
-    /// runtime.
+    /// `memory_limit` bytes, excluding queries. Must be called within a Tokio runtime.
     pub fn start_limiter(
         replication: &Arc<Replication>,
         limits: Arc<LimitTable>,
         memory_limit: u64,
-        query_footprint: impl Fn() -> u64 + Send + Sync + 'static,
         registry: &mut Registry,
     ) -> Arc<Self> {
         let limiter = Arc::new(Self {
             replication: Arc::downgrade(replication),
-            query_footprint: Box::new(query_footprint),
             clock: replication.cluster_wall_clock(),
             limits: ArcSwap::new(limits),
             memory_limit,

@@ -40,7 +40,7 @@ pub use changes::{ChangesRequest, DataVersion, ReadVersions, SampleChanges};
 pub use clock::{Clock, SystemClock};
 pub use cluster::{
     ClusterStatus, ClusterView, ColdStorageStatus, MemberStatus, MoveStatus, PlannedMove,
-    ReplicaStatus, ReplicaView, ShardStatus,
+    Rebalancing, ReplicaStatus, ReplicaView, ShardStatus,
 };
 pub use delta::{ADMITTED_LATE, DELTA_RECEIPTS, DeltaOrigin, user_visible_start_timestamp};
 pub use fence::{Fence, FencingToken};

@@ -96,6 +96,7 @@ pub mod error;
 pub mod meta;
 pub mod node;
 
+mod capacity;
 #[cfg(test)]
 mod cluster_test;
 mod cluster_time;
@@ -106,6 +107,7 @@ mod disk_guard;
 pub mod fuzz;
 mod maintenance;
 mod membership;
+mod memory;
 mod messages;
 mod metrics;
 #[cfg(test)]
@@ -128,6 +130,7 @@ pub use context::ConfigMismatches;
 pub use data_dir::DataDir;
 pub use error::ReplicationError;
 pub use maintenance::retention_rules::new_minimum_retention_rule;
+pub use memory::MemoryUsage;
 pub use meta::settings::{RestoreMode, SizeLimit};
 pub use node::{
     BackupTrigger, ColdUsage, DiskRoom, Operator, Progress, RecoveryOptions, Replication,

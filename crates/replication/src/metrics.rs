@@ -349,7 +349,7 @@ impl Metrics {
         );
         r.register(
             "shards_with_quorum_in_one_zone",
-            "Replicated shards that have a quorum in one of several zones",
+            "Replicated shards that have a quorum in one of several zones, or may have because zones are unknown",
             metrics.quorum_in_one_zone.clone(),
         );
         r.register(

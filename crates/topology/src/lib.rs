@@ -7,7 +7,7 @@
 //!
 //! Reading order: [`placement`] (labels to key), [`shard_map`] (key to shard),
 //! [`encoding`] (the map as bytes), [`replicas`] (shards to nodes), [`moves`] (moving replicas
-//! between nodes), [`space`] (disk space for replicas), [`buckets`] (scrape targets to nodes).
+//! between nodes), [`space`] (disk space and memory for replicas), [`buckets`] (scrape targets to nodes).
 
 pub mod buckets;
 pub mod encoding;

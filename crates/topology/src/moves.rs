@@ -1,10 +1,11 @@
 //! Plans the next replica moves, in this order: replicas of lost nodes, surplus replicas, replicas
 //! on drained nodes, replicas that needlessly share a zone, and load balancing.
 //!
-//! Pure functions of a [`Layout`]. A move waits for disk space or a free transfer slot in the best
+//! Pure functions of a [`Layout`]. A move waits for disk space, memory or a free transfer slot in the best
 //! zone, and never takes a worse zone instead.
 
 mod balance;
+mod outlook;
 #[cfg(test)]
 mod tests;
 
@@ -15,12 +16,17 @@ use model::{NodeId, ShardId};
 use crate::replicas::Site;
 use crate::space::Space;
 
+pub use balance::BalanceObstacle;
+pub use outlook::LossOutcome;
+
 /// Whether a node can receive and keep replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeCapacity {
     /// The node can receive replicas.
     Open,
-    /// The node keeps its replicas but currently receives no new ones.
+    /// The node is out of disk space or memory. Its replicas work, and move away first.
+    Full,
+    /// The node does not respond. It keeps its replicas, and receives no new ones.
     Closed,
     /// The node's replicas move to other nodes, and remain fully valid until then.
     Drained,
@@ -80,6 +86,11 @@ pub struct Layout {
     /// The disk space of the nodes and the sizes of the shards. With `None`, replica moves are
     /// planned without regard to disk space.
     pub space: Option<Space>,
+    /// The same for memory.
+    pub memory: Option<Space>,
+    /// The nodes whose day files still hold the series of other shards. Moving such a replica would
+    /// transfer both, so these nodes take no part in balancing unless they are full.
+    pub trimming: BTreeSet<NodeId>,
 }
 
 impl Layout {
@@ -147,7 +158,7 @@ impl Layout {
         self.incoming_transfers.get(&node).copied().unwrap_or(0) < self.max_incoming_transfers
     }
 
-    /// Whether `node` accepts new replicas and has disk space for one of `shard`. It needs no extra
+    /// Whether `node` accepts new replicas and has room for one of `shard`. It needs no extra
     /// space if it still holds a replica of the shard that is being moved away.
     pub fn can_accept_replica(&self, shard: ShardId, node: NodeId) -> bool {
         let holds_replica = self
@@ -157,10 +168,7 @@ impl Layout {
 
         self.node_capacity(node) == NodeCapacity::Open
             && (holds_replica
-                || self
-                    .space
-                    .as_ref()
-                    .is_none_or(|space| space.replica_fits(shard, node)))
+                || (self.space.iter().chain(&self.memory)).all(|it| it.replica_fits(shard, node)))
     }
 
     /// Returns the candidate nodes for a replica that joins the replicas on `current`, or replaces
@@ -283,8 +291,8 @@ impl Layout {
         })
     }
 
-    /// Returns the shards that need a new replica, but for which no node is known to have disk
-    /// space in the zones with the fewest of the shard's replicas.
+    /// Returns the shards that need a new replica, but for which no node is known to have room
+    /// in the zones with the fewest of the shard's replicas.
     pub fn shards_waiting_for_space(&self) -> Vec<ShardId> {
         let waiting = self.shards.iter().filter(|(shard, replicas)| {
             if self.lacks_replicas(replicas) {
@@ -351,6 +359,33 @@ impl Layout {
                     })
             });
         exposed.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Returns the nodes in use whose zone is unknown.
+    pub fn nodes_without_zone(&self) -> Vec<NodeId> {
+        let nodes = self.nodes.values();
+        nodes
+            .filter(|(site, capacity)| site.zone.is_empty() && *capacity < NodeCapacity::Drained)
+            .map(|(site, _)| site.node)
+            .collect()
+    }
+
+    /// Returns the replicated shards that would have a quorum in one zone if the nodes without a
+    /// zone were in the worst one.
+    pub fn shards_at_risk_from_unknown_zones(&self) -> Vec<ShardId> {
+        let unknown = BTreeSet::from_iter(self.nodes_without_zone());
+        let at_risk = self
+            .shards
+            .iter()
+            .filter(|(_, ShardReplicas { nodes, .. })| {
+                let known = nodes - &unknown;
+                let in_one_zone = known
+                    .iter()
+                    .map(|node| self.replicas_in_same_zone(*node, &known) + 1);
+                let worst = in_one_zone.max().unwrap_or(0) + nodes.len() - known.len();
+                nodes.len() > 1 && worst * 2 > nodes.len()
+            });
+        at_risk.map(|(shard, _)| *shard).collect()
     }
 
     /// Returns the next required replica changes: removals of surplus replicas, or a move off a
@@ -447,7 +482,7 @@ impl Layout {
         let Some(replicas) = self.shards.get_mut(&change.shard) else {
             return;
         };
-        if let Some(space) = &mut self.space {
+        for space in self.space.iter_mut().chain(&mut self.memory) {
             if let Some(to) = change.to.filter(|to| !replicas.leaving.contains(to)) {
                 space.reserve_replica_space(change.shard, to);
             }
@@ -468,20 +503,15 @@ impl Layout {
     }
 
     /// Returns the replica changes that may start now, and marks them as in progress in the layout.
-    /// These are the required changes, plus load balancing moves if `allow_balancing` is set and no
-    /// node is temporarily closed to new replicas.
+    /// These are the required changes, plus balancing moves if `allow_balancing` is set.
     pub fn start_replica_changes(&mut self, allow_balancing: bool) -> Vec<ReplicaChange> {
-        let is_healthy = self
-            .nodes
-            .values()
-            .all(|(_, capacity)| *capacity != NodeCapacity::Closed);
         let mut started = Vec::new();
 
         // Two iterations per shard suffice, because a shard with a move in progress is skipped, and
         // each lost replica is replaced only once.
         for _ in 0..self.shards.len() * 2 {
             let mut next = self.next_required_replica_changes();
-            if next.is_empty() && allow_balancing && is_healthy {
+            if next.is_empty() && allow_balancing {
                 next.extend(self.next_balancing_move());
             }
             if next.is_empty() {
@@ -494,35 +524,48 @@ impl Layout {
         started
     }
 
+    /// Assumes that the moves in progress are complete, and that every shard has a leader.
+    fn settle(&mut self) {
+        self.max_incoming_transfers = usize::MAX;
+        for (shard, replicas) in &mut self.shards {
+            for node in std::mem::take(&mut replicas.leaving) {
+                for space in self.space.iter_mut().chain(&mut self.memory) {
+                    space.release_replica_space(*shard, node);
+                }
+            }
+            replicas.is_leaderless = false;
+        }
+    }
+
     /// Returns all future changes in order, assuming that each completes before the next starts:
     /// required changes first, then balancing.
     pub fn plan_all_replica_changes(mut self) -> Vec<ReplicaChange> {
-        self.max_incoming_transfers = usize::MAX;
-        for (shard, replicas) in &mut self.shards {
-            if let Some(space) = &mut self.space {
-                replicas
-                    .leaving
-                    .iter()
-                    .for_each(|node| space.release_replica_space(*shard, *node));
-            }
-            replicas.leaving.clear();
-            replicas.is_leaderless = false;
-        }
+        self.apply_all_replica_changes(true)
+    }
 
+    fn apply_all_replica_changes(&mut self, allow_balancing: bool) -> Vec<ReplicaChange> {
+        self.settle();
         let mut plan = Vec::new();
         // Planning ends by itself, because every replica change improves the layout. This limit is
         // only a safeguard against an endless loop.
         let max_changes = self.shards.len() * self.nodes.len() + 1;
         while plan.len() < max_changes {
             let mut next = self.next_required_replica_changes();
-            if next.is_empty() {
+            if next.is_empty() && allow_balancing {
                 next.extend(self.next_balancing_move());
             }
             if next.is_empty() {
                 break;
             }
-            next.iter()
-                .for_each(|change| self.apply_replica_change_to_layout(change, true));
+            for change in &next {
+                self.apply_replica_change_to_layout(change, true);
+                // Only the node can report when it is relieved, so the plan assumes one move.
+                if let Some((_, capacity @ NodeCapacity::Full)) =
+                    change.from.and_then(|it| self.nodes.get_mut(&it))
+                {
+                    *capacity = NodeCapacity::Open;
+                }
+            }
             plan.extend(next);
         }
         plan

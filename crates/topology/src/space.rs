@@ -1,7 +1,8 @@
 //! Decides whether a node has space for another replica.
 //!
 //! A node that exceeds the size limit deletes history in the whole cluster, so placement must never
-//! push a node over that limit.
+//! push a node over that limit. Memory is described by the same types: a node above its memory limit
+//! stops the new series of all tenants.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +38,16 @@ pub struct NodeSpace {
 }
 
 impl NodeSpace {
+    /// Describes a node that uses `used` bytes of its memory limit.
+    pub fn of_memory(used: u64, limit: u64) -> Self {
+        Self {
+            used,
+            capacity: u64::MAX,
+            limit: Some(limit),
+            headroom: HEADROOM,
+        }
+    }
+
     /// Whether `bytes` additional bytes fit on the disk and within the size limit.
     pub fn has_space_for(&self, bytes: u64) -> bool {
         let used_after = self.used.saturating_add(bytes) as f64;

@@ -80,6 +80,7 @@ function draw(cluster, usage) {
     el("div", { class: "card" },
       el("h2", {}, `Cluster ${cluster.name}: ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}, ${shards.length} shards`, " ", notes.length ? null : pill("good", "healthy")),
       table(["Node", "State", "Meta group", "#Replicas", "#Leaders", "Zone", "Peer address"], nodeRows)),
+    cluster.capacity?.length ? el("div", { class: "card capacity" }, el("h2", {}, "Capacity"), el("ul", {}, ...cluster.capacity.map((line) => el("li", {}, `${line[0].toUpperCase()}${line.slice(1)}.`)))) : null,
     usage,
     coldStorageCard(nodes),
     cluster.splits ? el("div", { class: "card" }, el("h2", {}, "Shard splits"), el("p", {}, cluster.splits)) : null,

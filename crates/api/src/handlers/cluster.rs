@@ -125,7 +125,12 @@ fn push_replica_move_status_json(out: &mut String, status: &MoveStatus) {
     out.push('}');
 }
 
-fn push_cluster_status_json(out: &mut String, status: &ClusterStatus, notes: &[String]) {
+fn push_cluster_status_json(
+    out: &mut String,
+    status: &ClusterStatus,
+    notes: &[String],
+    capacity: &[String],
+) {
     out.push_str("{\"name\":");
     push_json_string(out, &status.name);
     push_json_string_field(out, "id", &format!("{:016x}", status.id));
@@ -133,6 +138,8 @@ fn push_cluster_status_json(out: &mut String, status: &ClusterStatus, notes: &[S
     push_json_string_field(out, "waitsFor", &status.waits_for);
     out.push_str(",\"notes\":");
     push_json_strings(out, notes);
+    out.push_str(",\"capacity\":");
+    push_json_strings(out, capacity);
 
     let without_leader = status
         .shards
@@ -172,9 +179,12 @@ fn push_cluster_status_json(out: &mut String, status: &ClusterStatus, notes: &[S
 /// Returns this node's view of the cluster. Also responds while the node is starting or discovering
 /// its cluster.
 pub(crate) async fn get_cluster_status(State(state): SharedState) -> Response {
-    let status = state.cluster.cluster_status().await;
+    let (status, capacity) = tokio::join!(
+        state.cluster.cluster_status(),
+        state.cluster.describe_capacity()
+    );
     let notes = state.cluster.admin_status_notices();
-    success_response(|out| push_cluster_status_json(out, &status, &notes))
+    success_response(|out| push_cluster_status_json(out, &status, &notes, &capacity))
 }
 
 fn require_admin_api(is_enabled: bool) -> Result<(), ApiError> {
@@ -337,19 +347,21 @@ pub(crate) async fn undrain_node(
 }
 
 /// `POST cluster/rebalance?dry_run=BOOL`: returns the replica moves that were started, or that a
-/// dry run would start.
+/// dry run would start, and why the load stays uneven after them.
 pub(crate) async fn rebalance_replicas(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
-    let moves = state
+    let result = state
         .cluster
         .rebalance_replicas(params.parse_bool_flag("dry_run")?)
         .await?;
     Ok(success_response(|out| {
         out.push_str("{\"moves\":");
-        push_json_array(out, &moves, push_planned_replica_move_json);
+        push_json_array(out, &result.moves, push_planned_replica_move_json);
+        out.push_str(",\"obstacles\":");
+        push_json_strings(out, &result.obstacles);
         out.push('}');
     }))
 }

@@ -474,6 +474,7 @@ async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
     assert_eq!(data["name"], "eu");
     assert_eq!(data["underReplicatedShards"], 1);
     assert_eq!(data["notes"], json!(["the certificate of n2 runs out"]));
+    assert_eq!(data["capacity"], json!(["add a node"]));
     assert_eq!(data["members"][1]["answers"], false);
     assert_eq!(
         data["members"][0]["drift"][0],
@@ -554,4 +555,5 @@ async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
         planned["data"]["moves"],
         json!([{"shard": 1, "from": "n1", "to": "n2", "bytes": 7}])
     );
+    assert_eq!(planned["data"]["obstacles"], json!(["n2 is full"]));
 }

@@ -19,8 +19,8 @@ use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::fake::{ManualClock, MemorySource};
 use model::seam::{
     BoxFuture, ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReadLevel,
-    ReplicaStatus, ReplicaView, SampleSink, SeriesSource, ShardReader, ShardStatus, StorageStatus,
-    StorageView, TargetStatus, TargetsView, WriteBatch, WriteReport,
+    Rebalancing, ReplicaStatus, ReplicaView, SampleSink, SeriesSource, ShardReader, ShardStatus,
+    StorageStatus, StorageView, TargetStatus, TargetsView, WriteBatch, WriteReport,
 };
 use model::{
     Failure, Histogram, Labels, Matcher, MetricKind, MetricMetadata, NodeId, ReplicaId, ShardId,
@@ -488,21 +488,21 @@ impl ClusterView for Cluster {
         Box::pin(std::future::ready(result))
     }
 
-    fn rebalance_replicas(
-        &self,
-        dry_run: bool,
-    ) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Rebalancing, Failure>> {
         let planned = PlannedMove {
             shard: ShardId(1),
             from: "n1".into(),
             to: "n2".into(),
             bytes: 7,
         };
-        Box::pin(std::future::ready(Ok(if dry_run {
-            vec![planned]
-        } else {
-            Vec::new()
+        Box::pin(std::future::ready(Ok(Rebalancing {
+            moves: Vec::from_iter(dry_run.then_some(planned)),
+            obstacles: vec!["n2 is full".into()],
         })))
+    }
+
+    fn describe_capacity(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(std::future::ready(vec!["add a node".into()]))
     }
 }
 

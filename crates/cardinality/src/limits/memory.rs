@@ -1,8 +1,5 @@
 //! Rejects new series before a storage node runs out of memory. A follower cannot reject what its
 //! leader has committed, so the node notifies all leaders.
-//!
-//! Query memory is excluded: queries have their own budget, and release memory when samples need
-//! it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +17,6 @@ const PRESSURE_TTL: Duration = Duration::from_secs(3);
 /// short because the other samples of such a write are delayed too.
 const GRACE_PERIOD: Duration = Duration::from_secs(15);
 
-/// A function that returns the process's memory usage due to queries, in bytes.
-pub(super) type QueryFootprint = Box<dyn Fn() -> u64 + Send + Sync>;
-
 /// A record that a node is above its memory limit.
 #[derive(Debug)]
 pub(super) struct MemoryPressure {
@@ -31,26 +25,11 @@ pub(super) struct MemoryPressure {
     description: String,
 }
 
-/// Returns the anonymous resident memory of this process in bytes, which the kernel cannot reclaim.
-fn anonymous_rss_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status
-        .lines()
-        .find_map(|line| line.strip_prefix("RssAnon:"))?;
-    kib.trim_end_matches("kB")
-        .trim()
-        .parse::<u64>()
-        .ok()
-        .map(|kib| kib << 10)
-}
-
 impl Limiter {
     /// Compares this node's memory usage with its limit, and notifies all nodes while it is
     /// exceeded.
     pub(super) fn check_memory_limit(&self, replication: &Arc<Replication>) -> Result<(), Failure> {
-        let used = anonymous_rss_bytes()
-            .unwrap_or(0)
-            .saturating_sub((self.query_footprint)());
+        let used = replication.memory_usage().map_or(0, |usage| usage.used);
         let is_over =
             used > self.memory_limit && replication.is_storage_node(replication.node_id());
         let was_over = self.is_over_memory.set(is_over.into()) == 1;

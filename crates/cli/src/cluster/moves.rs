@@ -152,7 +152,7 @@ pub(super) async fn rebalance_replicas(
     if dry_run {
         let response =
             request_api_data(server, &Method::POST, "cluster/rebalance", "dry_run=true").await?;
-        return Ok(render_planned_moves(json_array_field(&response, "moves")));
+        return Ok(render_plan(&response));
     }
 
     loop {
@@ -174,7 +174,10 @@ pub(super) async fn rebalance_replicas(
         if json_array_field(&response, "moves").is_empty() && moving.is_empty() {
             return match find_disk_space_warning(&status) {
                 Some(note) => Err(note.to_owned()),
-                None => Ok("load is balanced\n".to_owned()),
+                None => {
+                    Ok(render_obstacles(&response)
+                        .unwrap_or_else(|| "load is balanced\n".to_owned()))
+                }
             };
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -229,11 +232,27 @@ fn render_replica_move_lines(moves: &[Value]) -> String {
     moves.iter().map(line).collect()
 }
 
-fn render_planned_moves(moves: &[Value]) -> String {
-    if moves.is_empty() {
-        return "load is balanced: nothing would move\n".to_owned();
-    }
+/// Returns a line for each reason why the load stays uneven, or `None` if there is none.
+fn render_obstacles(response: &Value) -> Option<String> {
+    let obstacles = json_array_field(response, "obstacles")
+        .iter()
+        .filter_map(Value::as_str);
+    let lines = String::from_iter(obstacles.map(|it| format!("load stays uneven: {it}\n")));
+    (!lines.is_empty()).then_some(lines)
+}
 
+fn render_plan(response: &Value) -> String {
+    match (
+        json_array_field(response, "moves"),
+        render_obstacles(response),
+    ) {
+        ([], None) => "load is balanced: nothing would move\n".to_owned(),
+        ([], Some(obstacles)) => format!("nothing would move\n{obstacles}"),
+        (moves, obstacles) => render_planned_moves(moves) + &obstacles.unwrap_or_default(),
+    }
+}
+
+fn render_planned_moves(moves: &[Value]) -> String {
     let name_or_dash = |name: &str| {
         if name.is_empty() {
             "-".to_owned()
@@ -375,8 +394,12 @@ mod tests {
             "{rendered}"
         );
         assert_eq!(
-            render_planned_moves(&[]),
+            render_plan(&json!({"moves": []})),
             "load is balanced: nothing would move\n"
+        );
+        assert_eq!(
+            render_plan(&json!({"moves": [], "obstacles": ["a is full"]})),
+            "nothing would move\nload stays uneven: a is full\n"
         );
         assert_eq!(
             render_replica_move_lines(planned.as_array().unwrap()),

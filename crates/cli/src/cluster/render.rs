@@ -277,6 +277,9 @@ pub(super) fn render_cluster_status(status: &Value) -> String {
     if !splits.is_empty() {
         out += &format!("splits: {splits}\n");
     }
+    for line in json_array_field(status, "capacity") {
+        out += &format!("capacity: {}\n", line.as_str().unwrap_or(""));
+    }
     let scrub = json_str_field(status, "scrub");
     if !scrub.is_empty() {
         out += &format!(
@@ -314,7 +317,7 @@ mod tests {
         let replica = |node: &str, state: &str, lag: u64| json!({"replica": 4, "node": node, "state": state, "applied": 9, "lag": lag});
         let response = json!({
             "name": "eu", "id": "07", "node": "0a", "waitsFor": "", "shardsWithoutLeader": 0,
-            "notes": ["a certificate runs out"], "underReplicatedShards": 1, "scrub": "1 of 2 parts read", "settingsVersion": 2, "settings": {"replication-factor": "3"},
+            "notes": ["a certificate runs out"], "capacity": ["add a node"], "underReplicatedShards": 1, "scrub": "1 of 2 parts read", "settingsVersion": 2, "settings": {"replication-factor": "3"},
             "members": [member("0a", "a", true, 1), member("0b", "b", false, 0)],
             "shards": [{"shard": 1, "leader": "0a", "missing": 1,
                         "replicas": [replica("0a", "leader", 0), replica("0b", "unknown", 7)]}],
@@ -338,6 +341,7 @@ MOVES  FROM  TO  TRANSFERRED         LEFT
 1      -     b   -                   -
 
 settings version 2: replication-factor=3
+capacity: add a node
 stored data of a: 1 of 2 parts read
 DRIFT: a has retention=30d, the cluster 15d
 DRIFT: b has retention=30d, the cluster 15d

@@ -176,6 +176,15 @@ pub struct PlannedMove {
     pub bytes: u64,
 }
 
+/// The result of a request to rebalance.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rebalancing {
+    /// The moves that were planned or started.
+    pub moves: Vec<PlannedMove>,
+    /// A sentence for each reason why the load stays uneven after all possible moves.
+    pub obstacles: Vec<String>,
+}
+
 /// The interface for inspecting and administering the cluster.
 pub trait ClusterView: Send + Sync {
     /// Returns the cluster status as this node sees it, including the responses that other nodes
@@ -226,12 +235,14 @@ pub trait ClusterView: Send + Sync {
     /// Rebalances shard replicas over the nodes. With `dry_run`, only returns all moves needed to
     /// balance the load, in order. Otherwise returns the moves that start now, which is empty if
     /// none is left to start.
-    fn rebalance_replicas(
-        &self,
-        dry_run: bool,
-    ) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Rebalancing, Failure>> {
         let _ = dry_run;
         unsupported_feature_error_future("shard replicas")
+    }
+
+    /// Returns sentences on what runs out first, which failures can be repaired, and what to add.
+    fn describe_capacity(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
     }
 
     /// Returns notices for the operator, one sentence each, such as an expiring certificate, a

@@ -20,6 +20,7 @@ use crate::config::ReplicationConfig;
 use crate::data_dir::{DataDir, random_nonzero_id};
 use crate::disk_guard::DiskGuard;
 use crate::error::RETRY_AFTER;
+use crate::memory::MemoryProbe;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::members::{
@@ -83,6 +84,7 @@ pub(crate) struct Context {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) disk_guard: Arc<DiskGuard>,
+    pub(crate) memory: MemoryProbe,
     /// The resources with which Raft groups are started.
     pub(crate) raft: GroupContext,
     /// The local Raft groups that accept messages from peers, by replica id.
@@ -180,6 +182,7 @@ impl Context {
             metrics: Arc::clone(&raft.metrics),
             peers: Arc::clone(&raft.peers),
             disk_guard: DiskGuard::new(&config, Arc::clone(&raft.metrics)),
+            memory: MemoryProbe::new(config.memory_limit),
             retention_warnings: Mutex::default(),
             cold: crate::node::cold::ColdState::new(config.uses_cold_storage),
             retention_rules: Mutex::new(config.retention_rules.clone()),

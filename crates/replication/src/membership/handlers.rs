@@ -223,7 +223,7 @@ pub(crate) async fn handle_cluster_join_request(
                 {
                     return Ok(Response::Rejected(reason));
                 }
-                if let Err(reason) = node_replacement::require_disk_space_on_replacement_node(
+                if let Err(reason) = node_replacement::require_room_on_replacement_node(
                     local, &cluster, *lost, candidate,
                 )
                 .await

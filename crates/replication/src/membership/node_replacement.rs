@@ -55,8 +55,8 @@ pub(super) async fn require_shard_quorums_without_node(
     ))
 }
 
-/// Fails unless the node `candidate` has enough disk space for the replicas of the node `lost`.
-pub(super) async fn require_disk_space_on_replacement_node(
+/// Fails unless the node `candidate` has enough disk space and memory for the replicas of the node `lost`.
+pub(super) async fn require_room_on_replacement_node(
     local: &LocalShards,
     cluster: &Cluster,
     lost: NodeId,
@@ -69,11 +69,11 @@ pub(super) async fn require_disk_space_on_replacement_node(
         return Ok(());
     }
 
-    let disk = match context
+    let status = match context
         .send_request_to_address(&candidate.address, &Request::Status, RPC_TIMEOUT)
         .await
     {
-        Ok(Response::Status(bytes)) => NodeStatus::decode(&bytes).and_then(|status| status.disk),
+        Ok(Response::Status(bytes)) => NodeStatus::decode(&bytes),
         Ok(_) => None,
         Err(error) => {
             return Err(format!(
@@ -81,7 +81,9 @@ pub(super) async fn require_disk_space_on_replacement_node(
             ));
         }
     };
-    let disk = disk.ok_or("the new node does not report its disk space: upgrade it")?;
+    let (disk, usage) = status
+        .and_then(|status| status.disk.zip(status.memory))
+        .ok_or("the new node does not report its disk space and memory: upgrade it")?;
 
     let (layout, loads) = placement::collect_replica_layout(local, cluster).await;
     let mut needed = 0;
@@ -100,18 +102,31 @@ pub(super) async fn require_disk_space_on_replacement_node(
         limit,
         ..NodeSpace::default()
     };
-    if space.has_space_for(needed) {
+    let memory = layout.memory.unwrap_or_default();
+    let needed_memory: u64 = (replicas.iter())
+        .filter_map(|(shard, ..)| memory.shards.get(shard))
+        .sum();
+    let format = |bytes: u64| size::format_byte_size(bytes.next_multiple_of(1 << 20));
+    let lack = if !space.has_space_for(needed) {
+        format!(
+            "{}, and do not fit on the new disk or within retention-size; enlarge the disk or raise retention-size",
+            format(needed)
+        )
+    } else if usage.used + needed_memory > memory.size_limit_for_replacement_node(usage.limit) {
+        format!(
+            "{} of memory, and do not fit within its --ingest.memory-limit; raise that",
+            format(needed_memory)
+        )
+    } else {
         return Ok(());
-    }
+    };
 
     local.rejected_replacement.record_rejected_node_replacement(
         context,
         replicas.iter().map(|(shard, ..)| *shard).collect(),
     );
     Err(format!(
-        "the replacement of node {:?} is waiting for space: its replicas need about {}, and do not fit on the new disk or \
-         within retention-size; enlarge the disk or raise retention-size",
-        candidate.name,
-        size::format_byte_size(needed.next_multiple_of(1 << 20))
+        "the replacement of node {:?} is waiting for space: its replicas need about {lack}",
+        candidate.name
     ))
 }

@@ -7,6 +7,7 @@ use model::{NodeId, ShardId};
 
 use crate::codec::{Reader, Writer};
 use crate::context::transfers::IncomingSnapshot;
+use crate::memory::MemoryUsage;
 
 const VERSION: u8 = 1;
 /// The flag of a failed replica in a row of an encoded node status message. Rows that carry other
@@ -35,6 +36,10 @@ const COLD_BYTES_PER_ROW: usize = 16;
 /// The flag bits of the row with a [`SplitReport`], which only a cluster of data format 5 sends. Its
 /// fields are the parent above a byte with the percentage, the missing bytes and the files.
 const SPLIT: u8 = SNAPSHOT_PROGRESS | 9;
+/// The flag bits of the row with 0, the used memory and its limit. The next row has 0, the memory
+/// of the replicas, and the memory that is missing for a split.
+const MEMORY: u8 = SNAPSHOT_PROGRESS | 10;
+const MEMORY_DETAILS: u8 = SNAPSHOT_PROGRESS | 11;
 /// The bit above the percentage.
 const SPLIT_FAILED: u8 = 1 << 7;
 
@@ -47,6 +52,8 @@ pub(crate) struct SplitReport {
     pub(crate) has_failed: bool,
     /// The free disk space that the node lacks for the next split, in bytes.
     pub(crate) missing_bytes: u64,
+    /// The same for memory. Sent only with [`NodeStatus::memory`].
+    pub(crate) missing_memory: u64,
     /// The number of its local day files that two shards still share.
     pub(crate) untrimmed_files: u64,
 }
@@ -73,6 +80,8 @@ pub(crate) struct NodeStatus {
     pub(crate) incoming_snapshots: BTreeMap<ShardId, IncomingSnapshot>,
     /// The node's disk space. `None` if it is unknown, or the node's version does not report it.
     pub(crate) disk: Option<DiskSpace>,
+    /// The node's memory. `None` if it is unknown, or the node's version does not report it.
+    pub(crate) memory: Option<MemoryUsage>,
     /// Whether the disk is too full even for the entries of other leaders. Sent only with `disk`.
     pub(crate) rejects_entries: bool,
     /// The shards whose replica on this node has corrupt data.
@@ -160,7 +169,16 @@ impl NodeStatus {
             ];
             (numbers, SPLIT)
         });
-        for (numbers, flags) in corrupt.chain(disk).chain(split) {
+        let memory = self.memory.iter().flat_map(|it| {
+            [
+                ([0, it.used, it.limit], MEMORY),
+                (
+                    [0, it.of_replicas, self.split.missing_memory],
+                    MEMORY_DETAILS,
+                ),
+            ]
+        });
+        for (numbers, flags) in corrupt.chain(disk).chain(split).chain(memory) {
             numbers.into_iter().for_each(|number| out.write_u64(number));
             out.write_u8(flags);
         }
@@ -265,7 +283,21 @@ impl NodeStatus {
                     has_failed: replica as u8 & SPLIT_FAILED != 0,
                     missing_bytes: applied,
                     untrimmed_files: committed,
+                    ..status.split
                 };
+                continue;
+            }
+            if flags == MEMORY {
+                status.memory = Some(MemoryUsage {
+                    used: applied,
+                    limit: committed,
+                    of_replicas: 0,
+                });
+                continue;
+            }
+            if flags == MEMORY_DETAILS {
+                status.memory.as_mut()?.of_replicas = applied;
+                status.split.missing_memory = committed;
                 continue;
             }
             if flags == COLD_STORAGE {
@@ -352,12 +384,18 @@ mod tests {
             poorly_connected: true,
             incoming_snapshots,
             disk,
+            memory: Some(MemoryUsage {
+                used: 7,
+                limit: 8,
+                of_replicas: 6,
+            }),
             rejects_entries: true,
             corrupt_shards,
             split: SplitReport {
                 prepared: Some((ShardId(7), 42)),
                 has_failed: true,
                 missing_bytes: 1 << 33,
+                missing_memory: 1 << 34,
                 untrimmed_files: 800,
             },
             cold_storage: Some(ColdStorageStatus {
@@ -376,19 +414,26 @@ mod tests {
     }
 
     #[test]
-    fn older_binaries_take_the_rows_of_cold_storage_for_an_unknown_failed_replica() {
+    fn older_binaries_take_the_rows_of_cold_storage_and_memory_for_an_unknown_failed_replica() {
         let status = NodeStatus {
             cold_storage: Some(ColdStorageStatus::default()),
+            memory: Some(MemoryUsage {
+                used: 7,
+                limit: 8,
+                of_replicas: 6,
+            }),
             ..NodeStatus::default()
         };
         let bytes = status.encode();
         let (rows, rest) = bytes[1..].as_chunks::<25>();
-        assert_eq!((rows.len(), rest.len()), (3, 0));
+        assert_eq!((rows.len(), rest.len()), (5, 0));
         // They would take a row with the bit of `disk_full` for a full disk.
-        let leader_ready_failed_and_disk_full = 0b1_0111;
+        let failed_and_disk_full = 0b1_0100;
         for row in rows {
             assert_eq!(row[..8], [0; 8]);
-            assert_eq!(row[24] & leader_ready_failed_and_disk_full, FAILED);
+            assert_eq!(row[24] & failed_and_disk_full, FAILED);
         }
+        let leader_and_ready = 0b11;
+        assert!(rows[2..].iter().all(|row| row[24] & leader_and_ready == 0));
     }
 }

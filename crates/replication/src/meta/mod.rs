@@ -145,6 +145,13 @@ impl Cluster {
             .map(|(replica, placed)| (*replica, *placed))
     }
 
+    /// Returns the names of `nodes` in alphabetical order.
+    pub(crate) fn sorted_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+        let mut names = Vec::from_iter(nodes.into_iter().map(|node| self.display_name(node)));
+        names.sort_unstable();
+        names
+    }
+
     /// Whether `replica` existed and was removed. Replica ids are issued once, in ascending order.
     pub(crate) fn is_replica_removed(&self, replica: ReplicaId) -> bool {
         replica.0 < self.next_replica && self.node_of_replica(replica).is_none()

@@ -126,6 +126,7 @@ impl NodeParts {
             hibernate::spawn_hibernation_tasks(context);
             connectivity::spawn_connectivity_checks(local);
             write_obstacle::spawn_announcer(context);
+            crate::capacity::spawn_growth_recorder(local);
             restart::spawn_replica_supervisor(membership);
             state_comparison::spawn_replica_comparison_loop(local);
             scrub::start_scrubbing(local);

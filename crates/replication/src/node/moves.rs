@@ -9,10 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use model::seam::{MoveStatus, PlannedMove};
+use model::seam::{MoveStatus, PlannedMove, Rebalancing};
 use model::{Failure, NodeId, ShardId};
 use topology::moves::{NodeCapacity, ReplicaChange, ShardReplicas};
 
+use crate::capacity;
 use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::messages::status::NodeStatus;
@@ -57,9 +58,10 @@ impl MoveScheduler {
         }
         self.last_check = Some(now);
 
+        // A move would cancel a split.
         let may_balance = cluster.supports_replica_moves()
             && self.is_ready_to_rebalance_replicas(context, cluster, now)
-            && !crate::split::delays_rebalancing(local, cluster).await;
+            && cluster.split.is_none();
         if !may_balance && !replica_layout_from_cluster_state(cluster).needs_replica_changes() {
             return placement_report::store_shards_waiting_for_disk_space(context, &[]).await;
         }
@@ -86,7 +88,8 @@ impl MoveScheduler {
         .await?;
         if changes.is_empty() {
             let has_moves = layout.shards.values().any(ShardReplicas::is_moving);
-            self.last_balanced = (may_balance && !has_moves).then_some(now);
+            self.last_balanced =
+                (may_balance && !has_moves && layout.trimming.is_empty()).then_some(now);
             return Ok(());
         }
         start_replica_moves(context, cluster, &changes)
@@ -313,8 +316,8 @@ pub(crate) async fn move_replica(
 
         match layout.nodes.get(&nodes.1).map(|(_, capacity)| capacity) {
             Some(NodeCapacity::Open) => {}
-            Some(NodeCapacity::Closed) => {
-                let reason = format!("node {to} is unreachable, or its disk is full");
+            Some(NodeCapacity::Closed | NodeCapacity::Full) => {
+                let reason = format!("node {to} is unreachable, or its disk or memory is full");
                 return Err(Failure::unavailable(reason, RETRY_AFTER));
             }
             Some(NodeCapacity::Drained) => {
@@ -343,16 +346,12 @@ pub(crate) async fn move_replica(
         // An administrator has chosen the destination node of this replica move, so the replica
         // only has to fit within the node's space limit, without the free space that automatic
         // moves leave.
-        if let Some(target) = layout
-            .space
-            .as_mut()
-            .and_then(|space| space.nodes.get_mut(&nodes.1))
-        {
-            target.headroom = 0.0;
+        for space in layout.space.iter_mut().chain(&mut layout.memory) {
+            space.nodes.values_mut().for_each(|it| it.headroom = 0.0);
         }
         if !layout.can_accept_replica(shard, nodes.1) {
             let reason = format!(
-                "node {to} is not known to have room for shard {shard} on its disk and within retention-size"
+                "node {to} is not known to have room for shard {shard} on its disk, within retention-size and within --ingest.memory-limit"
             );
             return Err(Failure::unavailable(reason, RETRY_AFTER));
         }
@@ -420,10 +419,13 @@ pub(crate) async fn set_node_drained(
 pub(crate) async fn rebalance_replicas(
     local: &LocalShards,
     dry_run: bool,
-) -> Result<Vec<PlannedMove>, Failure> {
+) -> Result<Rebalancing, Failure> {
     for _ in 0..MAX_ATTEMPTS {
         let cluster = require_replica_move_support(&local.context)?;
         let (mut layout, loads) = collect_replica_layout(local, &cluster).await;
+        // The operator does not want to wait for that.
+        layout.trimming.clear();
+        let obstacles = capacity::describe_balance_obstacles(&cluster, &layout);
         let changes = if dry_run {
             layout.plan_all_replica_changes()
         } else {
@@ -448,7 +450,7 @@ pub(crate) async fn rebalance_replicas(
             || changes.is_empty()
             || start_replica_moves(&local.context, &cluster, &changes).await?
         {
-            return Ok(moves);
+            return Ok(Rebalancing { moves, obstacles });
         }
     }
     Err(concurrent_cluster_state_change_error())

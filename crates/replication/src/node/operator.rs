@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::seam::{BoxFuture, ClusterStatus, ClusterView, PlannedMove};
+use model::seam::{BoxFuture, ClusterStatus, ClusterView, Rebalancing};
 use model::{Failure, ShardId};
 
 use crate::error::RETRY_AFTER;
@@ -88,6 +88,10 @@ impl ClusterView for Operator {
         all_notes
     }
 
+    fn describe_capacity(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(crate::capacity::describe_capacity(&self.0.parts.local))
+    }
+
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         self.0.replace_node(node)
     }
@@ -126,10 +130,7 @@ impl ClusterView for Operator {
         })
     }
 
-    fn rebalance_replicas(
-        &self,
-        dry_run: bool,
-    ) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Rebalancing, Failure>> {
         self.0.rebalance_replicas(dry_run)
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use model::seam::{
-    BoxFuture, ClusterStatus, ClusterView, MemberStatus, PlannedMove, ReplicaStatus, ShardStatus,
+    BoxFuture, ClusterStatus, ClusterView, MemberStatus, Rebalancing, ReplicaStatus, ShardStatus,
 };
 use model::{Failure, NodeId, ShardId};
 
@@ -126,10 +126,7 @@ impl ClusterView for Replication {
         })
     }
 
-    fn rebalance_replicas(
-        &self,
-        dry_run: bool,
-    ) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Rebalancing, Failure>> {
         Box::pin(async move { moves::rebalance_replicas(&self.parts.local, dry_run).await })
     }
 

@@ -13,6 +13,7 @@ use topology::space::{NodeSpace, Space, unused_disk_fraction_for_retention};
 
 use crate::context::Context;
 use crate::maintenance::retention_record;
+use crate::memory::BYTES_PER_SERIES;
 use crate::messages::status::{DiskSpace, NodeStatus};
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
@@ -123,12 +124,15 @@ pub(crate) async fn collect_replica_layout(
 
     let mut layout = replica_layout_from_cluster_state(cluster);
     for (node, (_, capacity)) in &mut layout.nodes {
-        if *capacity == NodeCapacity::Open
-            && reports
-                .get(node)
-                .is_none_or(|report| report.status.is_disk_full())
-        {
-            *capacity = NodeCapacity::Closed;
+        let Some(NodeReport { status, .. }) = reports.get(node) else {
+            *capacity = NodeCapacity::Closed.max(*capacity);
+            continue;
+        };
+        if status.is_disk_full() || status.memory.is_some_and(|it| it.is_full()) {
+            *capacity = NodeCapacity::Full.max(*capacity);
+        }
+        if status.split.untrimmed_files > 0 {
+            layout.trimming.insert(*node);
         }
     }
 
@@ -175,8 +179,62 @@ pub(crate) async fn collect_replica_layout(
         space.allow_nodes_to_match_fullest_node();
     }
     layout.space = Some(space);
+    layout.memory = Some(estimate_memory(cluster, &reports, &loads));
 
     (layout, loads)
+}
+
+/// Estimates the memory of one replica of each shard, and that of each node once the replicas on
+/// their way have arrived.
+fn estimate_memory(
+    cluster: &Cluster,
+    reports: &BTreeMap<NodeId, NodeReport>,
+    loads: &Loads,
+) -> Space {
+    let mut memory = Space::default();
+    for (shard, (_, series)) in loads {
+        let estimates = cluster.replicas[shard]
+            .iter()
+            .filter_map(|(replica, placed)| {
+                let report = reports.get(&placed.node)?;
+                let view = report.reported_replica_status(*replica);
+                let usage = report
+                    .status
+                    .memory
+                    .filter(|_| view.ready && view.is_voter)?;
+                let all_series = report.loads.values().map(|(_, series)| *series);
+                Some(usage.share_of_replica(report.loads.get(shard)?.1, all_series))
+            });
+        // Each estimate is too high. Nodes of earlier versions give none.
+        memory
+            .shards
+            .insert(*shard, estimates.min().unwrap_or(series * BYTES_PER_SERIES));
+    }
+
+    for (node, report) in reports {
+        let arriving = cluster
+            .replicas_on(*node)
+            .into_iter()
+            .map(|(shard, replica, _)| {
+                let (view, estimate) = (
+                    report.reported_replica_status(replica),
+                    memory.shards.get(&shard),
+                );
+                match (view.ready, view.is_voter) {
+                    (true, true) => Some(0),
+                    // A shard without a quorum has no estimate, and does not grow.
+                    (false, true) => Some(estimate.copied().unwrap_or(0)),
+                    (_, false) => estimate.copied(),
+                }
+            });
+        if let Some((usage, arriving)) = report.status.memory.zip(arriving.sum::<Option<u64>>()) {
+            memory.nodes.insert(
+                *node,
+                NodeSpace::of_memory(usage.used + arriving, usage.limit),
+            );
+        }
+    }
+    memory
 }
 
 async fn request_node_status_and_replica_sizes(

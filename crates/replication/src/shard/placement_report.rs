@@ -1,12 +1,14 @@
 //! Reports shards that wait for space, and shards whose quorum lies in one zone, in the status and
 //! as metrics.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use model::message_markers::WAITING_FOR_SPACE;
 use model::{Failure, ShardId};
 use parking_lot::Mutex;
 use storage::MetaWrite;
+use topology::moves::Layout;
 
 use crate::context::Context;
 use crate::meta::Cluster;
@@ -98,7 +100,7 @@ pub(crate) fn replica_placement_warnings(local: &LocalShards, cluster: &Cluster)
         Ok(shards) if shards.is_empty() => {}
         Ok(shards) => notes.push(format!(
             "shards {shards} are {WAITING_FOR_SPACE}: no node in the zone that needs a new replica reports enough room on its \
-             disk and within retention-size; add a node, enlarge the disks or raise retention-size"
+             disk, within retention-size and within --ingest.memory-limit; add a node, or raise what is scarce"
         )),
         Err(failure) => notes.push(format!("failed to read which shards are waiting for space: {failure}")),
     }
@@ -108,12 +110,20 @@ pub(crate) fn replica_placement_warnings(local: &LocalShards, cluster: &Cluster)
         .shards_of_recently_rejected_node_replacement(context);
     if !rejected.is_empty() {
         notes.push(format!(
-            "shards {} are {WAITING_FOR_SPACE} on a node that is to replace a lost one: enlarge its disk",
+            "shards {} are {WAITING_FOR_SPACE} on a node that is to replace a lost one: give it more disk space or memory, as its log says",
             format_shard_list(&rejected)
         ));
     }
 
-    let exposed = replica_layout_from_cluster_state(cluster).shards_with_quorum_in_one_zone();
+    let layout = replica_layout_from_cluster_state(cluster);
+    if lacks_zones(context, &layout) {
+        notes.push(format!(
+            "the zone of nodes {} is unknown, so the failure of one zone may cost a quorum: set --node.zone, or \
+             cluster.readZones in the Helm chart",
+            cluster.sorted_names(layout.nodes_without_zone()).join(", ")
+        ));
+    }
+    let exposed = layout.shards_with_quorum_in_one_zone();
     if !exposed.is_empty() {
         notes.push(format!(
             "shards {} have their quorum in one zone and become unavailable if it fails; rebalancing corrects this once \
@@ -124,15 +134,27 @@ pub(crate) fn replica_placement_warnings(local: &LocalShards, cluster: &Cluster)
     notes
 }
 
+/// Whether placement has a choice of nodes, and lacks zones that they are likely to have: pods have
+/// one, and so have the peers of a node that names its own.
+fn lacks_zones(context: &Context, layout: &Layout) -> bool {
+    let zones = layout.nodes_by_zone();
+    let nodes: usize = zones.values().map(BTreeSet::len).sum();
+    zones.contains_key("")
+        && (context.config.owns_name || zones.len() > 1)
+        && (2..nodes).contains(&layout.replication_factor)
+}
+
 /// Updates the metrics on zones and on shards that wait for space.
 pub(super) fn update_replica_placement_metrics(local: &LocalShards, cluster: &Cluster) {
     let context = &local.context;
     let metrics = &context.metrics;
     let layout = replica_layout_from_cluster_state(cluster);
     metrics.zones.set(layout.zone_count() as i64);
-    metrics
-        .quorum_in_one_zone
-        .set(layout.shards_with_quorum_in_one_zone().len() as i64);
+    let exposed = match lacks_zones(context, &layout) {
+        true => layout.shards_at_risk_from_unknown_zones(),
+        false => layout.shards_with_quorum_in_one_zone(),
+    };
+    metrics.quorum_in_one_zone.set(exposed.len() as i64);
 
     // If the list of waiting shards cannot be read, the gauge keeps its last value. The cluster
     // status reports the error.

@@ -154,6 +154,7 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
         poorly_connected: local.connectivity.is_poorly_connected(),
         incoming_snapshots: local.context.snapshot_transfers.progress_by_shard(),
         disk: placement::local_disk_space(&local.context),
+        memory: local.context.memory.measure(),
         rejects_entries: local
             .context
             .disk_guard

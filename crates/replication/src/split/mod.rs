@@ -70,16 +70,6 @@ pub(crate) fn update_split_metrics(local: &LocalShards, cluster: &Cluster) {
     (metrics.untrimmed_day_files).set(count_untrimmed_day_files(local) as i64);
 }
 
-/// Returns whether replicas should stay where they are, because a move would cancel a split or
-/// transfer the series of two shards.
-pub(crate) async fn delays_rebalancing(local: &LocalShards, cluster: &Cluster) -> bool {
-    if cluster.split.is_some() || cluster.map.epoch() <= Epoch(1) {
-        return cluster.split.is_some();
-    }
-    let statuses = local.request_all_node_statuses().await;
-    (statuses.values()).any(|status| status.split.untrimmed_files > 0)
-}
-
 /// Returns a notice for each local shard that splits cannot relieve.
 pub(crate) fn describe_dominant_targets(local: &LocalShards) -> Vec<String> {
     let notices = local.ready_shards().into_iter().filter_map(|(id, handle)| {

@@ -109,6 +109,12 @@ fn find_obstacle(cluster: &Cluster, shard: ShardId, statuses: &Statuses) -> Opti
             let bytes =
                 size::format_byte_size(status.split.missing_bytes.next_multiple_of(1 << 20));
             Some(format!("node {node} needs {bytes} more free disk space"))
+        } else if status.split.missing_memory > 0 {
+            let bytes =
+                size::format_byte_size(status.split.missing_memory.next_multiple_of(1 << 20));
+            Some(format!(
+                "node {node} needs {bytes} more memory within --ingest.memory-limit"
+            ))
         } else if status.split.has_failed {
             Some(format!(
                 "node {node} failed to copy a shard; its log has the error"
@@ -140,7 +146,7 @@ pub(crate) fn describe_splits(context: &Context, cluster: &Cluster, statuses: &S
     let (count, wanted) = (cluster.map.key_ranges().len(), cluster.wanted_shard_count());
     let files: u64 = statuses.values().map(|it| it.split.untrimmed_files).sum();
     let trimming = (files > 0).then(|| {
-        format!("{files} day files are left to trim; until then they do not count for retention-size, and replicas are not rebalanced")
+        format!("{files} day files are left to trim; until then they do not count for retention-size, and their nodes are left out of rebalancing")
     });
     let step = step.map(|step| format!("{count} of {wanted} shards; {step}"));
     Vec::from_iter(step.into_iter().chain(trimming)).join("; ")

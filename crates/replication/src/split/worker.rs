@@ -16,7 +16,7 @@ use crate::meta::split::Split;
 use crate::raft::group::Group;
 use crate::raft::target::Target;
 use crate::shard::LocalShards;
-use crate::shard::placement::local_disk_space;
+use crate::shard::placement::{local_disk_space, measure_local_replica_sizes};
 
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay between two steps of a preparation, and between two checks while writes are waiting.
@@ -181,12 +181,12 @@ impl Worker {
         Ok(())
     }
 
-    /// Compares the free space with the needs of the largest local shard, before a split begins.
+    /// Compares the free disk space and memory with the needs of the largest local shard, before a
+    /// split begins. The parent stays in memory until its children serve.
     async fn report_missing_space(&self, cluster: &Cluster) -> Result<(), Failure> {
-        let mut missing = 0;
-        if cluster.split.is_none()
-            && cluster.wanted_shard_count() > cluster.map.key_ranges().len()
-            && let Some(disk) = local_disk_space(&self.local.context)
+        let context = &self.local.context;
+        let (mut missing_bytes, mut missing_memory) = (0, 0);
+        if cluster.split.is_none() && cluster.wanted_shard_count() > cluster.map.key_ranges().len()
         {
             let (widest, mut shards) = (
                 cluster.map.widest_splittable_shards(),
@@ -196,9 +196,23 @@ impl Worker {
             let needed = self.run_blocking(move |_| {
                 Ok((shards.iter().map(|(_, it)| it.shard.estimate_split_bytes())).max())
             });
-            missing = needed.await?.unwrap_or(0).saturating_sub(disk.free);
+            if let Some((needed, disk)) = needed.await?.zip(local_disk_space(context)) {
+                missing_bytes = needed.saturating_sub(disk.free);
+            }
+
+            let loads = measure_local_replica_sizes(context).await;
+            let candidates = loads.iter().filter(|(id, ..)| widest.contains(id));
+            if let Some((series, usage)) = candidates
+                .map(|it| it.2)
+                .max()
+                .zip(context.memory.measure())
+            {
+                let needed = usage.share_of_replica(series, loads.iter().map(|it| it.2));
+                missing_memory = (usage.used + needed).saturating_sub(usage.limit);
+            }
         }
-        self.local.split_report.lock().missing_bytes = missing;
+        let mut report = self.local.split_report.lock();
+        (report.missing_bytes, report.missing_memory) = (missing_bytes, missing_memory);
         Ok(())
     }
 

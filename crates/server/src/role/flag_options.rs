@@ -132,6 +132,7 @@ pub(super) fn replication_config(
         shards: (flags.cluster.shards.0).unwrap_or(replication::ReplicationConfig::DEFAULT_SHARDS),
         splits_automatically: flags.cluster.shards.0.is_none(),
         min_free_bytes: (flags.min_free.0 > 0).then_some(flags.min_free.0),
+        memory_limit: Some(sizes.memory_limit),
         round_trip: Duration::from_millis(flags.cluster.round_trip.0.unsigned_abs()),
         scrub_every: Duration::from_millis(flags.scrub_interval.0.unsigned_abs()),
         repair_after: Duration::from_millis(flags.cluster.repair_after.0.unsigned_abs()),

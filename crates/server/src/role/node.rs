@@ -151,11 +151,11 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     let queries = query_config_from_flags(&flags, enabled);
     tokio::spawn(queries.memory.clone().watch_memory_pressure());
     let query_memory = queries.memory.clone();
+    replication.exclude_query_memory(move || query_memory.resident_bytes_estimate());
     let limiter = Limiter::start_limiter(
         &replication,
         Arc::clone(&loaded.isobar.limits),
         flags.sizes.resolve_sizes().memory_limit,
-        move || query_memory.resident_bytes_estimate(),
         &mut registry,
     );
 

@@ -11,12 +11,97 @@ use super::{Layout, NodeCapacity, ReplicaChange, ShardReplicas};
 /// least this fraction of the mean node load.
 const BALANCE_TOLERANCE: f64 = 0.1;
 
+/// A reason why the load stays uneven.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BalanceObstacle {
+    /// The node does not respond, so no replica of its shards moves.
+    Unreachable(NodeId),
+    /// The node is full, and no other can take one of its replicas.
+    Full(NodeId),
+    /// The node should get replicas, but lacks disk space or memory.
+    NoRoom(NodeId),
+    /// The node should give up replicas, but they must stay in its zone.
+    Zone(NodeId),
+}
+
 impl Layout {
-    /// Returns the next move that improves zone spread or load balance, or `None` if none is
-    /// needed. Do not call this while an unhealthy node is marked [`NodeCapacity::Closed`].
+    /// Returns the next move that relieves a full node, or improves zone spread or load balance.
+    /// Returns `None` if none is needed or possible.
     pub fn next_balancing_move(&self) -> Option<ReplicaChange> {
-        self.next_zone_spreading_move()
+        self.next_relieving_move()
+            .or_else(|| self.next_zone_spreading_move())
             .or_else(|| self.next_load_balancing_move())
+    }
+
+    /// Returns why the load will be uneven even after all possible moves.
+    pub fn balance_obstacles(mut self) -> Vec<BalanceObstacle> {
+        self.apply_all_replica_changes(true);
+        let mut obstacles = Vec::from_iter(self.nodes.iter().filter_map(
+            |(node, (_, capacity))| match capacity {
+                NodeCapacity::Closed => Some(BalanceObstacle::Unreachable(*node)),
+                NodeCapacity::Full => Some(BalanceObstacle::Full(*node)),
+                _ => None,
+            },
+        ));
+
+        // A constraint is an obstacle if another move is possible without it.
+        (self.space, self.memory) = (None, None);
+        let target = self
+            .next_zone_spreading_move()
+            .or_else(|| self.next_load_balancing_move());
+        obstacles.extend(target.and_then(|it| it.to).map(BalanceObstacle::NoRoom));
+        self.apply_all_replica_changes(true);
+        self.nodes
+            .values_mut()
+            .for_each(|(site, _)| site.zone.clear());
+        let source = self.next_load_balancing_move().and_then(|it| it.from);
+        obstacles.extend(source.map(BalanceObstacle::Zone));
+        obstacles
+    }
+
+    /// Whether a move is safe. With a replica down, the shard would depend on both of the others.
+    fn can_move(&self, replicas: &ShardReplicas) -> bool {
+        let responds = |node: &NodeId| {
+            !matches!(
+                self.node_capacity(*node),
+                NodeCapacity::Closed | NodeCapacity::Lost
+            )
+        };
+        !replicas.is_moving() && !replicas.is_leaderless && replicas.nodes.iter().all(responds)
+    }
+
+    fn is_worth_moving(&self, replicas: &ShardReplicas) -> bool {
+        self.can_move(replicas) && replicas.nodes.is_disjoint(&self.trimming)
+    }
+
+    fn keeps_zones(&self, replicas: &ShardReplicas, from: NodeId, to: NodeId) -> bool {
+        let others = node_set_excluding(&replicas.nodes, from);
+        self.replicas_in_same_zone(to, &others) <= self.replicas_in_same_zone(from, &others)
+    }
+
+    /// Returns a move of the largest possible replica off a full node. One such move runs at a time,
+    /// because it may be enough.
+    fn next_relieving_move(&self) -> Option<ReplicaChange> {
+        let mut full = self.nodes.keys().copied().filter(|node| {
+            self.node_capacity(*node) == NodeCapacity::Full
+                && !self.shards.values().any(|it| it.leaving.contains(node))
+        });
+        full.find_map(|from| {
+            let loads = self.node_loads();
+            let held = (self.shards.iter())
+                .filter(|(_, it)| it.nodes.contains(&from) && self.can_move(it));
+            let possible = held.filter_map(|(shard, replicas)| {
+                let to = self.pick_move_target(*shard, from, &loads)?;
+                self.keeps_zones(replicas, from, to)
+                    .then_some((replicas.weight, *shard, to))
+            });
+            let (_, shard, to) = possible.max_by(|a, b| a.0.total_cmp(&b.0))?;
+            Some(ReplicaChange {
+                shard,
+                from: Some(from),
+                to: Some(to),
+            })
+        })
     }
 
     /// Returns a move for a replica that needlessly shares a zone with another replica of its
@@ -35,7 +120,7 @@ impl Layout {
         let movable = self
             .shards
             .iter()
-            .filter(|(_, replicas)| !replicas.is_moving() && !replicas.is_leaderless);
+            .filter(|(_, replicas)| self.is_worth_moving(replicas));
         movable.into_iter().find_map(|(shard, replicas)| {
             let from = replicas
                 .nodes
@@ -61,7 +146,7 @@ impl Layout {
             let others = node_set_excluding(&replicas.nodes, from);
             let improves_spread =
                 self.replicas_in_same_zone(to, &others) < self.replicas_in_same_zone(from, &others);
-            improves_spread.then_some(ReplicaChange {
+            (improves_spread && !self.trimming.contains(&to)).then_some(ReplicaChange {
                 shard: *shard,
                 from: Some(from),
                 to: Some(to),
@@ -72,10 +157,12 @@ impl Layout {
     /// Returns a move from a heavily loaded node to a lightly loaded one.
     fn next_load_balancing_move(&self) -> Option<ReplicaChange> {
         let loads = self.node_loads();
-        let is_open = |node: &NodeId| self.node_capacity(*node) == NodeCapacity::Open;
+        let takes_part = |node: &NodeId| {
+            self.node_capacity(*node) <= NodeCapacity::Full && !self.trimming.contains(node)
+        };
         let mut nodes: Vec<(NodeId, f64)> = loads
             .into_iter()
-            .filter(|(node, _)| is_open(node))
+            .filter(|(node, _)| takes_part(node))
             .collect();
         nodes.sort_by(|a, b| a.1.total_cmp(&b.1).then(a.0.cmp(&b.0)));
         let tolerance = BALANCE_TOLERANCE * nodes.iter().map(|(_, load)| load).sum::<f64>()
@@ -92,14 +179,12 @@ impl Layout {
                 }
 
                 let movable = self.shards.iter().filter(|(shard, replicas)| {
-                    let fits = replicas.nodes.contains(from)
+                    replicas.nodes.contains(from)
                         && !replicas.nodes.contains(to)
-                        && !(replicas.is_moving() || replicas.is_leaderless)
                         && replicas.weight + tolerance < gap
-                        && self.can_accept_replica(**shard, *to);
-                    let others = || node_set_excluding(&replicas.nodes, *from);
-                    fits && self.replicas_in_same_zone(*to, &others())
-                        <= self.replicas_in_same_zone(*from, &others())
+                        && self.is_worth_moving(replicas)
+                        && self.can_accept_replica(**shard, *to)
+                        && self.keeps_zones(replicas, *from, *to)
                 });
 
                 // Pick the shard whose move leaves the two nodes' loads closest together.

@@ -378,3 +378,139 @@ fn rejected_node_drain_reports_too_few_zones_or_nodes() {
             .contains("3 replicas, which need 3 nodes, and 2 would be left")
     );
 }
+
+/// Gives every replica 100 bytes of memory, and every node the memory limit `limit`.
+fn with_memory_limit(layout: &Layout, limit: u64) -> Layout {
+    let mut memory = replica_layout_with_disk_sizes(layout, 0, None)
+        .space
+        .unwrap();
+    for node in memory.nodes.values_mut() {
+        *node = NodeSpace::of_memory(node.used, limit);
+    }
+    Layout {
+        memory: Some(memory),
+        ..layout.clone()
+    }
+}
+
+#[test]
+fn repairs_and_drains_stay_within_the_memory_limit() {
+    for capacity in [NodeCapacity::Lost, NodeCapacity::Drained] {
+        // Each node holds four replicas, and node 4 is the other node in the zone of node 1.
+        let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
+        set_node_capacity(&mut layout, 1, capacity);
+        for (limit, moves) in [(500, 0), (700, 2), (900, 4)] {
+            let layout = with_memory_limit(&layout, limit);
+            let plan = layout.clone().plan_all_replica_changes();
+            assert_eq!(plan.len(), moves, "{limit}");
+            let after = layout_after_replica_changes(&layout, &plan);
+            assert_eq!(after.shards_waiting_for_space().len(), 4 - moves);
+        }
+
+        layout.memory = Some(Space::default());
+        assert_eq!(
+            layout.start_replica_changes(true),
+            [],
+            "unknown memory is no room"
+        );
+    }
+}
+
+#[test]
+fn a_full_node_is_relieved_first_and_within_its_zone() {
+    let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
+    (1..=3).for_each(|node| set_node_capacity(&mut layout, node, NodeCapacity::Full));
+    add_node_to_replica_layout(&mut layout, 4, "b");
+    layout.trimming.insert(NodeId(2));
+    let started = layout.clone().start_replica_changes(true);
+    assert_eq!(
+        Vec::from_iter(started.iter().map(|it| it.from)),
+        [Some(NodeId(2))]
+    );
+
+    layout.trimming.clear();
+    let full = [1, 3].map(|node| BalanceObstacle::Full(NodeId(node)));
+    assert_eq!(layout.balance_obstacles()[..2], full);
+
+    // The load is even, so only its fullness moves a replica.
+    let mut even = build_initial_replica_layout(&[""; 4], &[1; 8], 3);
+    assert_eq!(even.start_replica_changes(true), []);
+    set_node_capacity(&mut even, 3, NodeCapacity::Full);
+    assert_eq!(even.next_balancing_move().unwrap().from, Some(NodeId(3)));
+}
+
+#[test]
+fn an_unreachable_or_trimming_node_keeps_only_its_own_shards_from_moving() {
+    let mut layout = build_initial_replica_layout(&[""; 6], &[1; 24], 3);
+    add_node_to_replica_layout(&mut layout, 7, "");
+    let (mut unreachable, mut trimming) = (layout.clone(), layout.clone());
+    set_node_capacity(&mut unreachable, 1, NodeCapacity::Closed);
+    trimming.trimming.insert(NodeId(1));
+
+    for mut hindered in [unreachable.clone(), trimming] {
+        let started = hindered.start_replica_changes(true);
+        assert!(!started.is_empty());
+        assert!(
+            started
+                .iter()
+                .all(|it| !layout.shards[&it.shard].nodes.contains(&NodeId(1)))
+        );
+    }
+    assert_eq!(
+        unreachable.balance_obstacles(),
+        [BalanceObstacle::Unreachable(NodeId(1))]
+    );
+}
+
+#[test]
+fn an_uneven_load_is_explained_by_zones_or_room() {
+    let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 10], 3);
+    assert_eq!(layout.clone().balance_obstacles(), []);
+    assert_eq!(layout.zones_to_extend(NodeId(3)), ["a", "b", "c"]);
+
+    add_node_to_replica_layout(&mut layout, 4, "a");
+    add_node_to_replica_layout(&mut layout, 5, "b");
+    assert_eq!(
+        layout.clone().balance_obstacles(),
+        [BalanceObstacle::Zone(NodeId(3))]
+    );
+    assert_eq!(layout.zones_to_extend(NodeId(3)), ["c"]);
+
+    add_node_to_replica_layout(&mut layout, 6, "c");
+    assert_eq!(layout.clone().balance_obstacles(), []);
+    let obstacles = with_memory_limit(&layout, 200).balance_obstacles();
+    assert_eq!(obstacles, [BalanceObstacle::NoRoom(NodeId(4))]);
+}
+
+#[test]
+fn the_outcome_of_a_loss_depends_on_quorums_nodes_and_room() {
+    let lose = |layout: &Layout, nodes: &[u64]| {
+        layout.outcome_of_losing(&nodes.iter().copied().map(NodeId).collect())
+    };
+    let three = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
+    assert_eq!(lose(&three, &[1]), LossOutcome::Degraded);
+    assert_eq!(lose(&three, &[1, 2]), LossOutcome::QuorumLost);
+
+    let six = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
+    assert_eq!(lose(&six, &[1, 4]), LossOutcome::Repaired);
+    assert_eq!(
+        lose(&with_memory_limit(&six, 900), &[1]),
+        LossOutcome::Repaired
+    );
+    assert_eq!(
+        lose(&with_memory_limit(&six, 800), &[1]),
+        LossOutcome::Degraded
+    );
+}
+
+#[test]
+fn an_unknown_zone_may_be_that_of_any_other_node() {
+    for (zones, at_risk) in [(["a", "b", "c"], 0), (["a", "b", ""], 2), (["", "", ""], 2)] {
+        let layout = build_initial_replica_layout(&zones, &[1; 2], 3);
+        assert_eq!(
+            layout.shards_at_risk_from_unknown_zones().len(),
+            at_risk,
+            "{zones:?}"
+        );
+    }
+}
