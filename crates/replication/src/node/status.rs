@@ -207,9 +207,11 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
 
             ShardStatus {
                 shard,
+                // A leader that has lost its quorum does not step down by itself.
                 leader: replicas
                     .iter()
                     .find(|(_, _, view)| view.is_some_and(|v| v.is_leader))
+                    .filter(|_| context.voter_counts_if_quorum_unreachable(shard).is_none())
                     .map(|(_, node, _)| *node),
                 // A replica that is being moved off its node still counts as a ready Raft voter
                 // until its replacement is ready, so a move is not reported as a missing replica.

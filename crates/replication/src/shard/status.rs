@@ -112,7 +112,10 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
             let (applied, committed) = group.applied_and_commit_indexes();
             let is_leader = group.leader_term().is_some();
             let ready = local.context.is_caught_up(group);
-            let is_voter = group.membership().voter_ids().any(|id| id == group.id.0);
+            // During a change of the voters, the group still depends on the old ones.
+            let membership = group.membership();
+            let is_voter =
+                (membership.get_joint_config().first()).is_some_and(|it| it.contains(&group.id.0));
             // A replica that has diverged from its leader counts as failed.
             let quarantined = local.quarantine.contains(group.id.0);
             let failed = storage_failed
