@@ -29,21 +29,23 @@ pub(crate) fn remote_write_cursor_file_path(dir: &Path, name: &str) -> PathBuf {
     ))
 }
 
-/// Removes the cursor files of all endpoints other than `names`.
+/// Removes the cursor files of all endpoints other than `names`, and returns their positions.
 pub(crate) fn remove_cursor_files_except<'a>(
     dir: &Path,
     names: impl Iterator<Item = &'a str>,
-) -> io::Result<()> {
+) -> io::Result<Vec<QueueMark>> {
     let kept: BTreeSet<PathBuf> = names
         .map(|name| remote_write_cursor_file_path(dir, name))
         .collect();
+    let mut removed = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.to_string_lossy().ends_with(CURSOR_FILE_SUFFIX) && !kept.contains(&path) {
+            removed.extend(load_cursor_file(&path)?);
             std::fs::remove_file(path)?;
         }
     }
-    Ok(())
+    Ok(removed)
 }
 
 /// Loads a cursor file, or returns `None` if it does not exist. An invalid file yields the start of

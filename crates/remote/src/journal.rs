@@ -80,12 +80,16 @@ pub(crate) struct Journal {
 
 /// Returns the number of samples up to the end of the newest record. The newest segments may have
 /// none, because every start creates one.
-fn read_sample_count(dir: &Path, segments: &VecDeque<SegmentInfo>) -> io::Result<u64> {
-    for info in segments.iter().rev() {
-        let file = File::open(segment::queue_segment_file_path(dir, info.number))?;
+pub(crate) fn read_sample_count(dir: &Path) -> io::Result<u64> {
+    for number in segment::list_segment_numbers(dir)?.into_iter().rev() {
+        let file = File::open(segment::queue_segment_file_path(dir, number))?;
+        let bytes = file.metadata()?.len();
+        if bytes <= HEADER_BYTES {
+            continue;
+        }
         let (mut offset, mut samples) = (HEADER_BYTES, None);
         loop {
-            let chunk = segment::read_segment_records(&file, info.number, offset, info.bytes)?;
+            let chunk = segment::read_segment_records(&file, number, offset, bytes)?;
             let Some(record) = chunk.records.last() else {
                 break;
             };
@@ -116,6 +120,11 @@ impl Journal {
             let bytes = file.metadata()?.len();
             let created_at = match segment::read_segment_creation_time(&file) {
                 Ok(created_at) => created_at,
+                // Records have their own checksums, and may not have been sent yet.
+                Err(error) if bytes > HEADER_BYTES => {
+                    tracing::warn!(segment = %path.display(), %error, "the header of a remote write segment is corrupt; sending its intact records");
+                    clock.now_ms()
+                }
                 Err(error) => {
                     // A power cut interrupted the creation of this segment, so it holds no data.
                     tracing::warn!(segment = %path.display(), %error, "skipping a remote write segment without a header");
@@ -131,7 +140,7 @@ impl Journal {
         }
 
         // If all records were sent and deleted, only the cursors still have the count.
-        let recorded = read_sample_count(&limits.dir, &segments)?;
+        let recorded = read_sample_count(&limits.dir)?;
         let samples = cursors
             .iter()
             .map(|cursor| cursor.samples)

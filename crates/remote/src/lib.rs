@@ -158,6 +158,12 @@ impl RemoteWriter {
             metrics.remove_metric_series();
         }
 
+        let names = || {
+            destinations
+                .iter()
+                .map(|destination| destination.settings.name.as_str())
+        };
+        self.forget_endpoints_except(names())?;
         if destinations.is_empty() {
             self.intake.store(None);
             running.end = None;
@@ -166,12 +172,6 @@ impl RemoteWriter {
         }
 
         std::fs::create_dir_all(&self.limits.dir)?;
-        let names = || {
-            destinations
-                .iter()
-                .map(|destination| destination.settings.name.as_str())
-        };
-        cursor::remove_cursor_files_except(&self.limits.dir, names())?;
         let load_cursor = |name: &str| {
             cursor::load_cursor_file(&cursor::remote_write_cursor_file_path(
                 &self.limits.dir,
@@ -325,6 +325,25 @@ impl RemoteWriter {
             stop,
             task: tokio::spawn(queue.run_send_loop()),
         }
+    }
+
+    /// Drops the backlog of the endpoints that are no longer configured, and reports it.
+    fn forget_endpoints_except<'a>(&self, names: impl Iterator<Item = &'a str>) -> io::Result<()> {
+        let dir = &self.limits.dir;
+        if !dir.try_exists()? {
+            return Ok(());
+        }
+        for mark in cursor::remove_cursor_files_except(dir, names)? {
+            let samples = journal::read_sample_count(dir)?.saturating_sub(mark.samples);
+            if samples > 0 {
+                tracing::warn!(
+                    samples,
+                    "dropped the unsent samples of a remote write endpoint that was removed or renamed"
+                );
+                self.metrics.abandoned_samples.inc_by(samples);
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the queue directory to free its disk space. Called when no endpoint is configured.

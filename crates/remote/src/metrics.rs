@@ -51,6 +51,7 @@ pub(crate) struct Metrics {
     incoming: [Counter; 3],
     highest_incoming: FloatGauge,
     pub(crate) lost_writes: Counter,
+    pub(crate) abandoned_samples: Counter,
     pub(crate) queue_bytes: Gauge,
     sent: [Family<EndpointLabels, Counter>; 4],
     failed: [Family<EndpointLabels, Counter>; 4],
@@ -76,6 +77,7 @@ impl Metrics {
             incoming: Default::default(),
             highest_incoming: FloatGauge::default(),
             lost_writes: Counter::default(),
+            abandoned_samples: Counter::default(),
             queue_bytes: Gauge::default(),
             sent: Default::default(),
             failed: Default::default(),
@@ -102,6 +104,11 @@ impl Metrics {
             "isobar_remote_queue_lost_writes",
             "Writes that were stored but could not be added to the remote write queue",
             self.lost_writes.clone(),
+        );
+        root.register(
+            "isobar_remote_queue_abandoned_samples",
+            "Unsent samples of endpoints that were removed from the configuration",
+            self.abandoned_samples.clone(),
         );
         root.register(
             "isobar_remote_queue_bytes",

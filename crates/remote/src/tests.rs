@@ -329,6 +329,47 @@ async fn remote_write_resumes_with_the_unacknowledged_samples_after_a_restart() 
     }
 }
 
+/// Returns a restarted node whose endpoint `one` has not received three samples.
+async fn restart_with_backlog(endpoint: &Arc<MockEndpoint>) -> TestNode {
+    let mut node = TestNode::new(LARGE_QUEUE_BYTES);
+    *endpoint.forced_status.lock() = Some(503);
+    node.configure_endpoints(&[(endpoint, remote_write_endpoint_settings("one"))])
+        .await;
+    node.write_samples(&["a", "b", "c"], 1).await;
+    node.remote.shutdown().await;
+    *endpoint.forced_status.lock() = None;
+    node.restart_remote_writer();
+    node
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_records_behind_a_corrupt_segment_header_are_sent() {
+    let endpoint = Arc::new(MockEndpoint::default());
+    let node = restart_with_backlog(&endpoint).await;
+    let path = segment::queue_segment_file_path(&node.remote.limits.dir, 1);
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[0] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))])
+        .await;
+    endpoint.wait_for_samples(3).await;
+    assert_eq!(endpoint.accepted_timestamps("a"), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_a_removed_endpoint_is_counted() {
+    let endpoint = Arc::new(MockEndpoint::default());
+    for remaining in [
+        &[][..],
+        &[(&endpoint, remote_write_endpoint_settings("two"))],
+    ] {
+        let node = restart_with_backlog(&endpoint).await;
+        node.configure_endpoints(remaining).await;
+        node.assert_metrics_contain_line("isobar_remote_queue_abandoned_samples_total 3");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_full_remote_write_queue_drops_the_oldest_samples_and_counts_them() {
     let node = TestNode::new(30_000);

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::message_markers::NO_RESPONDER;
 use model::seam::{BoxFuture, ClusterStatus, ClusterView, Rebalancing};
 use model::{Failure, ShardId};
 
@@ -23,8 +24,8 @@ impl Operator {
     /// data. The response is empty if the node's queue is empty.
     pub const UNSENT_DATA_REQUEST: &str = "remote-write-unsent";
 
-    /// Fails while `node` has queued samples that no other node would send. Succeeds if the node
-    /// does not respond, because it cannot be waited for.
+    /// Fails while `node` has queued samples that no other node would send, or while that is
+    /// unknown. Succeeds if the node is stopped, which is how an operator discards them.
     pub async fn check_remote_write_drained(
         &self,
         node: &str,
@@ -47,6 +48,15 @@ impl Operator {
                 ))
             }
             Err(error) => {
+                // A node of an earlier version cannot be waited for either.
+                if !error.message.contains(NO_RESPONDER)
+                    && self.0.parts.local.request_node_status(id).await.is_some()
+                {
+                    let reason = format!(
+                        "node {node} has not reported its remote write queue ({error}); {advice}"
+                    );
+                    return Err(Failure::unavailable(reason, RETRY_AFTER));
+                }
                 tracing::warn!(%node, %error, "failed to check whether the node's remote write queue is empty");
                 Ok(())
             }

@@ -364,7 +364,7 @@ groups:
       runbook_url: docs/operate/runbooks.md#isobarremotewritebehind
   # IsobarRemoteWriteBehind or IsobarDiskFull has paged for the cause.
   - alert: IsobarRemoteWriteDropped
-    expr: sum without (instance, pod) (increase(prometheus_remote_storage_samples_dropped_total{job="isobar", reason!="dropped_series"}[1h]) + increase(prometheus_remote_storage_histograms_dropped_total{job="isobar", reason!="dropped_series"}[1h])) > 0 or sum without (instance, pod) (increase(isobar_remote_queue_lost_writes_total[1h])) > 0
+    expr: sum without (instance, pod) (increase(prometheus_remote_storage_samples_dropped_total{job="isobar", reason!="dropped_series"}[1h]) + increase(prometheus_remote_storage_histograms_dropped_total{job="isobar", reason!="dropped_series"}[1h])) > 0 or sum without (instance, pod) (increase(isobar_remote_queue_lost_writes_total[1h]) > 0 or increase(isobar_remote_queue_abandoned_samples_total[1h])) > 0
     labels: {severity: ticket}
     annotations:
       summary: Samples were dropped from the remote write queue{{ with $labels.remote_name }} of {{ . }} ({{ $labels.reason }}){{ end }}
