@@ -6,20 +6,23 @@
 //! its grace period until it is safe to stop (`shutdown`), and the members follow `spec.replicas`
 //! (`scaling`).
 //!
-//! `quorum` computes the effect of stopping this node on its Raft groups.
+//! `quorum` computes the effect of stopping this node on its Raft groups, `peers` finds the nodes
+//! that are stopping too, and `zone` reads the pod's zone.
 
+mod peers;
 mod quorum;
 mod scaling;
 mod shutdown;
+mod zone;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use discovery::kubernetes::ApiClient;
 use http_client::api::{ApiError, percent_encode};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -47,14 +50,15 @@ pub struct StatefulSet {
     name: String,
     pod: String,
     bootstrap_expect: usize,
-    /// Whether this process has ever read the StatefulSet from the Kubernetes API server.
-    was_read: AtomicBool,
+    /// The StatefulSet as this process last read it.
+    last_spec: Mutex<Option<StatefulSetSpec>>,
     shutdown_delayed: Gauge,
     surplus_nodes: Gauge,
     errors: Counter,
 }
 
 /// The desired state of a StatefulSet.
+#[derive(Clone)]
 struct StatefulSetSpec {
     /// The desired number of pods; 0 if the StatefulSet is being deleted.
     replicas: usize,
@@ -112,7 +116,7 @@ impl StatefulSet {
             name,
             pod,
             bootstrap_expect,
-            was_read: AtomicBool::new(false),
+            last_spec: Mutex::default(),
             shutdown_delayed,
             surplus_nodes,
             errors,
@@ -141,7 +145,7 @@ impl StatefulSet {
 
     /// Whether this process has ever read the StatefulSet from the Kubernetes API server.
     pub fn was_read(&self) -> bool {
-        self.was_read.load(Ordering::Relaxed)
+        self.last_spec.lock().is_some()
     }
 
     /// Returns whether this node bootstraps the cluster without other nodes.
@@ -188,21 +192,22 @@ impl StatefulSet {
             .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
             .collect();
 
-        self.was_read.store(true, Ordering::Relaxed);
         let is_deleted = set["metadata"]["deletionTimestamp"].is_string();
-        Ok(StatefulSetSpec {
+        let spec = StatefulSetSpec {
             replicas: if is_deleted { 0 } else { replicas },
             selector: terms.join(","),
-        })
+        };
+        *self.last_spec.lock() = Some(spec.clone());
+        Ok(spec)
+    }
+
+    async fn list_pods(&self, spec: &StatefulSetSpec) -> Result<Value, ApiError> {
+        let path = format!("pods?labelSelector={}", percent_encode(&spec.selector));
+        self.get_kubernetes_resource("api/v1", &path).await
     }
 
     async fn fetch_pods(&self, spec: &StatefulSetSpec) -> Result<Pods, ApiError> {
-        let list = self
-            .get_kubernetes_resource(
-                "api/v1",
-                &format!("pods?labelSelector={}", percent_encode(&spec.selector)),
-            )
-            .await?;
+        let list = self.list_pods(spec).await?;
         let deletion = |metadata: &Value| {
             // Kubernetes sets `deletionTimestamp` to the end of the grace period, not to the time
             // of the request.

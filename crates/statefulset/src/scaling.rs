@@ -18,7 +18,7 @@ const DRAINED_PREFIX: &str = "statefulset/drained/";
 
 impl StatefulSet {
     /// Keeps the members in line with the StatefulSet. Returns only if the node must restart,
-    /// because the size changed before the cluster was bootstrapped.
+    /// because the size changed before the cluster was bootstrapped, or to join as a new node.
     pub async fn reconcile_members_periodically(&self, replication: &Replication) {
         loop {
             let is_empty = || replication.identity().membership == MembershipState::Empty;
@@ -33,6 +33,15 @@ impl StatefulSet {
                         replicas = spec.replicas,
                         "the StatefulSet was scaled before this node joined a cluster; restarting"
                     );
+                }
+                Ok(spec)
+                    if replication.was_removed()
+                        && !self.is_removed_by_scale_down(&self.pod, &spec) =>
+                {
+                    match replication.prepare_to_rejoin_if_drained() {
+                        Ok(true) => return tracing::info!("this volume was drained by a scale-down; restarting as a new node"),
+                        outcome => outcome.map(drop).context("failed to reuse the volume"),
+                    }
                 }
                 Ok(spec) => self
                     .drain_and_remove_surplus_members(replication, &spec)
@@ -115,7 +124,7 @@ impl StatefulSet {
                 replication.remove_node(node.clone()).await?;
                 tracing::info!(
                     node,
-                    "removed a drained node; delete its volume claim before scaling up again"
+                    "removed a drained node; its volume claim can be deleted"
                 );
             }
         }

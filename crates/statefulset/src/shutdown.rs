@@ -1,13 +1,16 @@
 //! Delays the shutdown of a deleted pod until the cluster can do without it.
+//!
+//! An error of the API server does not end the wait. An uninstall also takes away the permission to
+//! read the StatefulSet, but differs in that it stops all pods.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use model::seam::{ClusterStatus, ClusterView as _};
 use replication::{Operator, Replication};
 use tokio::time::Instant;
 
+use super::peers::{Peers, announce_stop, query_peers};
 use super::quorum::{QuorumImpact, quorum_impact_of_stopping_node};
 use super::{Pods, StatefulSet, StatefulSetSpec};
 
@@ -19,58 +22,61 @@ const SHUTDOWN_RESERVE: Duration = Duration::from_secs(45);
 /// How long a Raft quorum must appear lost before this node stops delaying its shutdown for it. A
 /// shorter loss may be false, because status requests can time out under load.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(20);
+/// For how many consecutive checks all responding pods must be stopping to count as an uninstall.
+const UNINSTALL_CHECKS: u32 = 5;
 
 impl StatefulSet {
     /// Delays a requested stop until the cluster can do without this node, or the grace period is
     /// ending.
     pub async fn wait_until_safe_to_stop(&self, replication: &Arc<Replication>) {
+        announce_stop(replication);
         let started = Instant::now();
-        let mut lost_since = None;
-        let mut last_state = None;
+        let (mut lost_since, mut pods, mut uninstall_checks) = (None, None, 0);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let read = async {
-                let spec = self.fetch_statefulset_spec().await?;
-                self.fetch_pods(&spec).await.map(|pods| (spec, pods))
-            };
-            match read.await {
-                Ok(state) => last_state = Some(state),
-                // Uninstalling Isobar deletes both the StatefulSet and the permission to read it,
-                // so stop without waiting.
-                Err(error)
-                    if matches!(error.status(), Some(401 | 403 | 404))
-                        || !self.was_read.load(Ordering::Relaxed) =>
-                {
-                    return tracing::warn!(%error, "the StatefulSet is deleted or unreadable; stopping without a check of the quorum");
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to read the StatefulSet before stopping; retrying")
-                }
-            }
-
-            let Some((spec, pods)) = &last_state else {
-                continue;
-            };
+            let read = async { self.fetch_pods(&self.fetch_statefulset_spec().await?).await };
+            let error = read.await.map(|listed| pods = Some(listed)).err();
+            let spec = self.last_spec.lock().clone();
+            let deletion = pods
+                .as_ref()
+                .map(|it: &Pods| it.get(&self.pod).copied().flatten());
             // If the pod is not being deleted, the kubelet is restarting the container or the
-            // machine is shutting down, so stop without waiting.
-            let Some(deletion) = pods
-                .get(&self.pod)
-                .copied()
-                .flatten()
-                .filter(|_| spec.replicas > 0)
-            else {
+            // machine is shutting down.
+            if matches!(deletion, Some(None)) || spec.as_ref().is_some_and(|it| it.replicas == 0) {
                 return;
-            };
+            }
 
             // Read the cluster status after the pods, so that a pod that has disappeared from the
             // pod list does not count as running.
             let status = replication.cluster_status().await;
-            let reason = if self.is_removed_by_scale_down(&self.pod, spec) {
+            let peers = match error {
+                Some(_) => query_peers(replication, &status).await,
+                None => Peers::default(),
+            };
+            let is_uninstall = error.is_some() && peers.running.is_empty();
+            uninstall_checks = if is_uninstall {
+                uninstall_checks + 1
+            } else {
+                0
+            };
+            if let Some(error) = error
+                .as_ref()
+                .filter(|_| uninstall_checks >= UNINSTALL_CHECKS)
+            {
+                return tracing::warn!(%error, "the StatefulSet is deleted or unreadable, and no other pod keeps running; stopping");
+            }
+
+            let surplus = (spec.as_ref()).filter(|it| self.is_removed_by_scale_down(&self.pod, it));
+            let reason = if let Some(spec) = surplus {
                 self.unfinished_drain_reason(replication, &status, spec)
                     .await
             } else {
                 let impact = quorum_impact_of_stopping_node(&status, |node| {
-                    self.is_ahead_in_shutdown_queue(node, spec, pods)
+                    match spec.as_ref().zip(pods.as_ref()) {
+                        Some((spec, pods)) => self.is_ahead_in_shutdown_queue(node, spec, pods),
+                        // The order of the deletions is unknown.
+                        None => peers.stopping.contains(node),
+                    }
                 });
                 lost_since = matches!(impact, QuorumImpact::AlreadyLost)
                     .then(|| lost_since.unwrap_or_else(Instant::now));
@@ -83,12 +89,17 @@ impl StatefulSet {
                 }
             };
 
-            let Some(reason) = reason else { return };
-            if started.elapsed() + SHUTDOWN_RESERVE >= deletion.grace_period {
+            let Some(mut reason) = reason else { return };
+            if (deletion.flatten())
+                .is_some_and(|it| started.elapsed() + SHUTDOWN_RESERVE >= it.grace_period)
+            {
                 return tracing::error!(
                     reason,
                     "the pod's grace period is ending; stopping although that is not safe"
                 );
+            }
+            if let Some(error) = error {
+                reason = format!("{reason}; failed to read the StatefulSet: {error}");
             }
 
             self.shutdown_delayed.set(1);

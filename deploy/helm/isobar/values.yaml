@@ -56,6 +56,8 @@ cluster:
   shards: auto
   # Replicas per shard at bootstrap: 1, 3, 5, or auto, which is 1 until there are three nodes and then 3.
   replicationFactor: auto
+  # Lets pods read their zone from the Node objects, through a ClusterRole. Kubernetes 1.35 and later need no such role.
+  readZones: false
   # A Secret with at least 16 bytes in the key `secret`. When empty, a Job generates NAME-peers once.
   existingSecret: ""
   tls:

@@ -186,7 +186,7 @@ impl DataDir {
 }
 
 /// Removes a file or directory if it exists.
-fn remove_if_exists(path: &PathBuf) -> std::io::Result<()> {
+pub(super) fn remove_if_exists(path: &PathBuf) -> std::io::Result<()> {
     let removed = if path.is_dir() {
         std::fs::remove_dir_all(path)
     } else {

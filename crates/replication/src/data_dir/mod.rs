@@ -9,6 +9,7 @@
 //!      incoming/    snapshots being fetched from other nodes, one directory per replica
 //!      OTHERS, DAMAGED, damaged/   see `corruption`
 //!      SALVAGED     see `salvaged`
+//!      RENEW        see `renewal`
 //! ```
 //!
 //! Only the owner may read the directory. The NODE file also reveals whether the directory is a
@@ -30,6 +31,7 @@ use crate::meta::members::Member;
 
 pub(crate) mod corruption;
 mod node_file;
+mod renewal;
 pub(crate) mod salvaged;
 pub(crate) mod secret;
 

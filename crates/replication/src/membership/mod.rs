@@ -309,11 +309,14 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
 
         let cluster = context.cluster.load_full();
         let command = cluster.as_ref().and_then(|cluster| {
-            meta::update_member(
-                cluster,
-                &context.local_node_join_info(),
-                context.local_node_runtime_info(),
-            )
+            let mut local = context.local_node_join_info();
+            // A pod that failed to read its zone is most likely where its volume has been.
+            if context.config.owns_name && local.zone.is_empty() {
+                local
+                    .zone
+                    .clone_from(&cluster.members.get(&context.node)?.zone);
+            }
+            meta::update_member(cluster, &local, context.local_node_runtime_info())
         });
         let is_ready = membership.local.startup_progress().is_ready();
         if is_ready && let Some(cluster) = &cluster {

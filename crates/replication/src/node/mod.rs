@@ -60,6 +60,7 @@ pub(crate) mod peer_service;
 pub(crate) mod reconcile;
 mod recover_offline;
 pub(crate) mod recover_online;
+mod rejoin;
 mod replace_samples;
 mod replicas;
 mod restart;
@@ -183,6 +184,7 @@ impl Replication {
         } else {
             DataDir::wipe_and_open(&config.data_dir, config.cluster_name.as_deref())?
         };
+        data_dir.renew_identity_if_marked()?;
         data_dir.quarantine_corrupt_directories()?;
 
         // An error is ignored here: if the size of the file system cannot be read, the disk guard

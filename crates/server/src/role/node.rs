@@ -387,6 +387,9 @@ async fn connect_to_kubernetes_statefulset(
     };
 
     flags.bootstrap_expect = set.bootstrap_expect();
+    if flags.zone.is_empty() {
+        flags.zone = set.read_zone().await;
+    }
     if set.is_sole_bootstrap_node() {
         // A node with a join list never bootstraps alone.
         flags.join.clear();

@@ -80,7 +80,7 @@ spec:
     env:
     - name: POD_NAME
       valueFrom: {fieldRef: {fieldPath: metadata.name}}
-    # Kubernetes 1.35 and later expose the zone to the pod; on older versions it is empty.
+    # Kubernetes 1.35 and later expose the zone to the pod; on older versions it is empty, and the node reads it.
     - name: ZONE
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
     # Not an argument, so that scaling restarts no pod.

@@ -23,6 +23,8 @@ subjects:
 statefulset:
 - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ include "isobar.fullname" . }}], verbs: [get]}
 - {apiGroups: [""], resources: [pods], verbs: [list]}
+zones:
+- {apiGroups: [""], resources: [nodes], verbs: [get]}
 nodes:
 - {apiGroups: [""], resources: [nodes, namespaces], verbs: [get, list, watch]}
 - {apiGroups: [""], resources: [nodes/metrics], verbs: [get]}

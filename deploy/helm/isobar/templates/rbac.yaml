@@ -17,6 +17,8 @@ automountServiceAccountToken: false
 {{- if or .Values.kubernetesDiscovery $objects.enabled }}
 {{- $_ := set $grants "nodes" $all }}
 {{- $_ := set $grants "targets" (.Values.discoveryNamespaces | default $all) }}
+{{- else if .Values.cluster.readZones }}
+{{- $_ := set $grants "zones" $all }}
 {{- end }}
 {{- if $objects.enabled }}{{ $_ := set $grants "objects" ($objects.namespaces | default $all) }}{{ end }}
 {{- if .Values.standaloneFrontend }}{{ $grants = dict }}{{ end }}
