@@ -11,6 +11,7 @@ pub(crate) mod form;
 pub(crate) mod layers;
 pub mod listen;
 pub(crate) mod offload;
+pub(crate) mod operator_token;
 pub(crate) mod raw_urls;
 pub(crate) mod response_memory;
 pub(crate) mod token_bucket;

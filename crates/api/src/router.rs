@@ -644,7 +644,7 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
 }
 
 /// Adds the cluster routes. The status is also served during cluster discovery. Changes need
-/// `--web.enable-admin-api`.
+/// `--web.enable-admin-api` or the operator token.
 fn add_cluster_routes(table: RouteTable) -> RouteTable {
     table
         .with_access_scope(AccessScope::Node)
@@ -661,7 +661,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             SETTINGS,
             ResponseMedia::Json,
-            "Changes cluster-wide settings, one parameter per setting (--web.enable-admin-api)",
+            "Changes cluster-wide settings, one parameter per setting (--web.enable-admin-api or the operator token)",
             post(cluster::change_cluster_settings),
         )
         .add_route(
@@ -669,7 +669,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             TRANSFER,
             ResponseMedia::Json,
-            "Transfers the leadership of a shard to a node (--web.enable-admin-api)",
+            "Transfers the leadership of a shard to a node (--web.enable-admin-api or the operator token)",
             post(cluster::transfer_leader),
         )
         .add_route(
@@ -677,7 +677,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             MOVE,
             ResponseMedia::Json,
-            "Moves a shard replica from one node to another (--web.enable-admin-api)",
+            "Moves a shard replica from one node to another (--web.enable-admin-api or the operator token)",
             post(cluster::move_replica),
         )
         .add_route(
@@ -685,7 +685,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             DRAIN,
             ResponseMedia::Json,
-            "Moves all replicas off a node and assigns it no new ones (--web.enable-admin-api)",
+            "Moves all replicas off a node and assigns it no new ones (--web.enable-admin-api or the operator token)",
             post(cluster::drain_node),
         )
         .add_route(
@@ -693,7 +693,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             NODE,
             ResponseMedia::Json,
-            "Allows replicas on a drained node again (--web.enable-admin-api)",
+            "Allows replicas on a drained node again (--web.enable-admin-api or the operator token)",
             post(cluster::undrain_node),
         )
         .add_route(
@@ -701,7 +701,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             REBALANCE,
             ResponseMedia::Json,
-            "Rebalances replicas now, or lists the planned moves (--web.enable-admin-api)",
+            "Rebalances replicas now, or lists the planned moves (--web.enable-admin-api or the operator token)",
             post(cluster::rebalance_replicas),
         )
         .add_route(
@@ -709,7 +709,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             RECOVER,
             ResponseMedia::Json,
-            "Removes lost nodes and recovers shards without a quorum (--web.enable-admin-api)",
+            "Removes lost nodes and recovers shards without a quorum (--web.enable-admin-api or the operator token)",
             post(cluster::recover_cluster),
         )
         .add_route(
@@ -717,7 +717,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             NODE,
             ResponseMedia::Json,
-            "Removes a node from the cluster (--web.enable-admin-api)",
+            "Removes a node from the cluster (--web.enable-admin-api or the operator token)",
             post(cluster::remove_node),
         )
         .add_route(
@@ -725,7 +725,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             NODE,
             ResponseMedia::Json,
-            "Allows an empty node with the same name to replace a lost node (--web.enable-admin-api)",
+            "Allows an empty node with the same name to replace a lost node (--web.enable-admin-api or the operator token)",
             post(cluster::replace_node),
         )
         .add_route(

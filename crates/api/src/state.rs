@@ -169,6 +169,8 @@ pub struct Settings {
     pub lifecycle_enabled: bool,
     /// Whether the admin API is enabled.
     pub admin_enabled: bool,
+    /// The token that allows cluster operations without the admin API.
+    pub operator_token: Option<crate::OperatorToken>,
     /// Whether the header `X-Scope-OrgID` selects the tenant.
     pub tenancy_enabled: bool,
     /// The tenant of scraped series and of requests without a tenant header. Default `anonymous`.
@@ -205,6 +207,7 @@ impl Default for Settings {
             cors_origin: None,
             lifecycle_enabled: false,
             admin_enabled: false,
+            operator_token: None,
             tenancy_enabled: false,
             default_tenant: TenantId::anonymous(),
             max_read_samples: 50_000_000,

@@ -50,6 +50,10 @@ struct ServerFlags {
     /// Header to send, name=value; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
+    /// The file operator.token in the node's data directory. It allows changes without
+    /// --web.enable-admin-api, except those that delete data.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
 }
 
 #[derive(Subcommand, Debug)]
@@ -463,9 +467,16 @@ async fn request_api_json(
     path: &str,
     form: &str,
 ) -> Result<Value, String> {
+    let mut headers = flags.headers.clone();
+    let token_file = crate::connection::token_file_for(&flags.server, flags.token_file.as_deref());
+    if let Some(file) = token_file.filter(|_| method == Method::POST) {
+        let token = std::fs::read_to_string(&file)
+            .map_err(|error| format!("{}: {error}", file.display()))?;
+        headers.push(format!("X-Isobar-Operator-Token={}", token.trim()));
+    }
     let server = Server {
         server: flags.server.clone(),
-        headers: flags.headers.clone(),
+        headers,
         http_config: flags.http_config.clone(),
     };
     let base = flags.server.trim_end_matches('/');
@@ -480,10 +491,14 @@ async fn request_api_json(
     let response: Value = serde_json::from_slice(&body)
         .map_err(|_| format!("{url}: {status}: {}", String::from_utf8_lossy(&body).trim()))?;
     if status != StatusCode::OK {
-        return Err(response["error"]
-            .as_str()
-            .unwrap_or("the server gave no reason")
-            .to_owned());
+        return Err(match response["error"].as_str() {
+            Some(error @ "admin APIs disabled") => {
+                format!(
+                    "{error}; pass --token-file with operator.token from the node's data directory"
+                )
+            }
+            error => error.unwrap_or("the server gave no reason").to_owned(),
+        });
     }
     Ok(response)
 }

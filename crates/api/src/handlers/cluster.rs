@@ -1,5 +1,5 @@
 //! Endpoints for the status, settings, membership and shard leaders of the cluster. Changes need
-//! `--web.enable-admin-api`.
+//! `--web.enable-admin-api` or the operator token, and those that can delete data need the former.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -11,6 +11,7 @@ use model::{Failure, NodeId, ShardId};
 use crate::encode::{push_json_array, push_json_string, push_json_strings, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::success_response;
+use crate::http::operator_token::ClusterAccess;
 use crate::params::Params;
 use crate::state::{RecoverRequest, SharedState};
 
@@ -187,23 +188,21 @@ pub(crate) async fn get_cluster_status(State(state): SharedState) -> Response {
     success_response(|out| push_cluster_status_json(out, &status, &notes, &capacity))
 }
 
-fn require_admin_api(is_enabled: bool) -> Result<(), ApiError> {
-    if is_enabled {
-        Ok(())
-    } else {
-        Err(ApiError::feature_disabled("admin APIs disabled"))
-    }
-}
+/// The settings that cannot delete samples.
+const OPERATIONAL_SETTINGS: [&str; 3] = ["replication-factor", "shards", "maintenance-until"];
 
 /// `POST cluster/settings?KEY=VALUE&…`: changes settings that must be equal on all nodes.
 pub(crate) async fn change_cluster_settings(
     State(state): SharedState,
+    access: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     let changes: Vec<(String, String)> = params.name_value_pairs().to_vec();
     if changes.is_empty() {
         return Err(Failure::invalid("no setting provided: cluster/settings?KEY=VALUE").into());
+    }
+    if (changes.iter()).any(|(key, _)| !OPERATIONAL_SETTINGS.contains(&key.as_str())) {
+        access.require_admin_api()?;
     }
     state.cluster.change_cluster_settings(changes).await?;
     Ok(success_response(|out| out.push_str("{}")))
@@ -219,9 +218,9 @@ fn parse_shard_param(params: &Params) -> Result<ShardId, Failure> {
 /// `POST cluster/transfer_leader?shard=N&node=NAME`: transfers the leadership of a shard to a node.
 pub(crate) async fn transfer_leader(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     let shard = parse_shard_param(&params)?;
     let node = params.get("node").to_owned();
     state.cluster.transfer_leader(shard, node).await?;
@@ -232,9 +231,9 @@ pub(crate) async fn transfer_leader(
 /// cluster.
 pub(crate) async fn remove_node(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     state
         .cluster
         .remove_node(params.get("node").to_owned())
@@ -246,9 +245,9 @@ pub(crate) async fn remove_node(
 /// directory to replace a lost node.
 pub(crate) async fn replace_node(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     state
         .cluster
         .replace_node(params.get("node").to_owned())
@@ -259,9 +258,10 @@ pub(crate) async fn replace_node(
 /// `POST cluster/release_snapshot?name=NAME`: stops keeping cold objects for a snapshot.
 pub(crate) async fn release_snapshot(
     State(state): SharedState,
+    access: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
+    access.require_admin_api()?;
     state
         .cluster
         .release_snapshot(params.get("name").to_owned())
@@ -273,9 +273,9 @@ pub(crate) async fn release_snapshot(
 /// the cluster from the permanent loss of nodes.
 pub(crate) async fn recover_cluster(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     let request = RecoverRequest {
         lost: params
             .get("lost")
@@ -307,9 +307,9 @@ pub(crate) async fn recover_cluster(
 /// nodes.
 pub(crate) async fn move_replica(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     let from = params.get("from").to_owned();
     let to = params.get("to").to_owned();
     state
@@ -322,9 +322,9 @@ pub(crate) async fn move_replica(
 /// `POST cluster/drain?node=NAME&fewer_zones=BOOL`: starts moving all replicas off a node.
 pub(crate) async fn drain_node(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     let fewer_zones = params.parse_bool_flag("fewer_zones")?;
     state
         .cluster
@@ -336,9 +336,9 @@ pub(crate) async fn drain_node(
 /// `POST cluster/undrain?node=NAME`: lets a drained node hold replicas again.
 pub(crate) async fn undrain_node(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     state
         .cluster
         .set_drained(params.get("node").to_owned(), false, false)
@@ -350,9 +350,9 @@ pub(crate) async fn undrain_node(
 /// dry run would start, and why the load stays uneven after them.
 pub(crate) async fn rebalance_replicas(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(state.settings.admin_enabled)?;
     let result = state
         .cluster
         .rebalance_replicas(params.parse_bool_flag("dry_run")?)

@@ -20,6 +20,7 @@ use super::alertmanager_conventions::is_proxied_silence_change;
 use super::audit::{
     AccessLog, AuditedParams, AuditedRequest, PendingChange, truncate_with_ellipsis,
 };
+use super::operator_token::has_operator_token;
 use super::web::Role;
 use super::web::grants::{Grant, union_of_tenants};
 use crate::error::{ApiError, ErrorKind};
@@ -247,6 +248,7 @@ fn accepted_roles(scope: AccessScope, request: &Parts) -> Option<&'static [Role]
         (AccessScope::Silences, false) => &[Role::Silence],
         (AccessScope::Rules, false) => &[Role::Rules],
         (AccessScope::Dashboards, false) => &[Role::Dashboards],
+        (AccessScope::Node, false) if has_operator_token(request) => &[Role::Read, Role::Admin],
         (AccessScope::TenantAdmin | AccessScope::Node, false) => &[Role::Admin],
     })
 }

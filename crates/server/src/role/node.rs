@@ -124,7 +124,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     let external_path = url_path(&flags.external_url);
     let type_and_unit_labels = enabled.engine.type_and_unit_labels;
     let delta_mode = enabled.otlp_delta_mode(false).map_err(anyhow::Error::msg)?;
-    let settings = Settings {
+    let mut settings = Settings {
         type_and_unit_labels,
         delta_mode,
         ..api_settings(&flags, &external_path, &loaded)?
@@ -145,6 +145,9 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     // From here on, a stop signal leads to a clean shutdown.
     let signals = Signals::install_handlers()?;
     let replication = Replication::open(config, peering, clock, &mut registry).await?;
+    settings.operator_token = api::OperatorToken::read_or_create(&flags.data_dir.join("operator.token"))
+        .inspect_err(|error| tracing::warn!(%error, "failed to create operator.token; cluster operations need --web.enable-admin-api"))
+        .ok();
     // Everything else uses the cluster's clock, so that samples, rules and queries agree on the time.
     let clock = replication.cluster_wall_clock();
 

@@ -86,8 +86,9 @@ spec:
     # Not an argument, so that scaling restarts no pod.
     - name: REPLICAS
       valueFrom: {configMapKeyRef: {name: {{ $name }}, key: replicas}}
-    {{- if $web.configSecret }}
     # For commands in `kubectl exec`.
+    - {name: ISOBAR_TOKEN_FILE, value: /var/lib/isobar/data/operator.token}
+    {{- if $web.configSecret }}
     - {name: ISOBAR_SERVER, value: "{{ $web.scheme }}://localhost:9090{{ include "isobar.prefix" . }}"}
     - {name: ISOBAR_HTTP_CONFIG_FILE, value: /etc/isobar/client/http-client.yml}
     {{- end }}
