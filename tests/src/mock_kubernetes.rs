@@ -34,6 +34,8 @@ struct State {
     /// `v1/pods`.
     kinds: BTreeMap<String, Changes>,
     requests: Vec<RecordedRequest>,
+    /// The status with which all requests fail, if any.
+    error_status: Option<u16>,
 }
 
 /// Returns the objects that exist after all `changes`.
@@ -129,6 +131,11 @@ impl MockKubernetes {
             .unwrap_or_default()
     }
 
+    /// Makes all further requests fail with `status`, or with `None` succeed again.
+    pub fn fail_requests(&self, status: Option<u16>) {
+        self.state.0.lock().error_status = status;
+    }
+
     /// Returns all requests that the mock API server has received so far.
     pub fn recorded_requests(&self) -> Vec<RecordedRequest> {
         self.state.0.lock().requests.clone()
@@ -140,6 +147,10 @@ impl MockKubernetes {
             at_ms: SystemClock::new().now_ms(),
             process,
         });
+
+        if let Some(status) = self.state.0.lock().error_status {
+            return Ok(http_response(status, &[], ""));
+        }
 
         let mut parts: Vec<&str> = request.path().split('/').skip(2).collect();
         if parts.contains(&"namespaces") {

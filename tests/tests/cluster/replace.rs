@@ -1,6 +1,8 @@
 //! Tests of nodes whose identity or state changed: a stale data directory, a lost node and a
 //! removed node. The `security` submodule covers peer authentication.
 
+mod memory;
+mod salvage;
 mod security;
 
 use std::path::{Path, PathBuf};
@@ -37,6 +39,16 @@ fn allocate_node_dirs_and_addresses(dir: &Path, names: &[&'static str]) -> Resul
 }
 
 impl NodeSite {
+    /// Returns the site of a further node, which joins the same addresses.
+    fn add_site(&self, name: &'static str) -> Result<Self> {
+        Ok(Self {
+            name,
+            data: self.data.with_file_name(name),
+            peer_address: free_loopback_address()?,
+            join: self.join.clone(),
+        })
+    }
+
     fn spawn_node(&self, extra_flags: &[&str]) -> Result<Node> {
         let name = format!("--node.name={}", self.name);
         let join = format!("--cluster.join={}", self.join);
@@ -250,12 +262,12 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
 #[test]
 fn a_removed_node_rejects_requests_and_reports_its_removal() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c", "d"])?;
-    let nodes = start_cluster(&sites[..3], &[])?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
+    let nodes = start_cluster(&sites, &[])?;
     let mut writer = Writer::new(1, 60);
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
-    let mut d = sites[3].spawn_node(&[])?;
+    let mut d = sites[0].add_site("d")?.spawn_node(&[])?;
     d.wait_until_ready()?;
     write_until_requests_acknowledged(&mut writer, &d.address, 5)?;
     writer.check_stored_samples(&d)?;

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use testkit::node::{Node, binary_path};
-use tests::cluster::{fetch_status, is_healthy_status};
+use tests::cluster::{fetch_status, is_healthy_status, run_cluster_command};
 use tests::mock_kubernetes::MockKubernetes;
 use tests::oracle::Writer;
 
@@ -53,7 +53,7 @@ impl StatefulSet {
         let name = format!("db-{ordinal}");
         self.api.put_object(
             "v1/pods",
-            json!({"metadata": {"namespace": "ns", "name": name}}),
+            json!({"metadata": {"namespace": "ns", "name": name}, "spec": {"nodeName": format!("m{ordinal}")}}),
         );
         let mut flags = [
             "--config.file=/dev/null",
@@ -139,6 +139,20 @@ impl StatefulSet {
         })
     }
 
+    fn wait_for_zones(&mut self, expected: &[&str]) -> Result<()> {
+        self.wait_for_status(0, &format!("the zones are {expected:?}"), |status| {
+            let members = status["members"].as_array().into_iter().flatten();
+            let mut zones = Vec::from_iter(members.filter_map(|it| it["zone"].as_str()));
+            zones.sort_unstable();
+            zones == expected
+        })
+    }
+
+    fn kill_pod(&mut self, ordinal: usize) -> Result<()> {
+        self.pod_node(ordinal).send_signal("KILL")?;
+        self.wait_for_exit(ordinal).map(drop)
+    }
+
     fn write_sample_round(&mut self, writer: &mut Writer) -> Result<()> {
         self.pod_node(0).wait_for_some("a write succeeds", |node| {
             Ok((writer.retry_or_send_next_write(&node.address)?.status < 300).then_some(()))
@@ -213,32 +227,47 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
 
     // Restart all pods and revert the scale-down while they are down, so that no running process
     // remembers the lower replica count.
-    let mut kill = |ordinal| {
-        set.pod_node(ordinal)
-            .send_signal("KILL")
-            .and_then(|()| set.wait_for_exit(ordinal))
-            .map(drop)
-    };
-    (0..5).try_for_each(&mut kill)?;
+    (0..5).try_for_each(|ordinal| set.kill_pod(ordinal))?;
     set.set_replicas(5);
     (0..5).try_for_each(|ordinal| set.start_pod(ordinal))?;
     (0..5).try_for_each(|ordinal| set.pod_node(ordinal).wait_until_ready())?;
-    set.wait_for_status(0, "the reverted scale-down undrains it", drained(0))?;
+    for ordinal in [0, 4] {
+        set.wait_for_status(ordinal, "the reverted scale-down undrains it", drained(0))?;
+    }
     set.wait_until_healthy()?;
 
     // In a scale-down to two pods, one surplus pod is down, and another must delay its shutdown
     // because of the replication factor.
-    set.pod_node(4).send_signal("KILL")?;
-    set.wait_for_exit(4)?;
+    set.kill_pod(4)?;
     set.set_replicas(2);
     set.delete_pods(&[3], DAY)?;
     set.wait_for_note_in_cluster_status(3, "delays its shutdown: the replication factor is 3")?;
     set.wait_for_note_in_cluster_status(0, "the scale-down is blocked")?;
 
+    // A restarting API server does not end that wait.
+    set.api.fail_requests(Some(403));
+    set.wait_for_note_in_cluster_status(3, "or lower the factor; failed to read the StatefulSet")?;
+    set.api.fail_requests(None);
+
     set.set_replicas(3);
     set.wait_for_exit(3)?;
     set.wait_until_healthy()?;
     writer.check_stored_samples(set.pod_node(0))?;
+
+    // The drained volume is reused. The other may have data, because its pod was down meanwhile.
+    set.set_replicas(5);
+    (3..5).try_for_each(|ordinal| set.start_pod(ordinal))?;
+    set.pod_node(4).wait_for_http()?;
+    set.wait_for_note_in_cluster_status(4, "was permanently removed")?;
+    set.wait_for_status(0, "the pod has joined again", |status| {
+        is_healthy_status(status, 4)
+    })?;
+    ensure!(
+        fetch_status(set.pod_node(4))?["notes"]
+            .to_string()
+            .contains("was permanently removed")
+    );
+    (3..5).try_for_each(|ordinal| set.kill_pod(ordinal))?;
 
     set.set_replicas(0);
     set.delete_pods(&[0, 1, 2], DAY)?;
@@ -246,6 +275,108 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
         ensure!(!set.wait_for_exit(ordinal)?.contains("delays its shutdown"));
     }
     Ok(())
+}
+
+#[test]
+fn without_the_api_server_a_pod_waits_for_its_quorum_unless_all_pods_stop() -> Result<()> {
+    let mut set = StatefulSet::new(3)?;
+    (0..3).try_for_each(|ordinal| set.start_pod(ordinal))?;
+    set.wait_until_healthy()?;
+
+    set.api.fail_requests(Some(403));
+    set.delete_pods(&[2], DAY)?;
+    set.wait_for_exit(2)?;
+    set.delete_pods(&[1], DAY)?;
+    set.wait_for_note_in_cluster_status(1, "waiting for db-2; failed to read the StatefulSet")?;
+    set.write_sample_round(&mut Writer::new(1, 30))?;
+
+    set.delete_pods(&[0], DAY)?;
+    for ordinal in 0..2 {
+        ensure!(
+            set.wait_for_exit(ordinal)?
+                .contains("no other pod keeps running")
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn pods_read_their_zones_or_the_status_warns() -> Result<()> {
+    let mut set = StatefulSet::new(4)?;
+    let add_machine = |set: &StatefulSet, name, labels: Value| {
+        set.api.put_object(
+            "v1/nodes",
+            json!({"metadata": {"namespace": "", "name": name, "labels": labels}}),
+        );
+    };
+    add_machine(&set, "m0", json!({"topology.kubernetes.io/zone": "a"}));
+    add_machine(&set, "m1", json!({"topology.kubernetes.io/zone": "b"}));
+    add_machine(&set, "m2", json!({}));
+    (0..4).try_for_each(|ordinal| set.start_pod(ordinal))?;
+    set.wait_until_healthy()?;
+    set.wait_for_zones(&["", "a", "b", "unlabelled"])?;
+    set.wait_for_note_in_cluster_status(0, "the zone of nodes db-3 is unknown")?;
+    set.pod_node(0)
+        .wait_for_some("the gauge counts the shards at risk", |node| {
+            let metrics = node.http_get("/metrics")?.1;
+            let gauge = metrics
+                .lines()
+                .find_map(|it| it.strip_prefix("isobar_cluster_shards_with_quorum_in_one_zone "));
+            Ok(gauge.is_some_and(|shards| shards != "0").then_some(()))
+        })?;
+
+    // A pod that can no longer read its zone keeps it.
+    set.api.delete_object("v1/nodes", "", "m1");
+    add_machine(&set, "m3", json!({"topology.kubernetes.io/zone": "c"}));
+    for ordinal in [1, 3] {
+        set.kill_pod(ordinal)?;
+        set.start_pod(ordinal)?;
+        set.wait_until_healthy()?;
+    }
+    set.wait_for_zones(&["a", "b", "c", "unlabelled"])?;
+    ensure!(
+        !fetch_status(set.pod_node(0))?["notes"]
+            .to_string()
+            .contains("is unknown")
+    );
+    Ok(())
+}
+
+#[test]
+fn a_lost_quorum_is_recovered_without_a_restart_or_the_admin_api() -> Result<()> {
+    let mut set = StatefulSet::new(3)?;
+    let mut writer = Writer::new(1, 30);
+    (0..3).try_for_each(|ordinal| set.start_pod(ordinal))?;
+    set.wait_until_healthy()?;
+    set.write_sample_round(&mut writer)?;
+    set.wait_for_status(0, "the survivor has all entries", |status| {
+        let shards = status["shards"].as_array().into_iter().flatten();
+        shards
+            .flat_map(|it| it["replicas"].as_array())
+            .flatten()
+            .all(|it| it["lag"] == 0)
+    })?;
+
+    (1..3).try_for_each(|ordinal| set.kill_pod(ordinal))?;
+    for ordinal in 1..3 {
+        std::fs::remove_dir_all(set.dir.path().join(format!("db-{ordinal}")))?;
+        set.start_pod(ordinal)?;
+    }
+    set.wait_for_status(0, "no shard has a leader", |status| {
+        status["shardsWithoutLeader"] == 3
+    })?;
+
+    let token = format!(
+        "--token-file={}/db-0/operator.token",
+        set.dir.path().display()
+    );
+    let recover = ["recover", "--lost=db-1,db-2", "--accept-data-loss", &token];
+    let error =
+        run_cluster_command(set.pod_node(0), &recover[..3]).expect_err("it needs the token");
+    ensure!(error.to_string().contains("--token-file"), "{error}");
+    run_cluster_command(set.pod_node(0), &recover)?;
+    set.wait_until_healthy()?;
+    writer.check_stored_samples(set.pod_node(2)).map(drop)
 }
 
 #[test]

@@ -502,3 +502,60 @@ async fn reload_that_removes_authentication_is_rejected_and_reported() {
         ("1", 0)
     );
 }
+
+#[tokio::test]
+async fn the_operator_token_allows_cluster_operations_but_no_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("operator.token");
+    drop(api::OperatorToken::read_or_create(&path).unwrap());
+    let token = std::fs::read_to_string(&path).unwrap();
+
+    for admin_enabled in [false, true] {
+        let settings = Settings {
+            admin_enabled,
+            operator_token: Some(api::OperatorToken::read_or_create(&path).unwrap()),
+            ..Settings::default()
+        };
+        let server = build_test_server_with_settings(settings, Default::default());
+        let reader = WebSettings {
+            user_roles: [("alice".to_owned(), vec![api::web::Role::Read])].into(),
+            ..web_settings_with_test_user()
+        };
+        set_web_settings(&server, reader);
+
+        let (token, drain) = (token.trim(), "cluster/drain?node=n2&fewer_zones=true");
+        for (path, authorization, token, status) in [
+            (drain, VALID_AUTH, token, 200),
+            ("cluster/recover?lost=n2", VALID_AUTH, token, 200),
+            (
+                "cluster/settings?replication-factor=3",
+                VALID_AUTH,
+                token,
+                200,
+            ),
+            (drain, "", token, 401),
+            (drain, VALID_AUTH, "", 403),
+            (drain, VALID_AUTH, &token[1..], 403),
+            (
+                "cluster/settings?replication-factor=3&retention=1h",
+                VALID_AUTH,
+                token,
+                403,
+            ),
+            ("cluster/release_snapshot?name=2026", VALID_AUTH, token, 403),
+            (
+                "admin/tsdb/delete_series?match[]=up",
+                VALID_AUTH,
+                token,
+                403,
+            ),
+        ] {
+            let headers = [
+                ("authorization", authorization),
+                ("x-isobar-operator-token", token),
+            ];
+            let response = post_with_headers(&server, &format!("/api/v1/{path}"), &headers).await;
+            assert_eq!(response.status, status, "{path}: {}", response.body_text());
+        }
+    }
+}

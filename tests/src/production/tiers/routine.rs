@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use testkit::node::binary_path;
 
-use super::hosts::{MEMBERS, RULE_NODE, SPARES, STORAGE};
+use super::hosts::{MEMBERS, RULE_NODE, SPARES};
 use super::installation::Installation;
 use super::samples::Expected;
 use crate::cluster::run_cluster_command;
@@ -63,7 +63,10 @@ fn reload_with_new_rule(it: &mut Installation) -> Result<()> {
 }
 
 fn run_command(it: &Installation, arguments: &[&str]) -> Result<()> {
-    run_cluster_command(it.hosts.node(STORAGE[0])?, arguments).map(drop)
+    // This node lacks the admin API.
+    let token = it.hosts.path(RULE_NODE, "data/operator.token");
+    let token = format!("--token-file={}", token.display());
+    run_cluster_command(it.hosts.node(RULE_NODE)?, &[arguments, &[&token]].concat()).map(drop)
 }
 
 fn split_shard(it: &mut Installation) -> Result<()> {
@@ -90,6 +93,15 @@ fn grow_and_shrink(it: &mut Installation) -> Result<()> {
                 .api(scraper)
                 .scrape_node_metric_value("isobar_scrape_buckets")?
                 > 0.0
+        );
+        Ok(())
+    })?;
+
+    it.wait_for("a fourth node makes a repair possible", |it| {
+        let capacity = it.api().cluster_status()?["capacity"].to_string();
+        ensure!(
+            capacity.contains("the loss of any one node can be repaired"),
+            "{capacity}"
         );
         Ok(())
     })?;

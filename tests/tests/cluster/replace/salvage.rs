@@ -1,0 +1,159 @@
+//! Tests `isobar tsdb salvage` on a node whose groups have other replicas.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use testkit::node::binary_path;
+use tests::cluster::{fetch_status, poll_healthy, run_cluster_command};
+use tests::oracle::Writer;
+
+use super::{
+    NodeSite, allocate_node_dirs_and_addresses, start_cluster, write_until_requests_acknowledged,
+};
+
+/// The three founders have the first replica ids in the meta group.
+const LAST_META_REPLICA: u64 = 3;
+
+/// Corrupts the last entries with a body, of the meta group or of the shards.
+fn corrupt_last_entries(data: &Path, of_meta_group: bool, count: usize) -> Result<()> {
+    let path = data.join("log/0000000000000001.log");
+    let mut bytes = std::fs::read(&path)?;
+    let number = |at: usize, len: usize| {
+        (bytes[at..at + len].iter().rev()).fold(0, |n, byte| n << 8 | u64::from(*byte))
+    };
+    let mut entries = Vec::new();
+    let mut at = 32;
+    while bytes[at..].starts_with(b"iREC") {
+        let (body, kind, group) = (
+            number(at + 8, 4) as usize,
+            number(at + 16, 1),
+            number(at + 36, 8),
+        );
+        if kind == 1 && body > 0 && (group <= LAST_META_REPLICA) == of_meta_group {
+            entries.push(at + 72);
+        }
+        at += 72
+            + if body > 0 {
+                (body + 1).next_multiple_of(8)
+            } else {
+                0
+            };
+    }
+    // The very last ones could pass for a torn write.
+    let first = entries
+        .len()
+        .checked_sub(count + 3)
+        .context("too few entries")?;
+    entries[first..first + count]
+        .iter()
+        .for_each(|at| bytes[*at] ^= 0x10);
+    Ok(std::fs::write(path, bytes)?)
+}
+
+fn run_offline(arguments: &[&str], data: &Path) -> Result<String> {
+    let output = Command::new(binary_path())
+        .args(arguments)
+        .arg(data)
+        .output()?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Lets `a` and `b` acknowledge writes without `c`, stops them, and salvages the corrupt WAL of `b`.
+fn salvage_after_writes_that_one_node_missed(
+    sites: &[NodeSite],
+    of_meta_group: bool,
+) -> Result<Writer> {
+    let mut nodes = start_cluster(sites, &[])?;
+    let mut writer = Writer::new(1, 60);
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
+    nodes.remove(2).kill()?;
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 30)?;
+    for seconds in 1..=5 {
+        nodes[0].wait_for_some("the meta group commits", |node| {
+            run_cluster_command(node, &["maintenance", &format!("{seconds}s")]).map(Some)
+        })?;
+    }
+    nodes.into_iter().try_for_each(testkit::node::Node::kill)?;
+
+    corrupt_last_entries(
+        &sites[1].data,
+        of_meta_group,
+        if of_meta_group { 1 } else { 20 },
+    )?;
+    let report = run_offline(&["tsdb", "salvage"], &sites[1].data)?;
+    ensure!(
+        report.contains("are discarded") && report.contains("does not vote"),
+        "{report}"
+    );
+    Ok(writer)
+}
+
+fn check_salvaged_node_waits_for_the_intact_one(of_meta_group: bool) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
+    let writer = salvage_after_writes_that_one_node_missed(&sites, of_meta_group)?;
+
+    let (mut b, mut c) = (sites[1].spawn_node(&[])?, sites[2].spawn_node(&[])?);
+    b.wait_for_some("the status says why it waits", |node| {
+        Ok(fetch_status(node)?
+            .to_string()
+            .contains("was salvaged")
+            .then_some(()))
+    })?;
+    ensure!(b.http_get("/-/ready")?.0 == 503);
+
+    let mut a = sites[0].spawn_node(&[])?;
+    for node in [&mut a, &mut b, &mut c] {
+        node.wait_until_ready()?;
+    }
+    a.wait_for_some("the cluster is healthy again", poll_healthy)?;
+    [&a, &b, &c]
+        .into_iter()
+        .try_for_each(|node| writer.check_stored_samples(node).map(drop))
+}
+
+#[test]
+fn a_salvaged_shard_replica_does_not_overrule_an_intact_one() -> Result<()> {
+    check_salvaged_node_waits_for_the_intact_one(false)
+}
+
+#[test]
+fn a_salvaged_meta_replica_does_not_overrule_an_intact_one() -> Result<()> {
+    check_salvaged_node_waits_for_the_intact_one(true)
+}
+
+#[test]
+fn offline_recovery_continues_from_salvaged_replicas() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
+    let writer = salvage_after_writes_that_one_node_missed(&sites, false)?;
+    run_offline(
+        &[
+            "cluster",
+            "recover",
+            "--accept-data-loss",
+            "--storage.tsdb.path",
+        ],
+        &sites[1].data,
+    )?;
+
+    let mut b = sites[1].spawn_node(&[])?;
+    b.wait_until_ready()?;
+    let loss = format!(
+        "{:#}",
+        writer
+            .check_stored_samples(&b)
+            .expect_err("entries were discarded")
+    );
+    ensure!(
+        loss.contains("I1 lost") && !loss.contains("I3 phantom"),
+        "{loss}"
+    );
+    write_until_requests_acknowledged(&mut Writer::new(2, 60), &b.address, 1)
+}
