@@ -43,6 +43,8 @@ pub struct ShardReplicas {
     /// arrived. Until then, the only further change to the shard is replacing lost replicas, for
     /// which one of these nodes may be chosen and so keep its replica.
     pub leaving: BTreeSet<NodeId>,
+    /// The nodes whose replica is corrupt, behind or unreachable.
+    pub impaired: BTreeSet<NodeId>,
     /// Whether the shard has no leader, in which case its membership cannot change.
     pub is_leaderless: bool,
     /// The load that one replica puts on its node. The weights of all shards sum to 1.
@@ -451,6 +453,7 @@ impl Layout {
                 let worst = remaining.iter().copied().max_by(|a, b| {
                     let key = |node: NodeId| {
                         (
+                            replicas.impaired.contains(&node),
                             self.node_capacity(node),
                             self.replicas_in_same_zone(node, &remaining),
                         )
@@ -464,6 +467,10 @@ impl Layout {
                 let Some(worst) = worst else { break };
                 remaining.remove(&worst);
                 removals.push(change(worst, None));
+            }
+            // A surplus replica may have the only intact copy of what an impaired one lacks.
+            if !remaining.is_disjoint(&replicas.impaired) {
+                removals.clear();
             }
             return removals;
         }

@@ -141,10 +141,14 @@ pub(crate) async fn collect_replica_layout(
         replicas.is_leaderless = true;
         for (replica, placed) in &cluster.replicas[shard] {
             let Some(report) = reports.get(&placed.node) else {
+                replicas.impaired.insert(placed.node);
                 continue;
             };
             let view = report.reported_replica_status(*replica);
             replicas.is_leaderless &= !view.is_leader;
+            if !view.ready || report.status.corrupt_shards.contains(shard) {
+                replicas.impaired.insert(placed.node);
+            }
 
             // Use only the sizes of ready voters, because a replica that is still catching up
             // under-reports the shard's size.

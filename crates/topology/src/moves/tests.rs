@@ -219,6 +219,29 @@ fn replica_placement_prefers_zone_spread_to_load_and_drops_surplus_from_drained_
     );
 }
 
+#[test]
+fn a_lower_replication_factor_keeps_intact_replicas_or_waits() {
+    for (impaired, expected) in [
+        (vec![1, 2], vec![3]),
+        (vec![2, 3], vec![1]),
+        (vec![1, 2, 3], vec![1, 2, 3]),
+    ] {
+        let mut layout = build_initial_replica_layout(&["a", "b", "c"], &[1; 3], 3);
+        layout.replication_factor = 1;
+        for replicas in layout.shards.values_mut() {
+            replicas.impaired = impaired.iter().copied().map(NodeId).collect();
+        }
+        let after =
+            layout_after_replica_changes(&layout, &layout.clone().apply_all_replica_changes(false));
+        for replicas in after.shards.values() {
+            assert_eq!(
+                Vec::from_iter(replicas.nodes.iter().map(|it| it.0)),
+                expected
+            );
+        }
+    }
+}
+
 const SIX_NODES_IN_THREE_ZONES: [&str; 6] = ["a", "b", "c", "a", "b", "c"];
 
 fn set_node_capacity(layout: &mut Layout, node: u64, capacity: NodeCapacity) {
