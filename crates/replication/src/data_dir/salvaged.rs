@@ -13,7 +13,8 @@ const FILE: &str = "SALVAGED";
 
 /// The reason why a salvaged replica does not start.
 pub(crate) const SALVAGED_REASON: &str = "its Raft log was salvaged and may lack acknowledged writes, so it does not vote; \
-     bring the other replicas back, or accept the loss with `isobar cluster recover`";
+     bring the other replicas back, or accept the loss: stop this node and run \
+     `isobar cluster recover --storage.tsdb.path=DIR`";
 
 impl DataDir {
     pub(crate) fn salvaged_replicas(&self) -> Result<BTreeSet<u64>, ReplicationError> {

@@ -112,7 +112,7 @@ pub(super) async fn require_room_on_replacement_node(
             "{}, and do not fit on the new disk or within retention-size; enlarge the disk or raise retention-size",
             format(needed)
         )
-    } else if usage.used + needed_memory > memory.size_limit_for_replacement_node(usage.limit) {
+    } else if usage.used + needed_memory > usage.limit {
         format!(
             "{} of memory, and do not fit within its --ingest.memory-limit; raise that",
             format(needed_memory)

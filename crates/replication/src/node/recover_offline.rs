@@ -68,7 +68,8 @@ impl Replication {
         apply_unapplied_raft_log_entries(&log, &pool, &meta, meta_replica, "the meta group")?;
         let cluster = meta::read_cluster_state(store.meta_table())?
             .ok_or_else(|| reject("it holds no cluster state: this node had only just joined"))?;
-        if cluster.members.len() == 1 && !data_dir.is_recovering()? {
+        let can_start = !data_dir.is_recovering()? && data_dir.salvaged_replicas()?.is_empty();
+        if cluster.members.len() == 1 && can_start {
             return Err(reject(
                 "its node is already the only member of its cluster: start it",
             ));

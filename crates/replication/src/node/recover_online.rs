@@ -243,8 +243,8 @@ impl Recovery {
         });
         if !empty.is_empty() && !self.options.allow_empty_shards {
             return Err(Failure::invalid(format!(
-                "shards {} have no surviving replica: bring a node back, restore a backup, or add --allow-empty-shards to \
-                 continue without all their data",
+                "shards {} have no surviving replica: bring a node back, restore a backup, recover a stopped node \
+                 that has a salvaged replica with --storage.tsdb.path, or add --allow-empty-shards to continue without all their data",
                 format_shard_list(&empty)
             )));
         }
