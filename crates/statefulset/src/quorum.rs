@@ -60,21 +60,26 @@ pub(super) fn quorum_impact_of_stopping_node(
 }
 
 /// Returns the effect of stopping `local_node` on the quorum of one Raft group. A replica without a
-/// [`ReplicaView`] is on an unreachable node, and is assumed to be a voter.
+/// [`ReplicaView`] is on an unreachable node, and is assumed to be a voter. So is a failed one, which
+/// may not know its group, and a local learner that has caught up, which is about to vote.
 fn quorum_impact_on_raft_group(
     group: &str,
     replicas: &[(&str, Option<ReplicaView>)],
     local_node: &str,
     is_stopping: impl Fn(&str) -> bool,
 ) -> QuorumImpact {
+    let votes = |node: &str, view: &ReplicaView| view.is_voter || node == local_node && view.ready;
     let quorum = replicas
         .iter()
-        .filter(|(_, view)| view.is_none_or(|view| view.is_voter))
+        .filter(|(node, view)| view.is_none_or(|view| view.failed || votes(node, &view)))
         .count()
         / 2
         + 1;
     let working = replicas.iter().filter_map(|(node, view)| {
-        Some((*node, view.filter(|view| view.is_voter && !view.failed)?))
+        Some((
+            *node,
+            view.filter(|view| votes(node, view) && !view.failed)?,
+        ))
     });
 
     // A Raft group with a single replica is unavailable during every restart, so delaying the
@@ -117,8 +122,8 @@ mod tests {
     /// `states`, which also serve as node names. The first replica is this node's.
     fn quorum_impact_for_replica_states(states: &str) -> QuorumImpact {
         let view = |state| ReplicaView {
-            is_voter: state != "learner",
-            ready: state != "behind",
+            is_voter: !["learner", "new", "failed"].contains(&state),
+            ready: !["behind", "new"].contains(&state),
             failed: state == "failed",
             ..ReplicaView::default()
         };
@@ -136,7 +141,7 @@ mod tests {
             "own up up",
             "own up up up down",
             "failed up down",
-            "learner up up down",
+            "new up up down",
             "own up up learner",
         ] {
             assert_eq!(
@@ -150,7 +155,9 @@ mod tests {
             ("own up down", "down"),
             ("own up behind", "behind"),
             ("own up failed", "failed"),
+            ("own up up failed failed", "failed, failed"),
             ("own up learner", "learner"),
+            ("learner up up down", "down"),
             ("own learner learner", "learner, learner"),
             ("own stopping stopping", "stopping, stopping"),
             ("own up up down stopping", "down, stopping"),

@@ -53,7 +53,9 @@ impl StatefulSet {
                 Some(_) => query_peers(replication, &status).await,
                 None => Peers::default(),
             };
-            let is_uninstall = error.is_some() && peers.running.is_empty();
+            let is_denied = (error.as_ref())
+                .is_some_and(|it| spec.is_none() || matches!(it.status(), Some(401 | 403 | 404)));
+            let is_uninstall = is_denied && peers.running.is_empty();
             uninstall_checks = if is_uninstall {
                 uninstall_checks + 1
             } else {
