@@ -143,16 +143,16 @@ def one_to_three() -> None:
     wait_healthy(3)
 
 
-def wait_until_balanced() -> None:
-    wait_healthy(5)
+def wait_until_balanced(count: int) -> None:
+    wait_healthy(count)
     eventually("the new nodes hold replicas", lambda: all(m["replicas"] >= 3 for m in api("cluster/status")["members"]))
-    wait_healthy(5)
+    wait_healthy(count)
 
 
-def three_to_five_to_three() -> None:
+def three_to_six_to_three() -> None:
     before = processes()
     sh(guide("Scale up"))
-    wait_until_balanced()
+    wait_until_balanced(6)
     sh(guide("Scale down"))
     wait_healthy(3)
     assert not restarted(before)
@@ -160,11 +160,30 @@ def three_to_five_to_three() -> None:
 
 def kubectl_scale() -> None:
     kubectl("scale statefulset isobar --replicas=5")
-    wait_until_balanced()
+    wait_until_balanced(5)
     kubectl("scale statefulset isobar --replicas=1")
     wait_for_log("isobar-1", "scale the StatefulSet back up")
     kubectl("scale statefulset isobar --replicas=3")
     wait_healthy(3)
+
+
+def reuse_of_a_drained_claim() -> None:
+    volume = get("pvc data-isobar-3")["spec"]["volumeName"]
+    kubectl("scale statefulset isobar --replicas=4")
+    wait_until_balanced(4)
+    assert get("pvc data-isobar-3")["spec"]["volumeName"] == volume
+    kubectl("scale statefulset isobar --replicas=3")
+    wait_healthy(3)
+
+
+def lost_quorum() -> None:
+    before, samples = processes(), len(query("written[1d]")[0]["values"])
+    kubectl("delete pvc data-isobar-1 data-isobar-2 --wait=false")
+    kubectl("delete pod isobar-1 isobar-2 --grace-period=1")
+    eventually("both pods are back", lambda: restarted(before) == ALL[1:] and all(map(processes().get, ALL)))
+    sh(guide("Recover from a lost quorum"))
+    wait_healthy(3)
+    assert restarted(before) == ALL[1:] and len(query("written[1d]")[0]["values"]) == samples
 
 
 def restart_from_zero() -> None:

@@ -36,9 +36,11 @@ SUITES: dict[str, list[Callable[[], None]]] = {
     "growth": [
         chart.install_one_node,
         chart.one_to_three,
-        chart.three_to_five_to_three,
+        chart.three_to_six_to_three,
         chart.kubectl_scale,
+        chart.reuse_of_a_drained_claim,
         chart.restart_from_zero,
+        chart.lost_quorum,
     ],
     "restore": [
         restore.install,
@@ -62,6 +64,7 @@ SUITES: dict[str, list[Callable[[], None]]] = {
 OUTAGES = (
     chart.uninstall,
     chart.restart_from_zero,
+    chart.lost_quorum,
     restore.restore_into_new_release,
     web.turn_on_tls_and_users,
     web.install_with_client_certificates,
