@@ -84,7 +84,7 @@ impl Worker {
             return Ok(IDLE_INTERVAL);
         };
         self.discard_abandoned_preparation(&cluster).await?;
-        self.report_missing_space(&cluster).await?;
+        let has_room = self.report_missing_space(&cluster).await?;
 
         let Some(split) = &cluster.split else {
             return Ok(IDLE_INTERVAL);
@@ -92,6 +92,9 @@ impl Worker {
         let Some((group, parent)) = self.healthy_replica(split.parent) else {
             return Ok(IDLE_INTERVAL);
         };
+        if !has_room {
+            return Ok(IDLE_INTERVAL);
+        }
         if !split.is_committed() {
             return self.prepare(split, parent).await;
         }
@@ -181,12 +184,15 @@ impl Worker {
         Ok(())
     }
 
-    /// Compares the free disk space and memory with the needs of the largest local shard, before a
-    /// split begins. The parent stays in memory until its children serve.
-    async fn report_missing_space(&self, cluster: &Cluster) -> Result<(), Failure> {
+    /// Compares the free disk space and memory with the needs of the largest local shard, and returns
+    /// whether both suffice. The parent stays in memory until its children serve.
+    async fn report_missing_space(&self, cluster: &Cluster) -> Result<bool, Failure> {
         let context = &self.local.context;
         let (mut missing_bytes, mut missing_memory) = (0, 0);
-        if cluster.split.is_none() && cluster.wanted_shard_count() > cluster.map.key_ranges().len()
+        // A split can begin before the first report, so check until this node starts to prepare.
+        if self.prepared.is_none()
+            && cluster.committed_split().is_none()
+            && cluster.wanted_shard_count() > cluster.map.key_ranges().len()
         {
             let (widest, mut shards) = (
                 cluster.map.widest_splittable_shards(),
@@ -213,7 +219,7 @@ impl Worker {
         }
         let mut report = self.local.split_report.lock();
         (report.missing_bytes, report.missing_memory) = (missing_bytes, missing_memory);
-        Ok(())
+        Ok(missing_bytes == 0 && missing_memory == 0)
     }
 
     async fn prepare(&mut self, split: &Split, parent: Arc<Shard>) -> Result<Duration, Failure> {
