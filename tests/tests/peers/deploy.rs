@@ -211,15 +211,18 @@ impl Pods {
         self.write_hosts_files()
     }
 
-    /// Writes each pod's hosts file with the names that the headless service would resolve. The
-    /// files are rewritten in place, so running pods see the changes.
+    /// Writes each pod's hosts file with the names that the services of the peers would resolve.
+    /// The files are rewritten in place, so running pods see the changes.
     fn write_hosts_files(&self) -> Result<()> {
         let mut names = "127.0.0.1 localhost\n".to_owned();
         for index in 0..self.host_bytes.len() {
             let pod = self.pod_name(index)?;
             let ip = self.pod_ip(index);
             names += &match self.rendered[index]["service"].as_str() {
-                Some(service) => format!("{ip} {pod}.{service} {pod} {service}\n"),
+                Some(service) => {
+                    let join = service.replace("-peers", "-join");
+                    format!("{ip} {pod}.{service} {pod} {service} {join}\n")
+                }
                 None => format!("{ip} {pod}\n"),
             };
         }
