@@ -6,7 +6,8 @@
 //! takes a group over continues from there and completes an evaluation that was claimed but not
 //! finished.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use model::Failure;
 
@@ -14,7 +15,7 @@ use crate::seam::CoordinationStore;
 
 /// The prefix of the coordination store keys under which nodes publish their loaded rule groups.
 /// The node id follows it.
-const NODE_GROUPS_PREFIX: &str = "has/";
+pub(crate) const NODE_GROUPS_PREFIX: &str = "has/";
 
 /// A node that evaluates rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,28 +95,26 @@ pub(crate) fn rule_group_progress_key(group: u128) -> String {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RulerMembership {
     peers: Vec<Peer>,
-    groups_by_node: BTreeMap<u64, HashSet<u64>>,
+    /// Sorted. Nodes with the same groups, which is the usual case, share one list.
+    groups_by_node: BTreeMap<u64, Arc<[u64]>>,
 }
 
 impl RulerMembership {
     pub(crate) fn read_from_coordination_store(
         coordination: &dyn CoordinationStore,
     ) -> Result<Self, Failure> {
-        let mut groups_by_node = BTreeMap::new();
+        let (mut groups_by_node, mut lists) = (BTreeMap::new(), BTreeMap::new());
         for (key, value) in coordination.records().list_prefix(NODE_GROUPS_PREFIX)? {
             let node = key
                 .strip_prefix(NODE_GROUPS_PREFIX)
                 .and_then(|node| u64::from_str_radix(node, 16).ok());
-            let (groups, _) = value.as_chunks::<8>();
-            if let Some(node) = node {
-                groups_by_node.insert(
-                    node,
-                    groups
-                        .iter()
-                        .map(|group| u64::from_le_bytes(*group))
-                        .collect(),
-                );
-            }
+            let groups = lists.entry(value).or_insert_with_key(|value: &Vec<u8>| {
+                let (groups, _) = value.as_chunks::<8>();
+                let mut groups = Vec::from_iter(groups.iter().copied().map(u64::from_le_bytes));
+                groups.sort_unstable();
+                Arc::<[u64]>::from(groups)
+            });
+            groups_by_node.extend(node.map(|node| (node, Arc::clone(groups))));
         }
 
         let mut peers = coordination.live_peers();
@@ -128,10 +127,17 @@ impl RulerMembership {
 
     /// Returns the node that evaluates `group`, or `None` if no live node has loaded it.
     pub(crate) fn group_owner(&self, group: u128) -> Option<&Peer> {
-        self.peers
-            .iter()
-            .filter(|peer| self.node_has_loaded_rule_group(peer.node, group))
-            .max_by_key(|peer| rendezvous_weight(group, peer.node))
+        let mut owner = None;
+        for peer in &self.peers {
+            let weight = rendezvous_weight(group, peer.node);
+            // The weight comes first, because it spares most of the searches.
+            if owner.is_none_or(|(best, _)| weight >= best)
+                && self.node_has_loaded_rule_group(peer.node, group)
+            {
+                owner = Some((weight, peer));
+            }
+        }
+        owner.map(|(_, peer)| peer)
     }
 
     /// Returns whether `candidate`, in this incarnation, owns `group`.
@@ -144,7 +150,7 @@ impl RulerMembership {
     fn node_has_loaded_rule_group(&self, node: u64, group: u128) -> bool {
         self.groups_by_node
             .get(&node)
-            .is_some_and(|groups| groups.contains(&(group as u64)))
+            .is_some_and(|groups| groups.binary_search(&(group as u64)).is_ok())
     }
 
     /// Returns whether some live node has loaded `group`.
@@ -235,7 +241,7 @@ mod tests {
     fn only_a_node_that_has_loaded_a_rule_group_owns_it() {
         let mut roster = ruler_membership_with_nodes(0..3, 1);
         roster.groups_by_node.remove(&0);
-        roster.groups_by_node.insert(1, HashSet::new());
+        roster.groups_by_node.insert(1, Arc::default());
         assert!(roster.is_owned_by(
             0,
             Peer {

@@ -18,7 +18,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::{
-    Progress, RulerMembership, encode_loaded_rule_groups_of_node, rule_group_progress_key,
+    NODE_GROUPS_PREFIX, Progress, RulerMembership, encode_loaded_rule_groups_of_node,
+    rule_group_progress_key,
 };
 use crate::catch_up::RecordingRules;
 use crate::global::key_of_all_regions_evaluated_marker;
@@ -443,7 +444,7 @@ async fn run_group_assignment_sync(
     shared: Arc<Shared>,
     mut published_groups: watch::Receiver<Option<Vec<u8>>>,
 ) {
-    let mut changes = shared.coordination.watch_changes();
+    let mut changes = shared.coordination.watch_changes_under(NODE_GROUPS_PREFIX);
     let mut is_failing = false;
     loop {
         changes.borrow_and_update();

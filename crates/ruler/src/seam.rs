@@ -159,6 +159,11 @@ pub trait CoordinationStore: Send + Sync {
     /// may have changed.
     fn watch_changes(&self) -> watch::Receiver<u64>;
 
+    /// Like [`CoordinationStore::watch_changes`], but may ignore the records outside `_prefix`.
+    fn watch_changes_under(&self, _prefix: &str) -> watch::Receiver<u64> {
+        self.watch_changes()
+    }
+
     /// Returns the outages of this cluster that affect `tenant` and had not ended at `since` (ms),
     /// as far as running nodes have observed them.
     fn outages_since<'a>(&'a self, tenant: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>>;

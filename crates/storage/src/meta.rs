@@ -19,9 +19,6 @@ use crate::transfer::{IncomingState, Packer, PieceSink, Subject};
 /// keys are prefixed with the byte 1.
 const MARK_KEY: [u8; 1] = [0];
 const VERSION: u8 = 1;
-/// The pseudo key under which a replacement of the whole meta table is counted as a change. It is
-/// empty, so it collides with no real key.
-const WHOLE_TABLE_KEY: &[u8] = b"";
 
 /// One change to the meta group's key-value table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +49,7 @@ pub struct MetaTable {
     marks: Mutex<Marks>,
     /// A description of the first corrupt record that was found.
     first_corruption: OnceLock<String>,
-    /// The number of changes since the table was opened, by key prefix up to the first slash.
+    /// The number of changes under each key prefix whose count has been requested.
     change_counts: Mutex<BTreeMap<Vec<u8>, u64>>,
 }
 
@@ -100,26 +97,16 @@ impl MetaTable {
         })
     }
 
-    /// Returns the number of changes to records whose keys begin with `prefix`, which is a whole
-    /// key or ends with the key's first slash. An unchanged count means that no such record has
-    /// changed.
+    /// Counts the changes to records whose keys begin with `prefix`, from the first call with that
+    /// prefix on. An unchanged count means that no such record has changed.
     pub fn change_count_for_key_prefix(&self, prefix: &[u8]) -> u64 {
-        let changes = self.change_counts.lock();
-        changes.get(prefix).copied().unwrap_or(0)
-            + changes.get(WHOLE_TABLE_KEY).copied().unwrap_or(0)
+        let mut counts = self.change_counts.lock();
+        *counts.entry(prefix.to_vec()).or_default()
     }
 
-    fn increment_key_change_counts<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        let mut changes = self.change_counts.lock();
-        for key in keys {
-            let prefix = key
-                .iter()
-                .position(|byte| *byte == b'/')
-                .map_or(key, |slash| &key[..=slash]);
-            match changes.get_mut(prefix) {
-                Some(count) => *count += 1,
-                None => drop(changes.insert(prefix.to_vec(), 1)),
-            }
+    fn increment_change_counts(&self, is_changed: impl Fn(&[u8]) -> bool) {
+        for (prefix, count) in &mut *self.change_counts.lock() {
+            *count += u64::from(is_changed(prefix));
         }
     }
 
@@ -211,9 +198,11 @@ impl MetaTable {
         self.kv.write(batch)?;
         marks.has_applied = true;
         marks.applied = (index.0, mark.to_vec());
-        self.increment_key_change_counts(writes.iter().map(|write| match write {
-            MetaWrite::Put { key, .. } | MetaWrite::Delete { key } => key.as_slice(),
-        }));
+        self.increment_change_counts(|prefix| {
+            writes.iter().any(|write| match write {
+                MetaWrite::Put { key, .. } | MetaWrite::Delete { key } => key.starts_with(prefix),
+            })
+        });
         Ok(())
     }
 
@@ -261,7 +250,7 @@ impl MetaTable {
             marks.applied = (index.0, mark.clone());
             marks.durable = marks.applied.clone();
         }
-        self.increment_key_change_counts(std::iter::once(WHOLE_TABLE_KEY));
+        self.increment_change_counts(|_| true);
         Ok(())
     }
 
@@ -321,6 +310,9 @@ mod tests {
             key: k.into(),
             value: v.into(),
         };
+        let prefixes = ["a/", "a/2", "a/3", "c"];
+        let counts = || prefixes.map(|it| table.change_count_for_key_prefix(it.as_bytes()));
+        assert_eq!(counts(), [0; 4]);
 
         table
             .apply_writes(
@@ -331,10 +323,7 @@ mod tests {
             .unwrap();
         assert_eq!(table.get(b"a/1").unwrap(), Some(b"x".to_vec()));
         assert_eq!(table.scan_by_prefix(b"a/").unwrap().len(), 2);
-        assert_eq!(
-            [b"a/".as_slice(), b"b", b"c"].map(|part| table.change_count_for_key_prefix(part)),
-            [2, 1, 0]
-        );
+        assert_eq!(counts(), [1, 1, 0, 0]);
         assert_eq!(table.durable_index_and_raft_state().0, LogIndex(0));
 
         assert_eq!(table.flush().unwrap(), LogIndex(3));

@@ -17,6 +17,7 @@ use topology::ShardMap;
 
 use crate::ReplicationError;
 use crate::config::ReplicationConfig;
+use crate::coordination::keys::concerns_only_periodic_records;
 use crate::data_dir::{DataDir, random_nonzero_id};
 use crate::disk_guard::DiskGuard;
 use crate::error::RETRY_AFTER;
@@ -32,10 +33,11 @@ use crate::peer_calls::PeerCalls;
 use crate::raft::command::Command;
 use crate::raft::group::{Group, GroupContext, LeaderError};
 use crate::raft::last_contact::LastContact;
-use crate::raft::types::Applied;
 use crate::timeouts::Timeouts;
+use command_batches::CommandBatches;
 use transfers::SnapshotTransfers;
 
+mod command_batches;
 mod format;
 mod quorum;
 pub(crate) mod transfers;
@@ -92,6 +94,7 @@ pub(crate) struct Context {
     pub(crate) last_contact: LastContact,
     /// The meta group, once this node has a replica of it.
     pub(crate) meta: ArcSwapOption<Group>,
+    command_batches: Mutex<CommandBatches>,
     /// The cluster state according to the local meta replica; `None` until this node belongs to a
     /// cluster.
     pub(crate) cluster: ArcSwapOption<Cluster>,
@@ -194,6 +197,7 @@ impl Context {
             groups: RwLock::default(),
             last_contact: LastContact::default(),
             meta: ArcSwapOption::empty(),
+            command_batches: Mutex::default(),
             cluster: ArcSwapOption::empty(),
             shard_map: Arc::new(ArcSwap::from_pointee(placeholder_map)),
             published_settings: Mutex::new(published_settings),
@@ -250,13 +254,17 @@ impl Context {
     ) -> Result<bool, LeaderError> {
         let meta = self.meta_group().map_err(LeaderError::Failed)?;
         let term = meta.wait_for_leadership(self.config.leader_wait).await?;
-        match meta.propose_entry(command.into(), term).await? {
-            Applied::Meta(held) => Ok(held),
-            other => {
-                let message = format!("applying a meta command returned {other:?}");
-                Err(LeaderError::Failed(Failure::internal(message)))
-            }
-        }
+        let Some(periodic) = Command::decode(&command).filter(concerns_only_periodic_records)
+        else {
+            return command_batches::propose(&meta, term, command).await;
+        };
+        let result = self.command_batches.lock().submit(
+            (periodic, command.len()),
+            (Arc::clone(&meta), term),
+            &self.store,
+            &self.raft.data_runtime,
+        );
+        (result.await).unwrap_or_else(|_| Err(LeaderError::Failed(meta.group_stopped_error())))
     }
 
     /// Returns the settings in which `node`, which publishes `settings`, differs from the cluster,
@@ -352,10 +360,13 @@ impl Context {
             let failure = match proposed.unwrap_or_else(|_| Err(LeaderError::Failed(no_quorum()))) {
                 Ok(held) => return Ok(held),
                 Err(LeaderError::NotLeader(Some(node))) if node != self.node => {
-                    match self
-                        .send_request(node, &Request::Command(bytes.clone()), COMMIT_RPC_TIMEOUT)
-                        .await
-                    {
+                    let request = Request::Command(bytes.clone());
+                    let response = tokio::select! {
+                        biased;
+                        response = self.send_request(node, &request, COMMIT_RPC_TIMEOUT) => response,
+                        () = self.wait_until_meta_leader_is_replaced(node) => continue,
+                    };
+                    match response {
                         Ok(Response::CommandResult(held)) => return Ok(held),
                         Ok(Response::Rejected(reason)) => {
                             return Err(Failure::unavailable(reason, RETRY_AFTER));
@@ -375,6 +386,31 @@ impl Context {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Waits until `leader` is unreachable and has a successor. A request to a machine without power
+    /// would take far longer to fail.
+    async fn wait_until_meta_leader_is_replaced(&self, leader: NodeId) {
+        loop {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            let current = self.meta.load().as_ref().and_then(|it| it.known_leader());
+            if current.is_some_and(|(_, node)| node != leader)
+                && self.peers.time_since_last_response(leader)
+                    >= self.raft.timeouts.unreachable_after
+            {
+                return;
+            }
+        }
+    }
+
+    /// Sets or clears the note on `topic` in this node's status. Returns whether it changed.
+    pub(crate) fn set_note(&self, topic: &'static str, note: Option<&str>) -> bool {
+        let mut notes = self.notes.lock();
+        let previous = match note {
+            Some(note) => notes.insert(topic, note.to_owned()),
+            None => notes.remove(topic),
+        };
+        previous.as_deref() != note
     }
 
     /// Returns the cluster state. Fails while this node belongs to no cluster.

@@ -32,13 +32,14 @@ pub use self::keys::series_origins_key;
 use crate::cluster_time::AgreedClock;
 use crate::context::Context;
 use crate::error::RETRY_AFTER;
+use crate::meta::cluster_state_change_count;
 use crate::raft::command::Command;
 use state::{CoordinationState, LeaseHolder, NodePresence, lease_key, node_presence_key};
 
 const DATA_PREFIX: &[u8] = b"duty/data/";
 
 mod activation;
-mod keys;
+pub mod keys;
 mod quorum;
 mod state;
 
@@ -109,6 +110,13 @@ pub trait Responder: Send + Sync {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }
 
+/// The subscription to the records under a prefix.
+#[derive(Default)]
+struct PrefixWatch {
+    published_count: Option<u64>,
+    changes: watch::Sender<u64>,
+}
+
 /// This node's local state of leases, participants and request handlers.
 pub(crate) struct CoordinatorInner {
     context: Arc<Context>,
@@ -123,6 +131,7 @@ pub(crate) struct CoordinatorInner {
     /// A counter that is incremented whenever this node's replica of the meta Raft group's state
     /// has changed.
     changes: watch::Sender<u64>,
+    changes_by_prefix: Mutex<BTreeMap<Vec<u8>, PrefixWatch>>,
     /// The log index of the meta Raft group at which this node's subscribers were last notified of
     /// the current lease holders.
     published_index: AtomicU64,
@@ -139,6 +148,7 @@ impl CoordinatorInner {
             started_at_ms: Mutex::default(),
             reconcile_now: Notify::new(),
             changes: watch::Sender::default(),
+            changes_by_prefix: Mutex::default(),
             published_index: AtomicU64::new(0),
         })
     }
@@ -160,7 +170,7 @@ impl CoordinatorInner {
         node: NodeId,
         incarnation: u64,
     ) {
-        let mut has_changed = self.published_index.swap(index, Ordering::Relaxed) != index;
+        let mut has_changed = false;
         for (name, sender) in &*self.offers.lock() {
             let holder = stored
                 .leases
@@ -179,8 +189,17 @@ impl CoordinatorInner {
                 std::mem::replace(current, participants.clone()) != participants
             });
         }
-        if has_changed {
+        if self.published_index.swap(index, Ordering::Relaxed) != index || has_changed {
             self.changes.send_modify(|count| *count += 1);
+        }
+
+        let table = self.context.store.meta_table();
+        let shared = cluster_state_change_count(table) + CoordinationState::change_count(table);
+        for (prefix, watch) in &mut *self.changes_by_prefix.lock() {
+            let count = shared + table.change_count_for_key_prefix(prefix);
+            if watch.published_count.replace(count) != Some(count) || has_changed {
+                watch.changes.send_modify(|count| *count += 1);
+            }
         }
     }
 }
@@ -195,6 +214,7 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
         let mut unreachable_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
         let mut last_check = Instant::now();
         let mut has_failed = false;
+        let mut cached = (None, CoordinationState::default());
 
         while !state.context.stopping.load(Ordering::Relaxed) {
             let Some(mut applied) = state
@@ -215,7 +235,8 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
                     count_consecutive_unreachable_checks(&state.context, &unreachable_counts);
             }
 
-            let outcome = reconcile_leases(&state, incarnation, &unreachable_counts).await;
+            let outcome =
+                reconcile_leases(&state, incarnation, &unreachable_counts, &mut cached).await;
             if let Err(failure) = &outcome
                 && !has_failed
             {
@@ -261,18 +282,18 @@ async fn reconcile_leases(
     state: &Arc<CoordinatorInner>,
     incarnation: u64,
     unreachable_counts: &BTreeMap<NodeId, u32>,
+    (read_at_count, stored): &mut (Option<u64>, CoordinationState),
 ) -> Result<(), Failure> {
     let Some(cluster) = state.context.cluster.load_full() else {
         return Ok(());
     };
-    let index = state
-        .context
-        .store
-        .meta_table()
-        .applied_index_and_raft_state()
-        .0;
-    let mut stored = CoordinationState::read_from_table(state.context.store.meta_table())?;
-    state.notify_lease_subscribers(&stored, index.0, state.context.node, incarnation);
+    let table = state.context.store.meta_table();
+    let index = table.applied_index_and_raft_state().0;
+    let count = Some(CoordinationState::change_count(table));
+    if *read_at_count != count {
+        (*stored, *read_at_count) = (CoordinationState::read_from_table(table)?, count);
+    }
+    state.notify_lease_subscribers(stored, index.0, state.context.node, incarnation);
 
     let names: Vec<String> = state
         .offers
@@ -301,6 +322,7 @@ async fn reconcile_leases(
         };
         if state.context.commit_meta_command(&command).await? {
             stored.presence.insert(state.context.node, presence);
+            *read_at_count = None;
         }
     }
 
@@ -319,7 +341,7 @@ async fn reconcile_leases(
         && let Some(new) =
             stored.reassign_leases(is_reachable, |node| cluster.members.contains_key(&node))
     {
-        let mut command = new.build_conditional_update(&stored);
+        let mut command = new.build_conditional_update(stored);
         let removed_ids: Vec<String> = stored
             .presence
             .keys()
@@ -537,6 +559,18 @@ impl Coordinator {
             .map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
     }
 
+    /// Like [`Coordinator::watch_coordination_store_changes`], but ignores the records outside
+    /// `prefix`. Changes of the members and leases still count.
+    pub fn watch_changes_under(&self, prefix: &[u8]) -> watch::Receiver<u64> {
+        let Ok(state) = self.upgrade_weak_handle() else {
+            return watch::channel(0).1;
+        };
+        let mut watches = state.changes_by_prefix.lock();
+        let watch = watches.entry(prefixed_coordination_store_key(prefix));
+        state.reconcile_now.notify_one();
+        watch.or_default().changes.subscribe()
+    }
+
     /// Registers `handler` for the requests about `name` that this node receives.
     pub fn register_peer_request_handler(&self, name: &'static str, handler: Arc<dyn Responder>) {
         if let Ok(state) = self.upgrade_weak_handle() {
@@ -630,15 +664,15 @@ pub(crate) async fn handle_peer_request(
     state: &CoordinatorInner,
     message: &Bytes,
 ) -> Option<Result<Vec<u8>, Failure>> {
-    let (&REQUEST_TAG, rest) = message.split_first()? else {
-        return None;
-    };
-    let (length, rest) = rest.split_first()?;
+    let (name, request) = split_request(message)?;
+    Some(dispatch_request_to_named_handler(state, name, request.to_vec()).await)
+}
+
+/// Returns the handler's name and the body of a coordination request, or `None` for another message.
+pub(crate) fn split_request(message: &[u8]) -> Option<(&str, &[u8])> {
+    let (length, rest) = message.strip_prefix(&[REQUEST_TAG])?.split_first()?;
     let (name, request) = rest.split_at_checked(usize::from(*length))?;
-    Some(
-        dispatch_request_to_named_handler(state, std::str::from_utf8(name).ok()?, request.to_vec())
-            .await,
-    )
+    Some((std::str::from_utf8(name).ok()?, request))
 }
 
 #[cfg(test)]

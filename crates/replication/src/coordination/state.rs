@@ -90,6 +90,14 @@ pub(super) struct CoordinationState {
 }
 
 impl CoordinationState {
+    /// Returns a counter of the changes to this state in `table`.
+    pub(super) fn change_count(table: &MetaTable) -> u64 {
+        [PRESENCE_PREFIX, LIVE_KEY, LEASE_PREFIX]
+            .iter()
+            .map(|prefix| table.change_count_for_key_prefix(prefix.as_bytes()))
+            .sum()
+    }
+
     pub(super) fn read_from_table(table: &MetaTable) -> Result<Self, ReplicationError> {
         let corrupt = |key: &[u8]| {
             ReplicationError::Meta(format!(

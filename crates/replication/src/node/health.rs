@@ -65,12 +65,7 @@ impl Replication {
     /// Sets or clears the note on `topic` in this node's cluster status. Returns whether the note
     /// changed.
     pub fn set_cluster_status_message(&self, topic: &'static str, note: Option<&str>) -> bool {
-        let mut notes = self.parts.context.notes.lock();
-        let previous = match note {
-            Some(note) => notes.insert(topic, note.to_owned()),
-            None => notes.remove(topic),
-        };
-        previous.as_deref() != note
+        self.parts.context.set_note(topic, note)
     }
 
     /// Replaces the configuration mismatches that the cluster status and this node's drift metric

@@ -17,6 +17,12 @@ pub(crate) struct Command {
     pub(crate) writes: Vec<MetaWrite>,
 }
 
+pub(crate) fn key_of_write(write: &MetaWrite) -> &[u8] {
+    match write {
+        MetaWrite::Put { key, .. } | MetaWrite::Delete { key } => key,
+    }
+}
+
 impl Command {
     /// Encodes the command as the payload of a log entry.
     pub(crate) fn encode(&self) -> Vec<u8> {

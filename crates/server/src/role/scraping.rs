@@ -102,7 +102,7 @@ impl scrape::CoordinationStore for ScrapeCoordination {
     }
 
     fn subscribe_changes(&self) -> watch::Receiver<u64> {
-        self.coordinator.watch_coordination_store_changes()
+        self.coordinator.watch_changes_under(PREFIX.as_bytes())
     }
 
     fn fence_former_scrapers<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {

@@ -15,6 +15,7 @@ use model::seam::{BoxFuture, CardinalityReport, CardinalityRequest, Clock};
 use model::{Failure, TenantId, TenantLimits};
 use query::{Frontend, MetricReads};
 use replication::Replication;
+use replication::coordination::keys::METRIC_READS_PREFIX;
 use replication::coordination::{Coordinator, Responder};
 
 const TOPIC: &str = "reads";
@@ -36,7 +37,7 @@ pub(super) struct CardinalityStatistics {
 }
 
 fn metric_read_counts_key(tenant: &TenantId) -> Vec<u8> {
-    format!("{TOPIC}/{tenant}").into_bytes()
+    format!("{METRIC_READS_PREFIX}{tenant}").into_bytes()
 }
 
 fn map_json_error<T>(result: serde_json::Result<T>) -> Result<T, Failure> {

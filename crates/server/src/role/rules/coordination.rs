@@ -15,7 +15,7 @@ use crate::role::records::ReplicatedRecords;
 /// The lease name under which nodes register to share the evaluation of rules.
 pub(super) const LEASE_NAME: &str = "rules";
 /// The key prefix of the ruler's records in the coordination store.
-pub(in crate::role) const PREFIX: &str = "rules/";
+pub(in crate::role) const PREFIX: &str = replication::coordination::keys::RULES_PREFIX;
 /// The request for group views with their holds. Earlier versions ignore it, and send an empty one.
 const WITH_HOLDS: &[u8] = b"holds";
 
@@ -92,6 +92,11 @@ impl ruler::CoordinationStore for RuleCoordination {
 
     fn watch_changes(&self) -> watch::Receiver<u64> {
         self.coordinator.watch_coordination_store_changes()
+    }
+
+    fn watch_changes_under(&self, prefix: &str) -> watch::Receiver<u64> {
+        self.coordinator
+            .watch_changes_under([PREFIX, prefix].concat().as_bytes())
     }
 
     fn outages_since<'a>(&'a self, tenant: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>> {

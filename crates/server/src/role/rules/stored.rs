@@ -24,7 +24,7 @@ use super::coordination::LEASE_NAME;
 
 /// The name of the request to load a change of the stored groups.
 pub(super) const LOAD_REQUEST: &str = "load-rule-groups";
-const KEY_PREFIX: &str = "rules/stored/";
+const KEY_PREFIX: &str = replication::coordination::keys::STORED_RULES_PREFIX;
 const VERSION_KEY: &[u8] = b"rules/version";
 /// The number of attempts to change the stored rule groups when concurrent changes conflict, and
 /// the delay before a retry.
