@@ -4,8 +4,8 @@
 //! Label limits (`ingest`), limits on rules and alerts, and HTTP are handled elsewhere.
 //!
 //! Before a shard's leader plans a batch with new or reactivated series
-//! (`replication/src/shard/admission.rs`), it reserves capacity in the usage ledger, a table of all
-//! tenants' usage on the meta group's leader (`limits.rs`), and removes the samples of the series
+//! (`replication/src/shard/admission.rs`), it reserves capacity in the usage ledger, a table
+//! on the node that tracks the tenant (`limits.rs`), and removes the samples of the series
 //! that do not fit. The batch's origin (rule, scrape or external write) decides whether a series
 //! counts against the tenant's limits or against separately reserved capacity
 //! (`limits/reserves.rs`). A shard's Raft log holds no information about limits; the origins of its

@@ -1,6 +1,6 @@
 //! Enforces tenant limits across the whole cluster.
 //!
-//! The meta group's leader keeps the `ledger`, the table of every tenant's usage. During the
+//! One of the `ledger_nodes` keeps a tenant's usage in its `ledger`. During the
 //! `admission` of a batch, a shard's `leader` finds the `candidates`, the series that would become
 //! active, sends their `claims` for capacity to the ledger, and rejects those that exceed a limit.
 //! Active series are never rejected. Rule output, alert state and scrape report series count
@@ -9,16 +9,18 @@
 //!
 //! Shard leaders recount their `usage` from the series in memory. A new shard leader therefore
 //! needs only the `origins` of series (rule, scrape or external write) from its predecessor, and a
-//! new ledger needs only the number of series created today.
+//! new ledger needs only the `daily` count of created series.
 
 mod admission;
 mod backlog;
 mod candidates;
 mod claims;
+mod daily;
 mod failed_scrapes;
 mod growth;
 mod leader;
 mod ledger;
+mod ledger_nodes;
 mod memory;
 mod metrics;
 mod origins;
@@ -30,7 +32,7 @@ mod usage;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use hashbrown::HashMap;
 use model::limits::LimitUsage;
 use model::seam::{BoxFuture, Clock};
@@ -43,21 +45,18 @@ use prometheus_client::registry::Registry;
 use replication::Replication;
 use replication::coordination::Responder;
 use serde::{Deserialize, Serialize};
-use storage::head::DAY_MS;
 
 use self::claims::Scope;
-use self::ledger::{DailyCount, Ledger, Reservation, ShardCounts, ShardTerm};
+use self::ledger::{Ledger, Reservation, ShardCounts, ShardTerm};
+use self::ledger_nodes::{Epoch, LedgerNodes};
 use crate::{
     RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping,
 };
 
 const TOPIC: &str = "limits";
-/// The key prefix of a tenant's [`DailyCount`] in the coordination store. The tenant's name follows
-/// it.
-const CREATED_KEY_PREFIX: &str = "limits/created/";
 /// The interval between checks of the memory usage and of the shards that this node leads.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// The timeout of requests to the usage ledger on the meta group's leader.
+/// The timeout of requests to a usage ledger.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request between the limiters of two nodes. Every response is a list of numbers.
@@ -76,6 +75,9 @@ enum Request {
     /// Requests the age in ms of the oldest count of a tenant's series, and that of the last grant
     /// in any of these scopes. Older nodes reject it.
     CountAges(String, Vec<Scope>),
+    /// A request to a ledger of the list with this number. Without it, a request to a ledger is
+    /// meant for that of the meta group's leader.
+    Listed(u64, Box<Request>),
 }
 
 /// Enforces tenant limits and the memory limit on one node.
@@ -90,6 +92,8 @@ pub struct Limiter {
     memory_pressure: Mutex<HashMap<NodeId, memory::MemoryPressure>>,
     failed_scrapes: Arc<Mutex<failed_scrapes::FailedScrapes>>,
     ledger: Mutex<Ledger>,
+    listed_ledger_nodes: ArcSwapOption<LedgerNodes>,
+    unsaved_counts: daily::UnsavedCounts,
     /// Per-tenant token buckets that enforce the sample rate limit locally while the cluster-wide
     /// usage ledger is unavailable.
     local_buckets: Mutex<HashMap<TenantId, rate::TokenBucket>>,
@@ -120,6 +124,8 @@ impl Limiter {
             memory_pressure: Mutex::default(),
             failed_scrapes: Arc::default(),
             ledger: Mutex::default(),
+            listed_ledger_nodes: ArcSwapOption::empty(),
+            unsaved_counts: daily::UnsavedCounts::default(),
             local_buckets: Mutex::default(),
             rejected: Family::default(),
             fallbacks: Default::default(),
@@ -164,6 +170,8 @@ impl Limiter {
         );
         replication.set_series_admission_control(Arc::clone(&limiter) as _);
 
+        tokio::spawn(Arc::clone(&limiter).follow_ledger_nodes());
+        tokio::spawn(Arc::clone(&limiter).save_daily_counts_periodically());
         let background_limiter = Arc::clone(&limiter);
         tokio::spawn(async move {
             while background_limiter
@@ -282,45 +290,60 @@ impl Limiter {
         Ok(())
     }
 
-    /// Sends a request to the usage ledger on the meta group's leader, and returns its response.
-    async fn send_request_to_usage_ledger(&self, request: Request) -> Result<Vec<u64>, Failure> {
-        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
-        let (node, _) = replication
-            .meta_leader()
-            .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
-
-        let response = async {
-            if node == replication.node_id() {
-                return self.handle_peer_limit_request(request).await;
-            }
-            decode_json_message(
-                &replication
-                    .coordinator()
-                    .send_request_to_node(node, TOPIC, encode_json_message(&request)?)
-                    .await?,
-            )
-        };
-        let timed_out =
-            |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
-        tokio::time::timeout(REQUEST_TIMEOUT, response)
+    async fn send_request_to_ledger_of_tenant(
+        &self,
+        tenant: &str,
+        request: Request,
+    ) -> Result<Vec<u64>, Failure> {
+        let ledgers = self.ledger_nodes()?;
+        self.send_request_to_ledger((ledgers.epoch, ledgers.node_of_tenant(tenant)), request)
             .await
-            .map_err(timed_out)?
     }
 
-    /// Locks the usage ledger, and resets it if the meta group's Raft term has changed. Fails
-    /// unless this node leads the meta group.
-    fn lock_tenant_usage_ledger(&self) -> Result<MutexGuard<'_, Ledger>, Failure> {
+    async fn send_request_to_ledger(
+        &self,
+        (epoch, node): (Epoch, NodeId),
+        request: Request,
+    ) -> Result<Vec<u64>, Failure> {
+        let request = match epoch {
+            Epoch::MetaTerm(_) => request,
+            Epoch::List(number) => Request::Listed(number, Box::new(request)),
+        };
         let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
-        let local_leader = replication
-            .meta_leader()
-            .filter(|(node, _)| *node == replication.node_id());
-        let (_, term) = local_leader.ok_or_else(|| {
-            Failure::unavailable("the meta group has another leader", RETRY_AFTER)
-        })?;
+        if node == replication.node_id() {
+            return self.handle_peer_limit_request(request, None);
+        }
+        decode_json_message(&self.call_node(node, TOPIC, &request).await?)
+    }
 
+    async fn call_node(
+        &self,
+        node: NodeId,
+        topic: &str,
+        request: &impl Serialize,
+    ) -> Result<Vec<u8>, Failure> {
+        let store = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.coordinator();
+        let response = store.send_request_to_node(node, topic, encode_json_message(request)?);
+        let reason = "the node that tracks the tenant's limits does not respond";
+        (tokio::time::timeout(REQUEST_TIMEOUT, response).await)
+            .map_err(|_| Failure::unavailable(reason, RETRY_AFTER))?
+    }
+
+    /// Locks this node's ledger, and resets it if the epoch has changed. Fails if this node keeps
+    /// none, or not in an epoch that `is_meant`.
+    fn lock_ledger(
+        &self,
+        is_meant: impl Fn(Epoch) -> bool,
+    ) -> Result<MutexGuard<'_, Ledger>, Failure> {
+        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let mut ledger = self.ledger.lock();
-        if ledger.term < term {
-            *ledger = Ledger::new(term, self.clock.monotonic_time());
+        let ledgers = self.ledger_nodes()?;
+        if !ledgers.nodes.contains(&replication.node_id()) || !is_meant(ledgers.epoch) {
+            let reason = "the nodes that track tenant limits are changing";
+            return Err(Failure::unavailable(reason, RETRY_AFTER));
+        }
+        if ledger.epoch != Some(ledgers.epoch) {
+            *ledger = Ledger::new(ledgers.epoch, self.clock.monotonic_time());
         }
         let map = replication.shard_map().load_full();
         let is_split = |shard| map.is_retired(ShardId(shard));
@@ -328,35 +351,42 @@ impl Limiter {
         Ok(ledger)
     }
 
-    async fn handle_peer_limit_request(&self, request: Request) -> Result<Vec<u64>, Failure> {
+    /// Handles `request`, which is meant for the ledger of `list` or else of the meta group's leader.
+    fn handle_peer_limit_request(
+        &self,
+        request: Request,
+        list: Option<u64>,
+    ) -> Result<Vec<u64>, Failure> {
+        let lock_ledger = || {
+            self.lock_ledger(|epoch| match epoch {
+                Epoch::MetaTerm(_) => list.is_none(),
+                Epoch::List(number) => list == Some(number),
+            })
+        };
+        let now = self.clock.monotonic_time();
         match request {
-            Request::Report(from, counts) => self
-                .lock_tenant_usage_ledger()?
-                .replace_shard_series_counts(from, counts, self.clock.monotonic_time())?,
+            Request::Listed(list, request) => {
+                return self.handle_peer_limit_request(*request, Some(list));
+            }
+            Request::Report(from, counts) => {
+                lock_ledger()?.replace_shard_series_counts(from, counts, now)?
+            }
             Request::CountAges(tenant, scopes) => {
-                let ledger = self.lock_tenant_usage_ledger()?;
-                let now = self.clock.monotonic_time();
+                let ledger = lock_ledger()?;
                 let ages = [
                     ledger.age_of_oldest_count(&tenant, now),
                     ledger.age_of_last_grant(&tenant, &scopes, now),
                 ];
                 return Ok(ages.map(|age| age.as_millis() as u64).into());
             }
-            Request::FailedScrapes(keys) => self
-                .failed_scrapes
-                .lock()
-                .insert(&keys, self.clock.monotonic_time()),
+            Request::FailedScrapes(keys) => self.failed_scrapes.lock().insert(&keys, now),
             Request::Reserve(reservation) => {
-                return self.reserve_capacity_for_new_series(&reservation).await;
+                return self.reserve_capacity_for_new_series(&mut *lock_ledger()?, &reservation);
             }
             Request::Samples(tenant, claim) => {
-                let wait = self
-                    .lock_tenant_usage_ledger()?
-                    .tenants
-                    .entry(tenant)
-                    .or_default()
-                    .samples
-                    .take_tokens(claim, self.clock.monotonic_time());
+                let mut ledger = lock_ledger()?;
+                let bucket = &mut ledger.tenants.entry(tenant).or_default().samples;
+                let wait = bucket.take_tokens(claim, self.clock.monotonic_time());
                 return Ok(wait.into_iter().collect());
             }
             Request::Memory(node, description) => {
@@ -366,86 +396,35 @@ impl Limiter {
         Ok(Vec::new())
     }
 
-    async fn reserve_capacity_for_new_series(
+    fn reserve_capacity_for_new_series(
         &self,
+        ledger: &mut Ledger,
         request: &Reservation,
     ) -> Result<Vec<u64>, Failure> {
         let tenant = request.tenant.as_str();
         let shards = self.shard_count()?;
         let now = self.clock.monotonic_time();
-        let Some((_, limit)) = request
-            .claims
-            .scopes
-            .iter()
-            .find(|(scope, _)| *scope == Scope::CreatedToday)
-        else {
-            return self
-                .lock_tenant_usage_ledger()?
-                .reserve_series_capacity(request, shards, now);
+        let mut scopes = request.claims.scopes.iter();
+        let Some((_, limit)) = scopes.find(|(scope, _)| *scope == Scope::CreatedToday) else {
+            return ledger.reserve_series_capacity(request, shards, now);
         };
 
-        let (stored, headroom, created) = {
-            let mut ledger = self.lock_tenant_usage_ledger()?;
-            let stored = self.restore_series_created_today(
-                tenant,
-                &mut ledger.tenants.entry_ref(tenant).or_default().created,
-            )?;
-            (
-                stored,
-                ledger.reserve_series_capacity(request, shards, now)?,
-                ledger.tenants[tenant].created,
-            )
-        };
-
-        // Persist the number of series created today before responding, so that the next meta group
-        // leader undercounts it by no more than `limit / TOLERANCE_DIVISOR`.
-        if created.series - stored > limit / usage::TOLERANCE_DIVISOR {
-            let write = (
-                format!("{CREATED_KEY_PREFIX}{tenant}").into_bytes(),
-                Some(encode_json_message(&created)?),
-            );
-            upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
-                .coordinator()
-                .compare_and_set(Vec::new(), vec![write])
-                .await?;
-        }
+        let created = &mut ledger.tenants.entry_ref(tenant).or_default().created;
+        let stored = self.restore_series_created_today(tenant, created)?;
+        let headroom = ledger.reserve_series_capacity(request, shards, now)?;
+        (self.unsaved_counts).insert(tenant, ledger.tenants[tenant].created, stored, *limit);
         Ok(headroom)
     }
 
-    /// Updates `created`, a tenant's count of series created today: resets it if it is from another
-    /// day, and raises it to at least today's count in the coordination store. Returns that stored
-    /// count.
-    fn restore_series_created_today(
-        &self,
-        tenant: &str,
-        created: &mut DailyCount,
-    ) -> Result<u64, Failure> {
-        let record = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
-            .coordinator()
-            .get(format!("{CREATED_KEY_PREFIX}{tenant}").as_bytes())?;
-        let day = self.clock.now_ms().div_euclid(DAY_MS);
-        let todays_series = |count: DailyCount| if count.day == day { count.series } else { 0 };
-        let stored = record
-            .as_deref()
-            .map(decode_json_message)
-            .transpose()?
-            .map_or(0, todays_series);
-        *created = DailyCount {
-            day,
-            series: todays_series(*created).max(stored),
-        };
-        Ok(stored)
-    }
-
     /// Returns (tenant, limit usage) pairs for `only_tenant`, or for all tenants if it is `None`.
-    /// Fails unless this node leads the meta group, and so keeps the usage ledger.
+    /// Covers only the tenants in this node's ledger, and fails if it keeps none.
     fn collect_tenant_limit_usage(
         &self,
         only_tenant: Option<&str>,
     ) -> Result<Vec<(String, LimitUsage)>, Failure> {
         let table = self.limits.load();
         let now = self.clock.monotonic_time();
-        let mut ledger = self.lock_tenant_usage_ledger()?;
+        let mut ledger = self.lock_ledger(|_| true)?;
         let mut usages = Vec::new();
         for (tenant, account) in &mut ledger.tenants {
             if only_tenant.is_none_or(|only_tenant| only_tenant == tenant) {
@@ -466,9 +445,7 @@ impl Responder for Limiter {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             encode_json_message(
-                &self
-                    .handle_peer_limit_request(decode_json_message(&request)?)
-                    .await?,
+                &self.handle_peer_limit_request(decode_json_message(&request)?, None)?,
             )
         })
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use hashbrown::{HashMap, HashSet};
 use model::limits::ACTIVE_MS;
 use model::{Failure, LimitTable, NodeId, ShardId, TenantId};
@@ -16,7 +17,8 @@ use super::backlog::{BacklogBatch, Counts};
 use super::candidates::{Candidate, KnownSeries};
 use super::claims::{Claims, Scope};
 use super::failed_scrapes::FailedScrapes;
-use super::ledger::Reservation;
+use super::ledger::{Reservation, ShardCounts};
+use super::ledger_nodes::Epoch;
 use super::origins::SeriesOrigins;
 use super::reserves::{Reserve, ReserveScope};
 use super::usage::{AdmittedSeries, FAILOVER_PERIOD, Recount, TenantUsage};
@@ -47,12 +49,8 @@ pub(super) struct ShardAccount {
     limits: Arc<LimitTable>,
     tenants: HashMap<TenantId, TenantUsage>,
     next_recount: Duration,
-    /// The node and Raft term of the meta group leader whose usage ledger has received the current
-    /// series counts.
-    reported_to: Option<(NodeId, u64)>,
-    /// Set while the usage ledger is unavailable: the time at which the outage began, and the last
-    /// failure.
-    outage: Option<(Duration, Failure)>,
+    /// The ledgers that have received the current series counts.
+    reported_to: HashSet<(Epoch, NodeId)>,
     /// Which of the shard's series are written by rules or by the scraper, as last saved in the
     /// coordination store.
     saved_origins: SeriesOrigins,
@@ -60,10 +58,6 @@ pub(super) struct ShardAccount {
 }
 
 impl ShardAccount {
-    fn record_usage_ledger_failure(&mut self, error: Failure, now: Duration) {
-        self.outage = Some((self.outage.as_ref().map_or(now, |(since, _)| *since), error));
-    }
-
     /// Recounts the series of all tenants that have limits. Blocks the calling thread.
     fn recount_series_per_tenant(
         &mut self,
@@ -171,7 +165,8 @@ impl Limiter {
         let clock = Arc::clone(&self.clock);
         let led_shard_count = self.led_shards.lock().len() as u32;
         run_on_blocking_thread(move || {
-            (account.limits, account.reported_to) = (limits, None);
+            account.limits = limits;
+            account.reported_to.clear();
             account.recount_series_per_tenant(&shard, &known, &failed_scrapes, clock.now_ms(), now);
             let elapsed = clock.monotonic_time().saturating_sub(now);
             account.next_recount = now
@@ -236,8 +231,8 @@ impl Limiter {
         Ok(())
     }
 
-    /// Recounts a shard's series if necessary, and reports the counts to the usage ledger unless it
-    /// already has them.
+    /// Recounts a shard's series if necessary, and reports the counts to the usage ledgers that
+    /// lack them.
     pub(super) async fn report_shard_usage(
         &self,
         account: OwnedMutexGuard<ShardAccount>,
@@ -248,26 +243,65 @@ impl Limiter {
         let mut account = self
             .recount_series_if_due(account, known, shard, term)
             .await?;
-        let ledger = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.meta_leader();
-        if ledger.is_some() && account.reported_to == ledger && account.outage.is_none() {
+        let ledgers = match self.ledger_nodes() {
+            Ok(ledgers) => ledgers,
+            Err(error) => {
+                for usage in account.tenants.values_mut() {
+                    usage.record_ledger_failure(error.clone(), self.clock.monotonic_time());
+                }
+                account.reported_to.clear();
+                return Ok(());
+            }
+        };
+        let ShardAccount {
+            term,
+            tenants,
+            reported_to,
+            ..
+        } = &mut *account;
+        reported_to.retain(|(epoch, _)| *epoch == ledgers.epoch);
+
+        // A ledger waits for the reports of all shards, also of those without its tenants.
+        let pending = (ledgers.nodes.iter().map(|node| (ledgers.epoch, *node)))
+            .filter(|ledger| !reported_to.contains(ledger));
+        let mut counts: HashMap<_, ShardCounts> = pending.map(|it| (it, Vec::new())).collect();
+        if counts.is_empty() {
             return Ok(());
         }
-
-        let counts = account.tenants.iter().map(|(tenant, usage)| {
+        let ledger_of =
+            |tenant: &TenantId| (ledgers.epoch, ledgers.node_of_tenant(tenant.as_str()));
+        for (tenant, usage) in &*tenants {
+            if let Some(counts) = counts.get_mut(&ledger_of(tenant)) {
+                counts.push((
+                    tenant.to_string(),
+                    usage.counts.clone().into_iter().collect(),
+                ));
+            }
+        }
+        let from = (shard.id().0, *term);
+        let reports = counts.into_iter().map(|(ledger, counts)| async move {
             (
-                tenant.to_string(),
-                usage.counts.clone().into_iter().collect(),
+                ledger,
+                self.send_request_to_ledger(ledger, Request::Report(from, counts))
+                    .await,
             )
         });
-        match self
-            .send_request_to_usage_ledger(Request::Report(
-                (shard.id().0, account.term),
-                counts.collect(),
-            ))
-            .await
-        {
-            Ok(_) => (account.reported_to, account.outage) = (ledger, None),
-            Err(error) => account.record_usage_ledger_failure(error, self.clock.monotonic_time()),
+        let responses = HashMap::<_, _>::from_iter(join_all(reports).await);
+
+        reported_to.extend(
+            responses
+                .iter()
+                .filter(|(_, it)| it.is_ok())
+                .map(|(ledger, _)| *ledger),
+        );
+        for (tenant, usage) in tenants {
+            match responses.get(&ledger_of(tenant)) {
+                Some(Ok(_)) => usage.outage = None,
+                Some(Err(error)) => {
+                    usage.record_ledger_failure(error.clone(), self.clock.monotonic_time())
+                }
+                None => {}
+            }
         }
         Ok(())
     }
@@ -291,7 +325,12 @@ impl Limiter {
         // from `admitted`. Such a series must not be counted again.
         remove_already_counted_series(shard, tenant, &led.known, &mut series);
         let limits = Arc::clone(&account.limits);
-        let usage = account.tenants.entry(tenant.clone()).or_default();
+        let ShardAccount {
+            tenants,
+            reported_to,
+            ..
+        } = &mut *account;
+        let usage = tenants.entry(tenant.clone()).or_default();
         let now = self.clock.monotonic_time();
         let backlog = backlog.filter(|batch| usage.backlog.record_write(now, batch));
         series.retain(|candidate| {
@@ -324,7 +363,7 @@ impl Limiter {
         let mut headroom = Vec::new();
         // After a failure, only the next periodic usage report retries the usage ledger. Otherwise
         // every waiting batch would time out in turn.
-        if account.outage.is_none() {
+        if usage.outage.is_none() {
             let request = Reservation {
                 from: (shard.id().0, term),
                 tenant: tenant.to_string(),
@@ -332,21 +371,19 @@ impl Limiter {
                 counts,
             };
             match self
-                .send_request_to_usage_ledger(Request::Reserve(request))
+                .send_request_to_ledger_of_tenant(tenant.as_str(), Request::Reserve(request))
                 .await
             {
                 Ok(response) => headroom = response,
                 Err(error) => {
-                    account.record_usage_ledger_failure(error, self.clock.monotonic_time())
+                    usage.record_ledger_failure(error, self.clock.monotonic_time());
+                    reported_to.clear();
                 }
             }
         }
 
-        let ShardAccount {
-            tenants, outage, ..
-        } = &mut *account;
+        let outage = &usage.outage.clone();
         let now = self.clock.monotonic_time();
-        let usage = tenants.entry(tenant.clone()).or_default();
         if let Some((since, error)) = outage {
             self.record_fallback_to_local_limits(error);
             headroom = usage.series_headroom_during_ledger_outage(
@@ -428,7 +465,11 @@ impl Limiter {
 
     async fn request_count_ages(&self, tenant: &TenantId, scopes: Vec<Scope>) -> Counts {
         let request = Request::CountAges(tenant.to_string(), scopes);
-        match self.send_request_to_usage_ledger(request).await.as_deref() {
+        match self
+            .send_request_to_ledger_of_tenant(tenant.as_str(), request)
+            .await
+            .as_deref()
+        {
             Ok(&[count, grant]) => Counts::Aged {
                 count: Duration::from_millis(count),
                 grant: Duration::from_millis(grant),

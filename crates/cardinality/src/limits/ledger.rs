@@ -1,5 +1,4 @@
-//! The usage ledger: the cluster-wide limit usage of all tenants, kept by the meta group's leader
-//! for one Raft term.
+//! The usage ledger: the cluster-wide limit usage of the tenants that this node tracks, for one epoch.
 //!
 //! Shard leaders send absolute counts, so a lost or repeated message is corrected by the next one.
 
@@ -12,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::backlog;
 use super::claims::{Claims, Scope};
+use super::daily::DailyCount;
+use super::ledger_nodes::Epoch;
 use super::rate::TokenBucket;
 use super::reserves::Reserve;
 use crate::RETRY_AFTER;
@@ -37,14 +38,6 @@ pub(super) struct Reservation {
     pub(super) counts: Vec<u64>,
 }
 
-/// The number of series that a tenant created on one day. Shards cannot recompute this number from
-/// memory, so it is persisted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DailyCount {
-    pub(super) day: i64,
-    pub(super) series: u64,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct TenantAccount {
     shards: HashMap<u32, HashMap<Scope, u64>>,
@@ -56,8 +49,7 @@ pub(super) struct TenantAccount {
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// The meta group's term in which this ledger was created.
-    pub(super) term: u64,
+    pub(super) epoch: Option<Epoch>,
     started_at: Duration,
     shard_terms: HashMap<u32, u64>,
     /// When each shard last reported its counts.
@@ -66,9 +58,9 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn new(term: u64, now: Duration) -> Self {
+    pub(super) fn new(epoch: Epoch, now: Duration) -> Self {
         Self {
-            term,
+            epoch: Some(epoch),
             started_at: now,
             ..Self::default()
         }

@@ -1,5 +1,5 @@
-//! Exports tenant limits and their usage as metrics. Only the meta group's leader exports them,
-//! because it tracks each tenant's cluster-wide usage.
+//! Exports tenant limits and their usage as metrics. Only the node that tracks a tenant's
+//! cluster-wide usage exports them.
 
 use std::sync::Weak;
 

@@ -85,7 +85,7 @@ impl Limiter {
             burst: burst as f64,
         };
         let wait = match self
-            .send_request_to_usage_ledger(Request::Samples(tenant.to_owned(), claim))
+            .send_request_to_ledger_of_tenant(tenant, Request::Samples(tenant.to_owned(), claim))
             .await
         {
             Ok(wait) => wait.first().copied(),

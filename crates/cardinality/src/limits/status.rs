@@ -7,10 +7,8 @@ use model::seam::BoxFuture;
 use model::{Failure, TenantId, TenantLimits};
 use replication::coordination::Responder;
 
-use super::{Limiter, REQUEST_TIMEOUT};
-use crate::{
-    RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping,
-};
+use super::Limiter;
+use crate::{decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
 
 pub(super) const TOPIC: &str = "limit-usage";
 
@@ -23,21 +21,11 @@ impl Limiter {
         self.limits.load().for_tenant(tenant.as_str()).clone()
     }
 
-    /// Requests the cluster-wide limit usage of `tenant` from the meta group's leader.
+    /// Requests the cluster-wide limit usage of `tenant` from the node that tracks it.
     pub async fn fetch_tenant_usage(&self, tenant: &TenantId) -> Result<Vec<LimitUsage>, Failure> {
-        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
-        let (node, _) = replication
-            .meta_leader()
-            .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
-
-        let store = replication.coordinator();
-        let timed_out =
-            |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
-        let response = tokio::time::timeout(
-            REQUEST_TIMEOUT,
-            store.send_request_to_node(node, TOPIC, encode_json_message(&tenant.as_str())?),
-        );
-        let usage: Vec<WireUsage> = decode_json_message(&response.await.map_err(timed_out)??)?;
+        let node = self.ledger_nodes()?.node_of_tenant(tenant.as_str());
+        let response = self.call_node(node, TOPIC, &tenant.as_str()).await?;
+        let usage: Vec<WireUsage> = decode_json_message(&response)?;
         Ok(usage
             .into_iter()
             .map(|(key, scope, used, limit)| LimitUsage {

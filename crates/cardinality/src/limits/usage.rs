@@ -7,7 +7,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use model::limits::ACTIVE_MS;
 use model::seam::WriteOrigin;
-use model::{Labels, METRIC_NAME, TenantId, TenantLimits};
+use model::{Failure, Labels, METRIC_NAME, TenantId, TenantLimits};
 use parking_lot::Mutex;
 use roaring::RoaringTreemap;
 use storage::Shard;
@@ -23,7 +23,7 @@ use super::reserves::{ALERT_NAME, Reserve};
 /// How long an admitted series may take to be stored. After this time it never will be, because its
 /// samples were invalid or its write failed.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an outage of the usage ledger is treated as a failover of the meta group's leader.
+/// How long an outage of the usage ledger is treated as a failover to another node.
 pub(super) const FAILOVER_PERIOD: Duration = Duration::from_secs(30);
 /// During a failover of the usage ledger, all shards together admit at most
 /// `limit / TOLERANCE_DIVISOR` new series under each limit.
@@ -67,12 +67,18 @@ pub(super) struct TenantUsage {
     day: Option<i64>,
     pub(super) admitted: HashMap<Labels, AdmittedSeries>,
     pub(super) backlog: BacklogWait,
+    /// Set while the tenant's ledger is unavailable: when that began, and the last failure.
+    pub(super) outage: Option<(Duration, Failure)>,
     /// For each series limit, the remaining capacity that the cluster-wide usage ledger last
     /// reported, and the number of series admitted locally since then.
     headroom: HashMap<Scope, (u64, u64)>,
 }
 
 impl TenantUsage {
+    pub(super) fn record_ledger_failure(&mut self, error: Failure, now: Duration) {
+        self.outage = Some((self.outage.as_ref().map_or(now, |(since, _)| *since), error));
+    }
+
     /// Records the write origin (rule, scrape or external) of each admitted series that has been
     /// stored.
     pub(super) fn record_write_origins_of_admitted_series(

@@ -33,6 +33,9 @@ const STATELESS_ROLE: &str = "storeless";
 /// versions preserve the entry when they rewrite the record.
 const FEATURES_KEY: &str = "knows";
 const FEATURE_MOVES: &str = "moves";
+/// The key in a node's published configuration that is present unless its version expects the usage
+/// of all tenant limits on the meta group's leader.
+const LEDGER_NODES_KEY: &str = "ledger-nodes";
 /// The key in a node's published configuration that is present unless its flags pin the replication
 /// factor to 1.
 const ALLOWS_REPLICATION_KEY: &str = "replicates";
@@ -94,6 +97,7 @@ pub(crate) fn build_node_config_for_member_record(
     mut entries: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     entries.insert(FEATURES_KEY.to_owned(), FEATURE_MOVES.to_owned());
+    entries.insert(LEDGER_NODES_KEY.to_owned(), "true".to_owned());
     entries.insert(FORMAT_KEY.to_owned(), config.format.to_string());
     entries.extend(
         (!config.is_storage_node).then(|| (ROLE_KEY.to_owned(), STATELESS_ROLE.to_owned())),
@@ -134,6 +138,10 @@ impl Member {
     /// quorums.
     pub fn is_storage_node(&self) -> bool {
         has_store_role(&self.node_config)
+    }
+
+    pub(crate) fn supports_ledger_nodes(&self) -> bool {
+        self.node_config.contains_key(LEDGER_NODES_KEY)
     }
 
     /// Whether the node's version supports replica moves.

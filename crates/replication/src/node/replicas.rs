@@ -32,6 +32,26 @@ impl Replication {
         Some((group.known_leader()?.1, group.current_term()))
     }
 
+    /// Whether the versions of all members let other nodes than the meta group's leader keep the
+    /// usage of tenant limits.
+    pub fn supports_ledger_nodes(&self) -> bool {
+        let cluster = self.parts.context.cluster.load();
+        (cluster.as_ref())
+            .is_some_and(|it| it.members.values().all(|it| it.supports_ledger_nodes()))
+    }
+
+    /// Returns the members that respond and whose replica of the meta group has caught up.
+    pub async fn nodes_with_ready_meta_replica(&self) -> Vec<NodeId> {
+        let statuses = self.parts.local.request_all_node_statuses().await;
+        let cluster = self.parts.context.cluster.load_full();
+        let members = cluster.iter().flat_map(|it| &it.members);
+        let ready = members.filter_map(|(node, member)| {
+            let view = statuses.get(node)?.replicas.get(&member.meta_replica)?;
+            view.ready.then_some(*node)
+        });
+        ready.collect()
+    }
+
     /// Returns the nodes with a replica of `shard`: this node first, then the leader.
     pub fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
         let local = &self.parts.local;

@@ -131,6 +131,19 @@ impl Workload for Tenants {
             "I29 limit: a series beyond it got {status} {body}"
         );
         self.rejected += 1;
+        eventually("the node that tracks the tenant knows its usage", || {
+            let request = Request::get("/api/v1/status/limits");
+            let body = api
+                .with_user(User::Trial)
+                .send_expecting_success(&request)?;
+            let limits: serde_json::Value = serde_json::from_str(&body)?;
+            let series = &limits["data"]["usage"][0];
+            ensure!(
+                series["limit"] == "max_series" && series["used"] == MAX_SERIES,
+                "I29 limit: the usage is {body}"
+            );
+            Ok(())
+        })?;
 
         if self.recorded_ms.is_none() {
             self.create_rules_and_wait_for_output(&api.with_user(User::Trial))?;

@@ -79,6 +79,7 @@ impl RunningNode {
         tokio::join!(
             run_shutdown_step("scrapes", started + WORK_DEADLINE, scrapes),
             self.statistics.shutdown(),
+            self.limiter.hand_over_tenants(),
             run_shutdown_step(
                 "rules and notifications",
                 started + WORK_DEADLINE,
