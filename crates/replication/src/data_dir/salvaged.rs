@@ -1,6 +1,6 @@
-//! The SALVAGED file: the ids of the replicas whose Raft log a salvage has changed, one per line.
+//! The SALVAGED file: the ids of the replicas whose log or database a salvage has changed, one per line.
 //!
-//! Such a replica may lack entries that it acknowledged, or a vote that it cast. With a lagging
+//! Such a replica may lack data that it acknowledged, or a vote that it cast. With a lagging
 //! replica it could elect a leader that overrules an intact one, so it never starts under its id.
 
 use std::collections::BTreeSet;
@@ -11,8 +11,11 @@ use crate::ReplicationError;
 
 const FILE: &str = "SALVAGED";
 
+/// Stands for all replicas while the database is being salvaged. No replica has this id.
+pub(crate) const UNLISTED_REPLICAS: u64 = 0;
+
 /// The reason why a salvaged replica does not start.
-pub(crate) const SALVAGED_REASON: &str = "its Raft log was salvaged and may lack acknowledged writes, so it does not vote; \
+pub(crate) const SALVAGED_REASON: &str = "it was salvaged and may lack acknowledged writes, so it does not vote; \
      bring the other replicas back, or accept the loss: stop this node and run \
      `isobar cluster recover --storage.tsdb.path=DIR`";
 
@@ -27,6 +30,23 @@ impl DataDir {
         let mut all = self.read_salvaged_file()?;
         all.extend(replicas);
         self.write_salvaged_file(&all)
+    }
+
+    /// The same, with an error that names the file.
+    pub(crate) fn mark_replicas_salvaged(
+        &self,
+        replicas: impl IntoIterator<Item = u64>,
+    ) -> Result<(), ReplicationError> {
+        self.mark_salvaged(replicas.into_iter())
+            .map_err(self.salvaged_file_error("write"))
+    }
+
+    pub(crate) fn reject_interrupted_salvage(&self) -> Result<(), ReplicationError> {
+        if self.salvaged_replicas()?.contains(&UNLISTED_REPLICAS) {
+            let reason = "its salvage was interrupted: run `isobar tsdb salvage` again";
+            return Err(self.data_dir_rejected_error(reason));
+        }
+        Ok(())
     }
 
     /// Durably removes the replicas for which `keep` returns false, and returns the others.
@@ -77,6 +97,12 @@ mod tests {
         data_dir.mark_salvaged([9].into_iter()).unwrap();
         data_dir.retain_salvaged(|id| id != 8).unwrap();
         assert_eq!(data_dir.salvaged_replicas().unwrap(), [7, 9].into());
+
+        data_dir.reject_interrupted_salvage().unwrap();
+        data_dir
+            .mark_replicas_salvaged([UNLISTED_REPLICAS])
+            .unwrap();
+        data_dir.reject_interrupted_salvage().unwrap_err();
 
         std::fs::write(temp.path().join(FILE), "7\n?\n").unwrap();
         data_dir.salvaged_replicas().unwrap_err();

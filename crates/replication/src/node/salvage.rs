@@ -16,7 +16,7 @@ use storage::{StorageError, Store};
 use super::SalvageLine;
 use crate::ReplicationError;
 use crate::config::ReplicationConfig;
-use crate::data_dir::salvaged::SALVAGED_REASON;
+use crate::data_dir::salvaged::{SALVAGED_REASON, UNLISTED_REPLICAS};
 use crate::data_dir::{DataDir, Identity};
 use crate::membership::read_latest_cluster_state_and_voters;
 use crate::meta::{self, Cluster};
@@ -62,6 +62,12 @@ fn repair_unreadable_database(data_dir: &DataDir) -> Result<Vec<SalvageLine>, Re
         return Ok(Vec::new());
     }
 
+    let findings = storage::salvage::salvage_database(&dir, false)?;
+    if findings.corrupt.is_empty() && findings.unreadable.is_empty() {
+        return Ok(Vec::new());
+    }
+    // The repair removes the evidence, and the replicas cannot be listed before it.
+    data_dir.mark_replicas_salvaged([UNLISTED_REPLICAS])?;
     let report = storage::salvage::salvage_database(&dir, true)?;
     let unreadable = report
         .unreadable
@@ -121,6 +127,11 @@ pub(crate) fn salvage_data_dir(
     let cluster = meta::read_cluster_state(store.meta_table())?;
     let meta_replica = identity.meta_group_replica_id();
     let names = raft_group_names_by_replica_id(cluster.as_ref(), identity.node, meta_replica);
+
+    if data_dir.salvaged_replicas()?.contains(&UNLISTED_REPLICAS) {
+        data_dir.mark_replicas_salvaged(names.keys().copied())?;
+        data_dir.retain_salvaged(|id| id != UNLISTED_REPLICAS)?;
+    }
 
     let marks = durable_log_ids(&store, cluster.as_ref(), &identity)?;
     let report = Wal::salvage(&files, config.log.clone(), &marks, &|groups| {

@@ -94,11 +94,14 @@ fn salvage_after_writes_that_one_node_missed(
     Ok(writer)
 }
 
-fn check_salvaged_node_waits_for_the_intact_one(of_meta_group: bool) -> Result<()> {
+fn check_salvaged_wal(of_meta_group: bool) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
     let writer = salvage_after_writes_that_one_node_missed(&sites, of_meta_group)?;
+    check_salvaged_node_waits_for_the_intact_one(&sites, &writer)
+}
 
+fn check_salvaged_node_waits_for_the_intact_one(sites: &[NodeSite], writer: &Writer) -> Result<()> {
     let (mut b, mut c) = (sites[1].spawn_node(&[])?, sites[2].spawn_node(&[])?);
     b.wait_for_some("the status says why it waits", |node| {
         Ok(fetch_status(node)?
@@ -120,12 +123,45 @@ fn check_salvaged_node_waits_for_the_intact_one(of_meta_group: bool) -> Result<(
 
 #[test]
 fn a_salvaged_shard_replica_does_not_overrule_an_intact_one() -> Result<()> {
-    check_salvaged_node_waits_for_the_intact_one(false)
+    check_salvaged_wal(false)
 }
 
 #[test]
 fn a_salvaged_meta_replica_does_not_overrule_an_intact_one() -> Result<()> {
-    check_salvaged_node_waits_for_the_intact_one(true)
+    check_salvaged_wal(true)
+}
+
+#[test]
+fn a_replica_with_a_salvaged_database_does_not_overrule_an_intact_one() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
+    let mut nodes = start_cluster(&sites, &[])?;
+    let mut writer = Writer::new(1, 60);
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
+    nodes.remove(2).kill()?;
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 30)?;
+    // A clean shutdown moves the samples from the WAL to the database.
+    nodes.remove(1).stop()?;
+    nodes.remove(0).kill()?;
+
+    let mut tables = Vec::new();
+    for entry in sites[1].data.join("db").read_dir()? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|it| it == "sst") {
+            tables.push((std::fs::read(&path)?, path));
+        }
+    }
+    let largest = tables.into_iter().max_by_key(|(bytes, _)| bytes.len());
+    let (mut bytes, path) = largest.context("a table")?;
+    bytes[10] ^= 0x10;
+    std::fs::write(path, bytes)?;
+    let report = run_offline(&["tsdb", "salvage"], &sites[1].data)?;
+    ensure!(
+        report.contains("database") && report.contains("does not vote"),
+        "{report}"
+    );
+
+    check_salvaged_node_waits_for_the_intact_one(&sites, &writer)
 }
 
 #[test]
