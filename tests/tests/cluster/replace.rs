@@ -2,6 +2,7 @@
 //! removed node. The `security` submodule covers peer authentication.
 
 mod memory;
+mod quorums;
 mod salvage;
 mod security;
 

@@ -305,7 +305,7 @@ async fn check_node_replacement_allowed(
 /// Assigns new replicas to a member whose data directory is stale or, if `is_corrupt` is set,
 /// corrupt.
 pub(crate) async fn assign_new_replicas_to_member(
-    local: &LocalShards,
+    local: &Arc<LocalShards>,
     from: &PeerIdentity,
     candidate: &Candidate,
     facts: NodeFacts,
@@ -335,11 +335,16 @@ pub(crate) async fn assign_new_replicas_to_member(
                 });
             }
             Some(member) if member.meta_replica == meta_replica => {
-                if is_corrupt
-                    && let Some(reason) =
-                        repair::reason_node_cannot_leave_its_raft_groups(local, &cluster, from.node)
-                            .await
-                {
+                // The node deletes its old replicas, which may be all that is left of a shard.
+                let obstacle = if is_corrupt {
+                    repair::reason_node_cannot_leave_its_raft_groups(local, &cluster, from.node)
+                        .await
+                } else {
+                    node_replacement::require_shard_quorums_without_node(local, &cluster, from.node)
+                        .await
+                        .err()
+                };
+                if let Some(reason) = obstacle {
                     return Ok(Response::Rejected(reason));
                 }
                 if let Some(command) =

@@ -16,16 +16,18 @@ use crate::meta::members::Candidate;
 use crate::shard::placement_report::format_shard_list;
 use crate::shard::{LocalShards, placement};
 
-/// Fails unless every shard of the unreachable node `lost` confirms that it has a quorum. A shard
-/// without a quorum could neither add the new replica nor get the old one back.
+/// Fails unless every shard that `lost` shares with other nodes confirms that it has a quorum. A
+/// shard without a quorum could neither add the new replica nor get the old one back.
 pub(super) async fn require_shard_quorums_without_node(
     local: &Arc<LocalShards>,
     cluster: &Cluster,
     lost: NodeId,
 ) -> Result<(), String> {
+    let unreplicated = cluster.shards_stored_only_on(lost);
     let probes = cluster
         .replicas_on(lost)
         .into_iter()
+        .filter(|(shard, ..)| !unreplicated.contains(shard) && !cluster.map.is_retired(*shard))
         .map(|(shard, ..)| async move {
             // Retry until the timeout, because an election can make a quorum probe fail immediately.
             let confirmation = async {

@@ -259,7 +259,7 @@ pub(super) async fn verify_data_dir(
             .values()
             .find_map(|record| local.find_evidence_of_stale_data_dir(history, record))
             .or_else(|| {
-                is_salvaged.then(|| "the Raft log of the meta group was salvaged".to_owned())
+                is_salvaged.then(|| "its replica of the meta group was salvaged".to_owned())
             });
         if let Some(reason) = evidence {
             return request_replacement_of_stale_replicas(
@@ -424,8 +424,8 @@ async fn request_replacement_of_stale_replicas(
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
     let history = context.data_dir.logical_age_and_was_copied();
-    if local.is_sole_meta_voter {
-        tracing::error!(error = %evidence, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
+    if local.is_sole_meta_voter && members.values().filter(|it| it.is_storage_node()).count() <= 1 {
+        tracing::error!(error = %evidence, "this data directory is stale, and no other node stores data: data written since is lost");
         if history.is_copy {
             mark_cluster_as_copy(context)?;
         }
@@ -464,6 +464,12 @@ async fn request_replacement_of_stale_replicas(
         is_corrupt: false,
     };
     while !membership.should_stop() {
+        membership.set_cluster_join_wait_reason(
+            "this data directory is a stale state of this node: waiting for the other nodes to assign it new replicas, \
+             which requires quorums without it; if there will be none, put back its latest directory, or stop all nodes and \
+             run `isobar cluster recover --storage.tsdb.path=DIR` on the one with the most data"
+                .to_owned(),
+        );
         for node in members.keys().filter(|node| **node != context.node) {
             match context
                 .send_request(*node, &request, COMMIT_RPC_TIMEOUT)
@@ -489,6 +495,9 @@ async fn request_replacement_of_stale_replicas(
                         });
                 }
                 Ok(Response::Removed(reason)) => membership.mark_node_removed_from_cluster(reason),
+                Ok(Response::Rejected(reason)) => {
+                    tracing::info!(%reason, "no new replicas for this node yet")
+                }
                 Ok(other) => {
                     tracing::warn!(?other, "unexpected response to a request for new replicas")
                 }
@@ -499,11 +508,6 @@ async fn request_replacement_of_stale_replicas(
         }
 
         if !membership.should_stop() {
-            membership.set_cluster_join_wait_reason(
-                "this data directory is a stale state of this node: waiting for the other nodes to assign it new replicas, \
-                 which requires a quorum without it"
-                    .to_owned(),
-            );
             tokio::time::sleep(CHECK_INTERVAL * 3).await;
         }
     }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::message_markers::NO_RESPONDER;
 use model::seam::{BoxFuture, ClusterStatus, ClusterView, Rebalancing};
 use model::{Failure, ShardId};
 
@@ -48,10 +47,7 @@ impl Operator {
                 ))
             }
             Err(error) => {
-                // A node of an earlier version cannot be waited for either.
-                if !error.message.contains(NO_RESPONDER)
-                    && self.0.parts.local.request_node_status(id).await.is_some()
-                {
+                if self.0.parts.local.request_node_status(id).await.is_some() {
                     let reason = format!(
                         "node {node} has not reported its remote write queue ({error}); {advice}"
                     );

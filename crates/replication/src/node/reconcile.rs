@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::{Failure, NodeId, ReplicaId, ShardId};
+use parking_lot::Mutex;
 use topology::replicas::{meta_voters, next_leadership_transfer};
 
 use crate::context::Context;
@@ -66,11 +67,18 @@ pub(crate) fn spawn_raft_group_reconciler(local: &Arc<LocalShards>) {
             let Some(cluster) = local.context.cluster.load_full() else { continue };
             unreachable_rounds =
                 count_consecutive_unreachable_checks_per_node(&local.context, &cluster, &unreachable_rounds);
+            let blocked = Mutex::default();
             if let Err(failure) =
-                reconcile_membership_of_led_raft_groups(&local, &cluster, &unreachable_rounds, &mut mover)
+                reconcile_membership_of_led_raft_groups(&local, &cluster, &unreachable_rounds, &mut mover, &blocked)
                     .await
             {
                 tracing::info!(error = %failure, "a Raft group does not match the cluster state yet");
+            }
+            let reason = blocked.into_inner().into_iter().min();
+            if local.context.set_note("voters", reason.as_deref())
+                && let Some(reason) = reason
+            {
+                tracing::warn!("{reason}");
             }
 
             let now = local.context.clock.monotonic_time();
@@ -119,6 +127,7 @@ async fn reconcile_membership_of_led_raft_groups(
     cluster: &Cluster,
     unreachable_rounds: &BTreeMap<NodeId, u32>,
     mover: &mut MoveScheduler,
+    blocked: &Mutex<Vec<String>>,
 ) -> Result<(), Failure> {
     let context = &local.context;
     let meta = context.meta_group()?;
@@ -138,7 +147,7 @@ async fn reconcile_membership_of_led_raft_groups(
             .iter()
             .map(|node| cluster.members[node].meta_replica)
             .collect();
-        reconcile_raft_group_membership(local, cluster, &meta, &members, &voters).await?;
+        reconcile_raft_group_membership(local, cluster, &meta, &members, &voters, blocked).await?;
 
         for (node, _) in unreachable_rounds
             .iter()
@@ -183,7 +192,10 @@ async fn reconcile_membership_of_led_raft_groups(
                 .collect();
             Some(async move {
                 let voters = replicas.keys().copied().collect();
-                reconcile_raft_group_membership(local, cluster, &group, &replicas, &voters).await?;
+                reconcile_raft_group_membership(
+                    local, cluster, &group, &replicas, &voters, blocked,
+                )
+                .await?;
                 let leaving = placements.iter().filter(|(_, placed)| placed.leaving);
                 finish_replica_removals(
                     context,
@@ -239,13 +251,15 @@ async fn finish_replica_removals(
     Ok(())
 }
 
-/// Makes one membership change that brings `group` closer to the desired `members` and `voters`.
+/// Makes one membership change that brings `group` closer to the desired `members` and `voters`, or
+/// adds to `blocked` why it does not.
 async fn reconcile_raft_group_membership(
     local: &LocalShards,
     cluster: &Cluster,
     group: &Group,
     members: &BTreeMap<u64, Peer>,
     voters: &BTreeSet<u64>,
+    blocked: &Mutex<Vec<String>>,
 ) -> Result<(), Failure> {
     let membership = group.membership();
     let node_names = |ids: &BTreeSet<u64>| {
@@ -277,15 +291,31 @@ async fn reconcile_raft_group_membership(
             .iter()
             .filter(|id| !current_voters.contains(id))
             .all(|id| group.is_follower_caught_up(*id));
-        if are_caught_up && !voters.contains(&group.id.0) {
+        if !are_caught_up {
+            return Ok(());
+        }
+        // The change could neither be committed nor undone without a quorum of the new voters.
+        let mut unreachable = voters.clone();
+        unreachable.retain(|id| {
+            let node = NodeId(members[id].node);
+            let context = &local.context;
+            node != context.node
+                && context.peers.time_since_last_response(node)
+                    >= context.raft.timeouts.unreachable_after
+        });
+        if !is_joint && unreachable.len() * 2 >= voters.len() {
+            let (group, nodes) = (&group.name, node_names(&unreachable));
+            blocked.lock().push(format!(
+                "the voters of {group} do not change until {nodes} responds, because the new ones would have no quorum"
+            ));
+            return Ok(());
+        }
+        if !voters.contains(&group.id.0) {
             return transfer_raft_leadership_to_new_voter(local, group, &current_voters, voters)
                 .await;
         }
-        if are_caught_up {
-            tracing::info!(group = %group.name, nodes = node_names(voters), "changing the voters");
-            group.change_voters(voters.clone()).await?;
-        }
-        return Ok(());
+        tracing::info!(group = %group.name, nodes = node_names(voters), "changing the voters");
+        return group.change_voters(voters.clone()).await;
     }
 
     let obsolete: BTreeSet<u64> = current_members

@@ -105,6 +105,10 @@ fn find_obstacle(cluster: &Cluster, shard: ShardId, statuses: &Statuses) -> Opti
             Some(format!("shard {shard} is moving away from node {node}"))
         } else if status.is_disk_full() {
             Some(format!("the disk of node {node} is full"))
+        } else if status.disk.is_none() || status.memory.is_none() {
+            Some(format!(
+                "node {node} does not report its disk space and memory"
+            ))
         } else if status.split.missing_bytes > 0 {
             let bytes =
                 size::format_byte_size(status.split.missing_bytes.next_multiple_of(1 << 20));
@@ -150,4 +154,43 @@ pub(crate) fn describe_splits(context: &Context, cluster: &Cluster, statuses: &S
     });
     let step = step.map(|step| format!("{count} of {wanted} shards; {step}"));
     Vec::from_iter(step.into_iter().chain(trimming)).join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use model::seam::ReplicaView;
+
+    use super::*;
+    use crate::memory::MemoryProbe;
+    use crate::messages::status::DiskSpace;
+    use crate::meta::tests::build_test_cluster_state;
+
+    #[test]
+    fn split_waits_while_the_disk_space_or_memory_of_a_node_is_unknown() {
+        let (cluster, shard) = (build_test_cluster_state(3, 3), ShardId(1));
+        let view = ReplicaView {
+            ready: true,
+            is_voter: true,
+            ..ReplicaView::default()
+        };
+        for (knows_disk, knows_memory) in [(true, true), (true, false), (false, true)] {
+            let statuses = cluster.replicas[&shard].iter().map(|(replica, placed)| {
+                let status = NodeStatus {
+                    replicas: [(replica.0, view)].into(),
+                    disk: knows_disk.then_some(DiskSpace {
+                        total: 100,
+                        free: 90,
+                    }),
+                    memory: MemoryProbe::new(None).measure().filter(|_| knows_memory),
+                    ..NodeStatus::default()
+                };
+                (placed.node, status)
+            });
+            let obstacle = find_obstacle(&cluster, shard, &statuses.collect());
+            assert_eq!(
+                obstacle.map(|it| it.ends_with("does not report its disk space and memory")),
+                (!knows_disk || !knows_memory).then_some(true)
+            );
+        }
+    }
 }
