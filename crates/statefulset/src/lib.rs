@@ -50,6 +50,8 @@ pub struct StatefulSet {
     name: String,
     pod: String,
     bootstrap_expect: usize,
+    /// Whether `bootstrap_expect` was known to count all pods at startup.
+    expects_all_pods: bool,
     /// The StatefulSet as this process last read it.
     last_spec: Mutex<Option<StatefulSetSpec>>,
     shutdown_delayed: Gauge,
@@ -116,6 +118,7 @@ impl StatefulSet {
             name,
             pod,
             bootstrap_expect,
+            expects_all_pods: false,
             last_spec: Mutex::default(),
             shutdown_delayed,
             surplus_nodes,
@@ -133,6 +136,7 @@ impl StatefulSet {
         // API server. `reconcile_members_periodically` reports the error.
         if let Ok(spec) = set.fetch_statefulset_spec().await {
             set.bootstrap_expect = spec.replicas.max(1);
+            set.expects_all_pods = set.size_counts_all_pods(&spec).await;
         }
         Ok(Some(set))
     }
@@ -143,14 +147,22 @@ impl StatefulSet {
         self.bootstrap_expect
     }
 
-    /// Whether this process has ever read the StatefulSet from the Kubernetes API server.
-    pub fn was_read(&self) -> bool {
-        self.last_spec.lock().is_some()
+    /// Whether [`Self::bootstrap_expect`] is known to count all pods. Otherwise another pod may be a
+    /// member of the cluster.
+    pub fn expects_all_pods(&self) -> bool {
+        self.expects_all_pods
     }
 
     /// Returns whether this node bootstraps the cluster without other nodes.
     pub fn is_sole_bootstrap_node(&self) -> bool {
-        self.bootstrap_expect == 1 && self.pod_ordinal(&self.pod) == Some(0)
+        self.expects_all_pods && self.bootstrap_expect == 1
+    }
+
+    /// Whether the pods can be listed, and neither this nor another is beyond the size.
+    async fn size_counts_all_pods(&self, spec: &StatefulSetSpec) -> bool {
+        let is_surplus = |pod: &String| self.pod_ordinal(pod).is_some_and(|it| it >= spec.replicas);
+        (self.fetch_pods(spec).await)
+            .is_ok_and(|pods| !pods.keys().chain([&self.pod]).any(is_surplus))
     }
 
     fn pod_ordinal(&self, node: &str) -> Option<usize> {

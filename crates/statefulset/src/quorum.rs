@@ -18,6 +18,7 @@ pub(super) enum QuorumImpact {
 /// selects the nodes that still respond but must not be counted towards a quorum.
 pub(super) fn quorum_impact_of_stopping_node(
     status: &ClusterStatus,
+    ready_meta_replicas: &[NodeId],
     is_stopping: impl Fn(&str) -> bool,
 ) -> QuorumImpact {
     let name = |node: NodeId| {
@@ -34,7 +35,7 @@ pub(super) fn quorum_impact_of_stopping_node(
         .map(|member| {
             let view = ReplicaView {
                 is_voter: true,
-                ready: true,
+                ready: ready_meta_replicas.contains(&member.node),
                 ..ReplicaView::default()
             };
             (member.name.as_str(), member.is_reachable.then_some(view))
@@ -132,6 +133,45 @@ mod tests {
             .map(|state| (state, (state != "down").then(|| view(state))))
             .collect();
         quorum_impact_on_raft_group("g", &replicas, replicas[0].0, |node| node == "stopping")
+    }
+
+    #[test]
+    fn a_meta_voter_that_responds_counts_only_once_it_has_caught_up() {
+        let members = (1..=3).map(|id| model::seam::MemberStatus {
+            node: NodeId(id),
+            name: format!("n{id}"),
+            is_reachable: true,
+            meta_voter: true,
+            zone: String::new(),
+            address: String::new(),
+            meta_leader: false,
+            replicas: 0,
+            led_shards: 0,
+            is_storage_node: true,
+            drained: false,
+            disk_full: false,
+            drift: Vec::new(),
+            cold_storage: None,
+        });
+        let status = ClusterStatus {
+            node: NodeId(1),
+            members: members.collect(),
+            name: String::new(),
+            id: 1,
+            waits_for: String::new(),
+            shards: Vec::new(),
+            moves: Vec::new(),
+            splits: String::new(),
+            settings_version: 1,
+            settings: Default::default(),
+            scrub: String::new(),
+        };
+        let impact = |ready: &[NodeId]| quorum_impact_of_stopping_node(&status, ready, |_| false);
+        assert_eq!(impact(&[1, 2, 3].map(NodeId)), QuorumImpact::None);
+        assert_eq!(
+            impact(&[1, 2].map(NodeId)),
+            QuorumImpact::Loses("the meta group would lose its quorum; waiting for n3".to_owned())
+        );
     }
 
     #[test]

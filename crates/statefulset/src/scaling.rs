@@ -18,7 +18,7 @@ const DRAINED_PREFIX: &str = "statefulset/drained/";
 
 impl StatefulSet {
     /// Keeps the members in line with the StatefulSet. Returns only if the node must restart,
-    /// because the size changed before the cluster was bootstrapped, or to join as a new node.
+    /// because the size changed or became known before a bootstrap, or to join as a new node.
     pub async fn reconcile_members_periodically(&self, replication: &Replication) {
         loop {
             let is_empty = || replication.identity().membership == MembershipState::Empty;
@@ -26,12 +26,13 @@ impl StatefulSet {
                 Ok(spec) if spec.replicas == 0 => Ok(()),
                 Ok(spec)
                     if is_empty()
-                        && spec.replicas != self.bootstrap_expect
-                        && !self.is_removed_by_scale_down(&self.pod, &spec) =>
+                        && !self.is_removed_by_scale_down(&self.pod, &spec)
+                        && (spec.replicas != self.bootstrap_expect
+                            || !self.expects_all_pods && self.size_counts_all_pods(&spec).await) =>
                 {
                     return tracing::info!(
                         replicas = spec.replicas,
-                        "the StatefulSet was scaled before this node joined a cluster; restarting"
+                        "the StatefulSet was scaled or became readable before this node joined a cluster; restarting"
                     );
                 }
                 Ok(spec)

@@ -73,7 +73,8 @@ impl StatefulSet {
                 self.unfinished_drain_reason(replication, &status, spec)
                     .await
             } else {
-                let impact = quorum_impact_of_stopping_node(&status, |node| {
+                let ready = replication.nodes_with_ready_meta_replica().await;
+                let impact = quorum_impact_of_stopping_node(&status, &ready, |node| {
                     match spec.as_ref().zip(pods.as_ref()) {
                         Some((spec, pods)) => self.is_ahead_in_shutdown_queue(node, spec, pods),
                         // The order of the deletions is unknown.

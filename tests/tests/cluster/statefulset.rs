@@ -19,6 +19,8 @@ struct StatefulSet {
     api: MockKubernetes,
     /// Running pods and their peer addresses, by ordinal.
     pods: BTreeMap<usize, (Node, String)>,
+    /// Flags for all pods.
+    flags: Vec<String>,
 }
 
 impl StatefulSet {
@@ -27,6 +29,7 @@ impl StatefulSet {
             dir: tempfile::tempdir()?,
             api: MockKubernetes::start()?,
             pods: BTreeMap::new(),
+            flags: Vec::new(),
         };
         let kubeconfig = json!({
             "current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
@@ -62,6 +65,7 @@ impl StatefulSet {
         ]
         .map(String::from)
         .to_vec();
+        flags.extend(self.flags.clone());
         flags.extend([
             format!("--node.name={name}"),
             format!("--cluster.kubeconfig-file={}", self.kubeconfig_path()),
@@ -298,6 +302,32 @@ fn without_the_api_server_a_pod_waits_for_its_quorum_unless_all_pods_stop() -> R
         );
     }
     Ok(())
+}
+
+#[test]
+fn a_pod_bootstraps_only_once_it_knows_that_no_other_pod_can_be_a_member() -> Result<()> {
+    let mut set = StatefulSet::new(1)?;
+    set.flags = vec![format!(
+        "--cluster.join={}",
+        testkit::node::free_loopback_address()?
+    )];
+    let surplus = json!({"metadata": {"namespace": "ns", "name": "db-1"}});
+    set.api.put_object("v1/pods", surplus);
+    let waits = |status: &Value| status["waitsFor"].to_string().contains("--cluster.join");
+
+    set.api.fail_requests(Some(503));
+    set.start_pod(0)?;
+    set.pod_node(0).wait_for_http()?;
+    set.wait_for_status(0, "it waits without the API server", waits)?;
+
+    set.kill_pod(0)?;
+    set.api.fail_requests(None);
+    set.start_pod(0)?;
+    set.pod_node(0).wait_for_http()?;
+    set.wait_for_status(0, "it waits beside a surplus pod", waits)?;
+
+    set.api.delete_object("v1/pods", "ns", "db-1");
+    set.pod_node(0).wait_until_ready()
 }
 
 #[test]

@@ -140,7 +140,9 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     let peering = super::peering::bind_peer_port(&flags).await?;
     let mut config = replication_config(&flags, roles, &loaded, &settings.default_tenant)?;
     config.store.adds_zeros_at_start = enabled.zero_at_start;
-    config.expects_all_nodes = statefulset.as_ref().is_some_and(StatefulSet::was_read);
+    config.expects_all_nodes = statefulset
+        .as_ref()
+        .is_some_and(StatefulSet::expects_all_pods);
 
     // From here on, a stop signal leads to a clean shutdown.
     let signals = Signals::install_handlers()?;
