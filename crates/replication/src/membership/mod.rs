@@ -284,6 +284,7 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
     let context = &membership.context;
     let mut last_age_increment = context.clock.monotonic_time();
     let mut last_warning = None;
+    let mut next_hellos = Duration::ZERO;
 
     while !membership.should_stop() {
         let woken = membership.announce_now.notified();
@@ -324,7 +325,9 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
         }
 
         let is_behind = command.is_some() || cluster.is_none() || !is_ready;
-        if is_behind {
+        // Every change of the cluster state wakes this loop, and each starting node causes one.
+        if is_behind && now >= next_hellos {
+            next_hellos = now + CHECK_INTERVAL * 2;
             // Exchange addresses, because peers may still use this node's old address, and this
             // node their old addresses.
             for reason in membership.exchange_hellos().await.0 {

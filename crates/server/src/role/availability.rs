@@ -27,7 +27,7 @@ use ruler::{Outage, OutageCause};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::periods::Periods;
+use self::periods::{Periods, TOLERATED_GAP};
 use self::scraping::ScrapingHistory;
 use super::restore_guard::RestoreGuard;
 
@@ -38,6 +38,8 @@ const SCRAPING_REQUEST: &[u8] = b"scraping";
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for fetching the periods of another node.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the other nodes are not queried again about a past outage. Each query reaches all of them.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(30);
 /// The number of consecutive observations without a quorum after which the web UI shows the banner.
 const BANNER_AFTER: u32 = 4;
 
@@ -60,6 +62,8 @@ pub(super) struct Availability {
     failure_log: LogLimit,
     /// When the periods of the other nodes were last added to `storing`.
     fetched_at: tokio::sync::Mutex<Option<Instant>>,
+    /// When that last succeeded, and the time up to which their periods were final then.
+    confirmed: Mutex<Option<(Instant, i64)>>,
 }
 
 impl Availability {
@@ -84,6 +88,7 @@ impl Availability {
             failed_requests: Counter::default(),
             failure_log: LogLimit::default(),
             fetched_at: tokio::sync::Mutex::default(),
+            confirmed: Mutex::default(),
         });
         registry.register(
             "isobar_outage_history_failures",
@@ -170,11 +175,22 @@ impl Availability {
     /// Returns the outages that affect `tenant` and had not ended at `since`, in ms.
     pub(super) async fn outages_since(&self, tenant: &TenantId, since: i64) -> Vec<Outage> {
         let outages = self.known_outages(tenant, since, self.observe());
-        if outages.iter().all(|it| it.cause != OutageCause::Storage) {
+        let confirmed_until = self.confirmed_until();
+        let is_confirmed = |it: &Outage| it.end.is_some_and(|end| Some(end) <= confirmed_until);
+        if outages
+            .iter()
+            .all(|it| it.cause != OutageCause::Storage || is_confirmed(it))
+        {
             return outages;
         }
         self.fetch_periods_of_peers().await;
         self.known_outages(tenant, since, self.observe())
+    }
+
+    /// Returns the time up to which the other nodes have recently reported their periods.
+    fn confirmed_until(&self) -> Option<i64> {
+        let (at, until) = (*self.confirmed.lock())?;
+        (at.elapsed() < CONFIRMATION_LIFETIME).then_some(until)
     }
 
     async fn fetch_periods_of_peers(&self) {
@@ -182,12 +198,15 @@ impl Availability {
         if fetched_at.is_some_and(|at| at.elapsed() < OBSERVE_INTERVAL) {
             return;
         }
+        // Peers that were cut off need a moment after an outage to be reached again.
+        let until = self.clock.now_ms() - TOLERATED_GAP;
         // Until both histories have arrived, the time before this node's start counts as an outage.
         if self.fetch_scraping_history().await
             && let Some(periods) = self.request_periods(&[]).await
         {
             let periods = periods.into_iter().flatten();
             self.storing.lock().add(periods, self.clock.now_ms());
+            *self.confirmed.lock() = Some((Instant::now(), until));
         }
         *fetched_at = Some(Instant::now());
     }
@@ -251,7 +270,11 @@ impl Availability {
 impl Responder for Availability {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            self.observe();
+            // An observation checks every shard, and all nodes may send this request at once.
+            let observed_at = self.storing.lock().as_slice().last().map(|(_, last)| *last);
+            if observed_at < Some(self.clock.now_ms() - OBSERVE_INTERVAL.as_millis() as i64) {
+                self.observe();
+            }
             let response = if request == SCRAPING_REQUEST {
                 let scraping = self.scraping.lock();
                 let periods = scraping.periods().filter(|_| self.has_scraping_history());

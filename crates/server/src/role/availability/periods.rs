@@ -3,7 +3,7 @@
 use ruler::{Outage, OutageCause};
 
 /// The longest gap that is no outage. Remote write senders wait this long for a leader election.
-const TOLERATED_GAP: i64 = 3_000;
+pub(super) const TOLERATED_GAP: i64 = 3_000;
 const MAX_PERIODS: usize = 64;
 
 /// The first and the last time of each period, oldest first.
