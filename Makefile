@@ -107,8 +107,8 @@ demo-cluster: quick ## one node grows to six under load, and one is killed; ends
 	@scripts/deps.sh demo
 	@scripts/demo-cluster.sh
 
-scale: ## compute the metadata cost of a cluster with 300 nodes and a billion series
-	@cargo test --locked -p replication --lib -- meta::scale_test --nocapture
+scale: ## simulate 100 nodes with rules and limits, and compute the metadata cost of 300
+	@cargo test --locked -p replication -p isobar --lib -- scale_test --nocapture
 
 demo-scrape: quick ## scrape-only nodes share 500 targets while they join, leave and fail; ends by itself (TARGETS=10000)
 	@scripts/deps.sh demo

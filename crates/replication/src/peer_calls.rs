@@ -8,8 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use model::seam::{BoxFuture, SeriesSource, ShardBatch};
-use model::{LogIndex, NodeId, ShardId};
+use model::seam::{
+    BoxFuture, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardBatch,
+};
+use model::{Failure, Labels, LogIndex, MetricMetadata, NodeId, ShardId, TenantId};
 use rpc::codec::report::WriteResponse;
 use rpc::{Lane, PeerError, Peers, ReadRejection, ReadRequirement, RemoteReplica};
 
@@ -250,5 +252,41 @@ impl PeerCalls for Peers {
             requirement,
             idle_timeout,
         ))
+    }
+}
+
+/// A series source whose reads all fail, for a simulated network that reaches no replica.
+pub(crate) struct UnreachableSource;
+
+fn unreachable_error<T>() -> Result<T, Failure> {
+    Err(Failure::unavailable(
+        "no sufficiently fresh replica is reachable",
+        Duration::from_secs(1),
+    ))
+}
+
+impl SeriesSource for UnreachableSource {
+    fn select<'a>(&'a self, _: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+        unreachable_error()
+    }
+
+    fn series(&self, _: &SelectRequest, _: usize) -> Result<Vec<Labels>, Failure> {
+        unreachable_error()
+    }
+
+    fn label_names(&self, _: &SelectRequest, _: usize) -> Result<Vec<String>, Failure> {
+        unreachable_error()
+    }
+
+    fn label_values(&self, _: &SelectRequest, _: &str, _: usize) -> Result<Vec<String>, Failure> {
+        unreachable_error()
+    }
+
+    fn exemplars(&self, _: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
+        unreachable_error()
+    }
+
+    fn metadata(&self, _: &TenantId, _: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+        unreachable_error()
     }
 }

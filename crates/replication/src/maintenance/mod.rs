@@ -73,6 +73,7 @@ const EVICT_MANY_ENDED_AFTER_MS: i64 = 120_000;
 const MANY_ENDED_SERIES: usize = 10_000;
 
 /// The maintenance threads of a node.
+#[derive(Default)]
 pub(crate) struct MaintenanceTasks {
     stop: Arc<StopSignal>,
     threads: Mutex<Vec<JoinHandle<()>>>,

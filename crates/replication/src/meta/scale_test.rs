@@ -1,4 +1,4 @@
-//! Computes the cost of a cluster with 300 nodes, 3,000 shards, a million targets and a billion
+//! Computes the cost of a cluster with 300 nodes, 1,024 shards, a million targets and a billion
 //! series.
 //!
 //! It covers meta state, changes, balance and fan-out, using the real state and decisions but no
@@ -336,11 +336,11 @@ fn metadata_and_placement_costs_of_a_large_cluster_are_bounded() {
     let sizes = [
         ClusterSize {
             nodes: 30,
-            shards: 300,
+            shards: 60,
         },
         ClusterSize {
             nodes: 300,
-            shards: 3000,
+            shards: 1024,
         },
     ];
     let tables = sizes.each_ref().map(measure_cluster_costs);
@@ -354,4 +354,65 @@ fn metadata_and_placement_costs_of_a_large_cluster_are_bounded() {
     for ((label, small), (_, large)) in tables[0].iter().zip(&tables[1]) {
         println!("| {label} | {small} | {large} |");
     }
+}
+
+/// Returns the layout of a cluster with `shards=auto` that has grown from three nodes to 30.
+fn grow_cluster(nodes_at_once: u64) -> Layout {
+    let mut layout = Layout {
+        replication_factor: 3,
+        ..Layout::default()
+    };
+    let founders = ShardReplicas {
+        nodes: (1..=3).map(NodeId).collect(),
+        ..ShardReplicas::default()
+    };
+    // Each shard with the number of its keys, in 1/256 of all.
+    let mut shards = Vec::from_iter((1..=8).map(|id| (ShardId(id), 32)));
+    (layout.shards).extend(shards.iter().map(|(id, _)| (*id, founders.clone())));
+    for n in 1..=30 {
+        let (node, zone) = (NodeId(n), format!("zone-{}", n % 3));
+        layout
+            .nodes
+            .insert(node, (Site { node, zone }, NodeCapacity::Open));
+        if n < 3 || n % nodes_at_once != 0 {
+            continue;
+        }
+        while (shards.len() as u64) < 2 * n {
+            let (parent, keys) = shards.remove(0);
+            let newest = shards[shards.len() - 1].0.0;
+            let replicas = layout.shards.remove(&parent).unwrap();
+            for child in [newest + 1, newest + 2].map(ShardId) {
+                shards.push((child, keys / 2));
+                layout.shards.insert(child, replicas.clone());
+            }
+        }
+        layout.set_shard_weights(
+            &shards
+                .iter()
+                .map(|(id, keys)| (*id, (*keys, *keys)))
+                .collect(),
+        );
+        for change in layout.clone().plan_all_replica_changes() {
+            layout.apply_replica_change_to_layout(&change, true);
+        }
+    }
+    layout
+}
+
+#[test]
+fn few_pairs_of_nodes_share_a_shard_after_growth_by_one_node_in_each_zone() {
+    let [singly, by_zones] = [1, 3].map(|nodes_at_once| {
+        let layout = grow_cluster(nodes_at_once);
+        let pairs = layout
+            .shards
+            .values()
+            .flat_map(|ShardReplicas { nodes, .. }| {
+                (nodes.iter()).flat_map(|a| nodes.range(*a..).skip(1).map(|b| (*a, *b)))
+            });
+        pairs.collect::<BTreeSet<_>>().len() * 100 / (30 * 29 / 2)
+    });
+    println!(
+        "pairs of 30 nodes that share a shard: {singly} % after growth by one node, {by_zones} % by three"
+    );
+    assert!(by_zones <= 15);
 }

@@ -53,6 +53,8 @@ mod connectivity;
 mod handlers;
 mod health;
 mod hibernate;
+#[doc(hidden)]
+pub mod in_memory;
 pub(crate) mod moves;
 mod new_cluster;
 mod operator;
@@ -185,6 +187,7 @@ impl Replication {
             DataDir::wipe_and_open(&config.data_dir, config.cluster_name.as_deref())?
         };
         data_dir.renew_identity_if_marked()?;
+        data_dir.reject_interrupted_salvage()?;
         data_dir.quarantine_corrupt_directories()?;
 
         // An error is ignored here: if the size of the file system cannot be read, the disk guard

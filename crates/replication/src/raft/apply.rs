@@ -71,7 +71,6 @@ impl ApplyPool {
     }
 
     /// Creates a pool without threads, which runs jobs on the calling thread.
-    #[cfg(test)]
     pub(crate) fn new_inline() -> Arc<Self> {
         Arc::new(Self {
             senders: Mutex::default(),

@@ -15,10 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
-use model::seam::{
-    BoxFuture, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardBatch,
-};
-use model::{Failure, Labels, MetricMetadata, NodeId, ShardId, TenantId};
+use model::seam::{BoxFuture, SeriesSource, ShardBatch};
+use model::{Failure, NodeId, ShardId};
 use parking_lot::Mutex;
 use rpc::codec::report::WriteResponse;
 use rpc::{AdmissionKind, Lane, PeerError, PeerService, ReadRequirement};
@@ -28,7 +26,7 @@ use tokio::time::Instant;
 
 use super::entropy::{Rng, fnv1a_update};
 use crate::node::peer_service::PeerHandler;
-use crate::peer_calls::{PeerCalls, ReadIndexes, SnapshotPieces};
+use crate::peer_calls::{PeerCalls, ReadIndexes, SnapshotPieces, UnreachableSource};
 use crate::raft::wire::{Message, RaftResponse};
 
 /// How long a partitioned connection stays open, in milliseconds.
@@ -998,41 +996,5 @@ impl PeerCalls for SimPeerClient {
             }
         }
         Arc::new(UnreachableSource)
-    }
-}
-
-/// A series source whose reads all fail, returned when no replica can be reached.
-struct UnreachableSource;
-
-fn unreachable_error<T>() -> Result<T, Failure> {
-    Err(Failure::unavailable(
-        "no sufficiently fresh replica is reachable",
-        Duration::from_secs(1),
-    ))
-}
-
-impl SeriesSource for UnreachableSource {
-    fn select<'a>(&'a self, _: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        unreachable_error()
-    }
-
-    fn series(&self, _: &SelectRequest, _: usize) -> Result<Vec<Labels>, Failure> {
-        unreachable_error()
-    }
-
-    fn label_names(&self, _: &SelectRequest, _: usize) -> Result<Vec<String>, Failure> {
-        unreachable_error()
-    }
-
-    fn label_values(&self, _: &SelectRequest, _: &str, _: usize) -> Result<Vec<String>, Failure> {
-        unreachable_error()
-    }
-
-    fn exemplars(&self, _: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        unreachable_error()
-    }
-
-    fn metadata(&self, _: &TenantId, _: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        unreachable_error()
     }
 }

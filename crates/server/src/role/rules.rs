@@ -9,6 +9,8 @@ pub(super) mod coordination;
 mod file_aliases;
 mod queries;
 mod region_outages;
+#[cfg(test)]
+mod scale_test;
 mod stored;
 
 use std::path::{Path, PathBuf};
