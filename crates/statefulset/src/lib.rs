@@ -77,6 +77,22 @@ struct PodDeletion {
 /// The existing pods by name, each with its pending deletion if there is one.
 type Pods = BTreeMap<String, Option<PodDeletion>>;
 
+/// Repeats a request of the startup for up to ten seconds while the API server reports an overload.
+async fn retry_while_overloaded<T, F: Future<Output = Result<T, ApiError>>>(
+    request: impl Fn() -> F,
+) -> Result<T, ApiError> {
+    for _ in 0..10 {
+        match request().await {
+            Err(error) if matches!(error.status(), Some(429 | 500..)) => {
+                tracing::info!(%error, "the Kubernetes API server is overloaded; retrying");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            outcome => return outcome,
+        }
+    }
+    request().await
+}
+
 impl StatefulSet {
     /// Returns the StatefulSet that `options` name, if any. The metrics are registered in either
     /// case.
@@ -134,7 +150,7 @@ impl StatefulSet {
 
         // Ignore a failure to read the StatefulSet: storage must start even without the Kubernetes
         // API server. `reconcile_members_periodically` reports the error.
-        if let Ok(spec) = set.fetch_statefulset_spec().await {
+        if let Ok(spec) = retry_while_overloaded(|| set.fetch_statefulset_spec()).await {
             set.bootstrap_expect = spec.replicas.max(1);
             set.expects_all_pods = set.size_counts_all_pods(&spec).await;
         }

@@ -1,14 +1,8 @@
 //! Reads the pod's zone from its Node object. Kubernetes gives a pod that label only from 1.35 on.
 
-use std::time::Duration;
-
 use http_client::api::ApiError;
 
-use super::{StatefulSet, StatefulSetSpec};
-
-/// How often, and how far apart, the zone is requested from an overloaded API server.
-const ATTEMPTS: u32 = 10;
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+use super::{StatefulSet, retry_while_overloaded};
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The zone of all machines without the label. Nothing says that they fail independently.
@@ -17,32 +11,16 @@ const UNLABELLED: &str = "unlabelled";
 impl StatefulSet {
     /// Returns the zone of this pod, or an empty name if it cannot be read.
     pub async fn read_zone(&self) -> String {
-        let Some(spec) = self.last_spec.lock().clone() else {
-            tracing::warn!(
-                "failed to read the zone of this pod's machine: the StatefulSet is unreadable"
-            );
-            return String::new();
-        };
-        let mut attempts = 1..;
-        loop {
-            match self.fetch_zone(&spec).await {
-                Ok(zone) => return zone,
-                Err(error)
-                    if matches!(error.status(), Some(429 | 500..))
-                        && attempts.next() < Some(ATTEMPTS) =>
-                {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to read the zone of this pod's machine");
-                    return String::new();
-                }
-            }
-        }
+        (retry_while_overloaded(|| self.fetch_zone()).await).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read the zone of this pod's machine");
+            String::new()
+        })
     }
 
-    async fn fetch_zone(&self, spec: &StatefulSetSpec) -> Result<String, ApiError> {
-        let list = self.list_pods(spec).await?;
+    async fn fetch_zone(&self) -> Result<String, ApiError> {
+        let spec = self.last_spec.lock().clone();
+        let spec = spec.ok_or_else(|| ApiError::from_message("the StatefulSet is unreadable"))?;
+        let list = self.list_pods(&spec).await?;
         let mut pods = list["items"].as_array().into_iter().flatten();
         let machine = pods
             .find(|pod| pod["metadata"]["name"] == *self.pod)

@@ -315,7 +315,7 @@ fn a_pod_bootstraps_only_once_it_knows_that_no_other_pod_can_be_a_member() -> Re
     set.api.put_object("v1/pods", surplus);
     let waits = |status: &Value| status["waitsFor"].to_string().contains("--cluster.join");
 
-    set.api.fail_requests(Some(503));
+    set.api.fail_requests(Some(403));
     set.start_pod(0)?;
     set.pod_node(0).wait_for_http()?;
     set.wait_for_status(0, "it waits without the API server", waits)?;
