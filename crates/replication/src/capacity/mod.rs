@@ -24,8 +24,16 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 /// The status must also respond while a disk hangs.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The last description, with the cluster state and the monotonic time that it is based on.
-pub(crate) type CapacityCache = Mutex<Option<(Arc<Cluster>, Duration, Vec<String>)>>;
+/// The last description, with what it is based on.
+pub(crate) struct Description {
+    cluster: Arc<Cluster>,
+    reachable: BTreeSet<NodeId>,
+    /// The monotonic time.
+    made_at: Duration,
+    lines: Vec<String>,
+}
+
+pub(crate) type CapacityCache = Mutex<Option<Description>>;
 
 pub(crate) async fn describe_capacity(local: &LocalShards) -> Vec<String> {
     let context = &local.context;
@@ -33,11 +41,13 @@ pub(crate) async fn describe_capacity(local: &LocalShards) -> Vec<String> {
         return Vec::new();
     };
     let now = context.clock.monotonic_time();
-    if let Some((known, at, lines)) = &*local.capacity.lock()
-        && Arc::ptr_eq(known, &cluster)
-        && now < *at + MAX_AGE
+    let reachable = context.reachable_members();
+    if let Some(known) = &*local.capacity.lock()
+        && Arc::ptr_eq(&known.cluster, &cluster)
+        && known.reachable == reachable
+        && now < known.made_at + MAX_AGE
     {
-        return lines.clone();
+        return known.lines.clone();
     }
 
     let collected = tokio::time::timeout(TIMEOUT, collect_replica_layout(local, &cluster)).await;
@@ -46,7 +56,12 @@ pub(crate) async fn describe_capacity(local: &LocalShards) -> Vec<String> {
         (Err(_), _) => vec!["unknown: the nodes did not report their sizes in time".to_owned()],
         (_, Err(error)) => vec![format!("unknown: {error}")],
     };
-    *local.capacity.lock() = Some((cluster, now, lines.clone()));
+    *local.capacity.lock() = Some(Description {
+        cluster,
+        reachable,
+        made_at: now,
+        lines: lines.clone(),
+    });
     lines
 }
 
@@ -168,12 +183,21 @@ fn describe_losses(
     kind: &str,
     units: impl Iterator<Item = (String, BTreeSet<NodeId>)>,
 ) -> String {
+    // A replica that is corrupt or behind has no vote to rely on. During a move, the old one has.
+    let loses_quorum = |lost: &BTreeSet<NodeId>| {
+        let mut settled = layout.shards.values().filter(|it| !it.is_moving());
+        settled.any(|it| {
+            let healthy = it.nodes.difference(&it.impaired);
+            healthy.filter(|node| !lost.contains(node)).count() * 2 <= it.nodes.len()
+        })
+    };
     let mut outcomes = BTreeMap::<_, BTreeSet<_>>::new();
     for (name, nodes) in units {
-        outcomes
-            .entry(layout.outcome_of_losing(&nodes))
-            .or_default()
-            .insert(name);
+        let outcome = match loses_quorum(&nodes) {
+            true => LossOutcome::QuorumLost,
+            false => layout.outcome_of_losing(&nodes),
+        };
+        outcomes.entry(outcome).or_default().insert(name);
     }
     let parts = outcomes.iter().rev().map(|(outcome, names)| {
         let subject = match outcomes.len() {
@@ -206,7 +230,7 @@ pub(crate) fn describe_balance_obstacles(cluster: &Cluster, layout: &Layout) -> 
     let describe = |obstacle| match obstacle {
         BalanceObstacle::Unreachable(node) => {
             format!(
-                "node {} does not respond, so its shards do not move",
+                "node {} does not respond or its storage has failed, so its shards do not move",
                 cluster.display_name(node)
             )
         }
@@ -287,6 +311,21 @@ mod tests {
         assert_eq!(
             describe_layout(&cluster, &layout, None)[1],
             "the usage of a1, b1 and c1 is unknown"
+        );
+    }
+
+    #[test]
+    fn a_replica_that_is_not_healthy_does_not_count_towards_a_quorum() {
+        let cluster = build_test_cluster_state(3, 3);
+        let mut layout = replica_layout_from_cluster_state(&cluster);
+        let nodes = Vec::from_iter(layout.nodes.keys().copied());
+        layout.shards.values_mut().next().unwrap().impaired = [nodes[0]].into();
+        let units = (["a", "b", "c"].into_iter().zip(nodes))
+            .map(|(name, node)| (name.to_owned(), [node].into()));
+        let text = describe_losses(&layout, "node", units);
+        assert!(
+            text.starts_with("the loss of node b or c makes shards unavailable; "),
+            "{text}"
         );
     }
 }

@@ -128,6 +128,14 @@ pub(crate) async fn collect_replica_layout(
             *capacity = NodeCapacity::Closed.max(*capacity);
             continue;
         };
+        // Every replica fails with the node's WAL or database.
+        if status
+            .replicas
+            .get(&cluster.members[node].meta_replica)
+            .is_some_and(|it| it.failed)
+        {
+            *capacity = NodeCapacity::Closed.max(*capacity);
+        }
         if status.is_disk_full() || status.memory.is_some_and(|it| it.is_full()) {
             *capacity = NodeCapacity::Full.max(*capacity);
         }
