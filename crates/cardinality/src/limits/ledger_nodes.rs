@@ -134,7 +134,8 @@ impl Limiter {
         }
         let eligible = (running.iter())
             .filter(|it| it.node != leader && replication.is_storage_node(it.node))
-            .map(|it| (it.node.0, it.incarnation));
+            .map(|it| (it.node.0, it.incarnation))
+            .filter(|it| store.is_node_up_to_date(NodeId(it.0), list.nodes.contains(it)));
         let next = list.successor(eligible.collect());
         // A commit that waits for a quorum must not keep a stopped node's files open.
         drop(replication);

@@ -1,7 +1,7 @@
 //! Leases for tasks that one node performs for the whole cluster, and the small state that these
 //! tasks keep.
 //!
-//! Each node publishes its capabilities. The meta group's leader records which nodes respond and
+//! Each node publishes its capabilities. The meta group's leader records which nodes are live and
 //! grants each lease to one of them, which keeps it until it is gone or releases it. The grant is a
 //! log entry, and the holder makes every write conditional on it. Nothing therefore depends on
 //! clocks: a replaced holder that does not know it yet cannot store anything. Nothing is written
@@ -10,7 +10,7 @@
 //! | key of the meta state | value |
 //! |---|---|
 //! | `duty/here/NODE` | the node's incarnation, its start time (ms) and its capabilities |
-//! | `duty/live` | the nodes that respond, with their incarnations |
+//! | `duty/live` | the nodes that respond and follow the meta group, with their incarnations |
 //! | `duty/lease/NAME` | the holder: node, incarnation, and the number of handovers |
 //! | `duty/data/…` | data of lease holders; a key that ends with a node's id is removed with that node |
 
@@ -34,12 +34,14 @@ use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::meta::cluster_state_change_count;
 use crate::raft::command::Command;
+use liveness::Liveness;
 use state::{CoordinationState, LeaseHolder, NodePresence, lease_key, node_presence_key};
 
 const DATA_PREFIX: &[u8] = b"duty/data/";
 
 mod activation;
 pub mod keys;
+mod liveness;
 mod quorum;
 mod state;
 
@@ -48,9 +50,6 @@ pub use quorum::Quorum;
 
 /// The interval between checks of which nodes are reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How many consecutive checks must find a node unreachable before it loses its leases. Checks are
-/// counted rather than timed, so that a process that was frozen first hears from its peers.
-const UNREACHABLE_CHECKS: u32 = 4;
 /// How long a coordination request to another node may go without receiving any part of its
 /// response.
 const RPC_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -127,6 +126,7 @@ pub(crate) struct CoordinatorInner {
     participants: Mutex<BTreeMap<&'static str, watch::Sender<Vec<Participant>>>>,
     handlers: RwLock<HashMap<&'static str, Arc<dyn Responder>>>,
     started_at_ms: Mutex<i64>,
+    liveness: Mutex<Liveness>,
     reconcile_now: Notify,
     /// A counter that is incremented whenever this node's replica of the meta Raft group's state
     /// has changed.
@@ -146,6 +146,7 @@ impl CoordinatorInner {
             participants: Mutex::default(),
             handlers: RwLock::default(),
             started_at_ms: Mutex::default(),
+            liveness: Mutex::default(),
             reconcile_now: Notify::new(),
             changes: watch::Sender::default(),
             changes_by_prefix: Mutex::default(),
@@ -211,7 +212,6 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
     state.context.raft.data_runtime.clone().spawn(async move {
         *state.started_at_ms.lock() = state.time.now_ms();
         let incarnation = state.context.incarnation;
-        let mut unreachable_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
         let mut last_check = Instant::now();
         let mut has_failed = false;
         let mut cached = (None, CoordinationState::default());
@@ -231,12 +231,10 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
             applied.borrow_and_update();
             if last_check.elapsed() >= CHECK_INTERVAL {
                 last_check = Instant::now();
-                unreachable_counts =
-                    count_consecutive_unreachable_checks(&state.context, &unreachable_counts);
+                state.liveness.lock().check_peers(&state.context);
             }
 
-            let outcome =
-                reconcile_leases(&state, incarnation, &unreachable_counts, &mut cached).await;
+            let outcome = reconcile_leases(&state, incarnation, &mut cached).await;
             if let Err(failure) = &outcome
                 && !has_failed
             {
@@ -257,31 +255,11 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
     });
 }
 
-/// Returns, for each unreachable peer, the number of consecutive checks that have found it
-/// unreachable.
-fn count_consecutive_unreachable_checks(
-    context: &Context,
-    previous: &BTreeMap<NodeId, u32>,
-) -> BTreeMap<NodeId, u32> {
-    let nodes = context
-        .peers
-        .peer_ids()
-        .into_iter()
-        .filter(|node| *node != context.node);
-    let unreachable = nodes.filter(|node| {
-        context.peers.time_since_last_response(*node) >= context.raft.timeouts.unreachable_after
-    });
-    unreachable
-        .map(|node| (node, previous.get(&node).map_or(1, |count| count + 1)))
-        .collect()
-}
-
 /// Notifies local lease subscribers, updates this node's record of the leases that it offers to
 /// hold and, on the meta group's leader, reassigns leases.
 async fn reconcile_leases(
     state: &Arc<CoordinatorInner>,
     incarnation: u64,
-    unreachable_counts: &BTreeMap<NodeId, u32>,
     (read_at_count, stored): &mut (Option<u64>, CoordinationState),
 ) -> Result<(), Failure> {
     let Some(cluster) = state.context.cluster.load_full() else {
@@ -326,21 +304,18 @@ async fn reconcile_leases(
         }
     }
 
-    let is_leader = state
-        .context
-        .meta
-        .load()
-        .as_ref()
-        .is_some_and(|meta| meta.leader_term().is_some());
-    let is_reachable = |node: NodeId| {
-        unreachable_counts
-            .get(&node)
-            .is_none_or(|count| *count < UNREACHABLE_CHECKS)
-    };
-    if is_leader
-        && let Some(new) =
-            stored.reassign_leases(is_reachable, |node| cluster.members.contains_key(&node))
-    {
+    let term = (state.context.meta.load().as_ref()).and_then(|meta| meta.leader_term());
+    let reassigned = term.and_then(|_| {
+        let mut liveness = state.liveness.lock();
+        if liveness.term != term {
+            liveness.check_peers(&state.context);
+        }
+        stored.reassign_leases(
+            |node| liveness.is_live(node, stored.live.contains_key(&node)),
+            |node| cluster.members.contains_key(&node),
+        )
+    });
+    if let Some(new) = reassigned {
         let mut command = new.build_conditional_update(stored);
         let removed_ids: Vec<String> = stored
             .presence
@@ -432,6 +407,14 @@ impl Coordinator {
             .subscribe();
         state.reconcile_now.notify_one();
         participants
+    }
+
+    /// On the meta group's leader, whether `node` keeps its replica of the coordination store up to
+    /// date, which a participant that is out of disk space does not. If it `did_before`, a stall of a
+    /// few seconds is tolerated.
+    pub fn is_node_up_to_date(&self, node: NodeId, did_before: bool) -> bool {
+        (self.upgrade_weak_handle())
+            .is_ok_and(|it| it.liveness.lock().follows_meta_group(node, did_before))
     }
 
     /// Withdraws this node's offer for the lease `name`, so that another participant gets it

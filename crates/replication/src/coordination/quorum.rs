@@ -37,16 +37,21 @@ impl Coordinator {
 
         let reachable = context.reachable_members();
         let is_reachable = |node: NodeId| node == context.node || reachable.contains(&node);
+        // A node whose storage has failed has no vote, and hears from no leader even if there is one.
+        let has_failed =
+            context.fatal_storage_error().is_some() && meta.membership().voter_ids().count() > 1;
+        let can_vote = |node: NodeId| is_reachable(node) && !(has_failed && node == context.node);
         let membership = meta.membership();
         let has_quorum = membership.get_joint_config().iter().all(|voters| {
             let nodes = voters.iter().filter_map(|id| membership.get_node(id));
-            nodes.filter(|peer| is_reachable(NodeId(peer.node))).count() * 2 > voters.len()
+            nodes.filter(|peer| can_vote(NodeId(peer.node))).count() * 2 > voters.len()
         });
 
         let last_contact = context
             .last_contact
             .leader_contact_time_and_commit_index(meta.id.0);
-        let has_leader = meta.leader_term().is_some()
+        let has_leader = has_failed
+            || meta.leader_term().is_some()
             || last_contact
                 .is_some_and(|(at, _)| at.elapsed() < context.raft.timeouts.leaderless_after);
 

@@ -320,6 +320,15 @@ fn responses_later_than_a_heartbeat_interval_do_not_stop_writes() {
 }
 
 #[test]
+fn a_node_that_responds_but_whose_wal_has_failed_loses_its_lease() {
+    let dir = create_scratch_dir();
+    assert_eq!(
+        World::new(RunOptions::with_three_nodes(), dir.path()).check_failed_node_loses_its_lease(),
+        Ok(())
+    );
+}
+
+#[test]
 fn replaced_leader_serves_no_read() {
     let dir = create_scratch_dir();
     assert_eq!(

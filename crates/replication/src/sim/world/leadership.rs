@@ -69,6 +69,33 @@ impl World {
         }
     }
 
+    /// Fails the WAL of a lease holder, which keeps responding. Fails unless another node takes over.
+    pub(crate) fn check_failed_node_loses_its_lease(&mut self) -> CheckResult {
+        for node in &mut self.nodes {
+            node.acknowledged_counts = Some(std::sync::Arc::clone(&self.acknowledged_counts));
+        }
+        self.bootstrap_cluster()?;
+        self.simulate_without_clients(3_000)?;
+        let parts = self.nodes[0]
+            .running_node_components()
+            .ok_or("node 0 is down")?;
+        let coordinator =
+            crate::coordination::Coordinator(std::sync::Arc::downgrade(&parts.coordinator));
+        let holder = coordinator.lease_holder(crate::sim::lease::LEASE_NAME);
+        let victim =
+            (self.nodes.iter().position(|it| it.node_id() == holder)).ok_or("no holder")?;
+
+        self.nodes[victim].fail_next_sync();
+        self.wait_until("the WAL fails", |world| {
+            world.nodes[victim].has_wal_failed()
+        })?;
+        let handovers = |world: &Self| world.acknowledged_counts.lock().lease_handover_count();
+        let before = handovers(self);
+        self.wait_until("another node uses the lease", |world| {
+            handovers(world) > before
+        })
+    }
+
     fn simulate_without_clients(&mut self, ms: u64) -> CheckResult {
         let until = self.now + ms;
         while self.now < until {
