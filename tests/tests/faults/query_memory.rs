@@ -155,7 +155,7 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
         &node,
         "shop",
         "GET",
-        "/api/v1/query?nocache=1&query=count(orders)",
+        "/api/v1/query?nocache=1&query=count(last_over_time(orders%5B1h%5D))",
         &[],
     )?;
     assert!(
