@@ -163,15 +163,17 @@ impl StatefulSet {
         self.bootstrap_expect
     }
 
-    /// Whether [`Self::bootstrap_expect`] is known to count all pods. Otherwise another pod may be a
+    /// Whether the number of nodes that bootstrap is known to count all pods. Otherwise another pod may be a
     /// member of the cluster.
     pub fn expects_all_pods(&self) -> bool {
         self.expects_all_pods
     }
 
-    /// Returns whether this node bootstraps the cluster without other nodes.
+    /// Returns whether this node bootstraps the cluster without other nodes. A pod without
+    /// credentials for the API server will never learn more than its flags say.
     pub fn is_sole_bootstrap_node(&self) -> bool {
-        self.expects_all_pods && self.bootstrap_expect == 1
+        let trusts_flags = self.client.is_err() && self.pod_ordinal(&self.pod) == Some(0);
+        self.bootstrap_expect == 1 && (self.expects_all_pods || trusts_flags)
     }
 
     /// Whether the pods can be listed, and neither this nor another is beyond the size.
