@@ -8,9 +8,14 @@ pub fn compiled() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let script = root.join("scripts/native.sh");
     let run = |args: &[&str]| match Command::new("bash").arg(&script).args(args).output() {
-        Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        Ok(output) if output.status.success() => {
+            String::from_utf8_lossy(&output.stdout).trim().to_owned()
+        }
         Ok(output) => fail(&String::from_utf8_lossy(&output.stderr)),
-        Err(error) => fail(&format!("cannot run {} with bash: {error}", script.display())),
+        Err(error) => fail(&format!(
+            "cannot run {} with bash: {error}",
+            script.display()
+        )),
     };
     run(&[]);
     let dir = run(&["dir"]);
@@ -18,7 +23,10 @@ pub fn compiled() -> String {
     for option in ["PAGE", "HUGEPAGE", "QUANTUM", "VADDR"] {
         println!("cargo::rerun-if-env-changed=JEMALLOC_SYS_WITH_LG_{option}");
     }
-    println!("cargo::rerun-if-changed={}", root.join("native/source/Cargo.lock").display());
+    println!(
+        "cargo::rerun-if-changed={}",
+        root.join("native/source/Cargo.lock").display()
+    );
     println!("cargo::rerun-if-changed={}", script.display());
     // Taken away (a cleared cache), they are made again.
     println!("cargo::rerun-if-changed={dir}/complete");
@@ -38,7 +46,10 @@ pub fn fail(reason: &str) -> ! {
 pub fn refuse(library: &str, names: &[&str]) {
     for feature in names {
         if std::env::var_os(format!("CARGO_FEATURE_{feature}")).is_some() {
-            fail(&format!("this {library} is compiled without {}", feature.to_lowercase()));
+            fail(&format!(
+                "this {library} is compiled without {}",
+                feature.to_lowercase()
+            ));
         }
     }
 }

@@ -11,7 +11,7 @@ fn main() {
         Ok(dir) => println!("cargo::rustc-link-search=native={dir}"),
         Err(_) => drop(library::compiled()),
     }
-    for name in ["rocksdb", "lz4", "zstd"] {
+    for name in ["rocksdb", "lz4"] {
         println!("cargo::rustc-link-lib=static={name}");
     }
     println!("cargo::rustc-link-lib=dylib=stdc++");

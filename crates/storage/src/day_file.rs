@@ -30,7 +30,6 @@ mod skeleton;
 #[cfg(test)]
 mod tests;
 mod write;
-mod zstd;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

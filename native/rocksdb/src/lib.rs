@@ -4,3 +4,5 @@
 mod bindings;
 
 pub use bindings::*;
+// Links Zstandard.
+use native_zstd as _;

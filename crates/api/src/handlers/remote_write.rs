@@ -50,17 +50,20 @@ pub(crate) async fn receive_remote_write(State(state): SharedState, request: Req
         request: &parts,
         protocol: Protocol::RemoteWrite,
     };
-    let protocol = match validate_remote_write_headers(&parts.headers) {
-        Ok(protocol) => protocol,
-        Err(error) => return reject_remote_write_request(&sender, None, error),
+    let mut response = match validate_remote_write_headers(&parts.headers) {
+        Err(error) => reject_remote_write_request(&sender, None, error),
+        Ok(protocol) => match decode_and_store_write(&state, protocol, &parts, body).await {
+            Ok(report) => {
+                sender.record_partially_rejected_write(&report, std::iter::empty());
+                build_write_response(&state.metrics, protocol, &report)
+            }
+            Err(error) => reject_remote_write_request(&sender, Some(protocol), error),
+        },
     };
-    match decode_and_store_write(&state, protocol, &parts, body).await {
-        Ok(report) => {
-            sender.record_partially_rejected_write(&report, std::iter::empty());
-            build_write_response(&state.metrics, protocol, &report)
-        }
-        Err(error) => reject_remote_write_request(&sender, Some(protocol), error),
-    }
+    // The protocol prescribes snappy. Senders learn here that they may use zstd (RFC 7694).
+    let encodings = HeaderValue::from_static("snappy, zstd");
+    (response.headers_mut()).insert(header::ACCEPT_ENCODING, encodings);
+    response
 }
 
 /// Records a failed remote write request and builds its response. With a 4xx status nothing was
@@ -124,7 +127,7 @@ async fn decode_and_store_write(
 
     // The body decides, not `Content-Encoding`: after a change of its protocol, some versions of
     // vmagent send the blocks that they have queued on disk with the header of the new one.
-    let (decoded, empty) = if protocol == WriteProtocol::V1 && zstd::is_zstd_frame(&compressed) {
+    let (decoded, empty) = if zstd::is_zstd_frame(&compressed) {
         let body = decompress_zstd_body(state, compressed, &mut reservation).await?;
         run_decoder(state, body.len(), move || decode(body)).await?
     } else {
@@ -294,8 +297,7 @@ fn validate_remote_write_headers(headers: &HeaderMap) -> Result<WriteProtocol, A
         ));
     }
     let encoding = text(header::CONTENT_ENCODING)?.trim();
-    // vmagent compresses version 1.0 with zstd. The specification of 2.0 allows only snappy.
-    let is_zstd = protocol == WriteProtocol::V1 && encoding.eq_ignore_ascii_case("zstd");
+    let is_zstd = encoding.eq_ignore_ascii_case("zstd");
     if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") && !is_zstd {
         let shown = truncate_for_message(encoding);
         return Err(unsupported_media_error(format!(

@@ -422,6 +422,7 @@ async fn zstd_requests_are_accepted_within_the_size_limit() {
         let headers = [("content-encoding", encoding)];
         let response = send_post_request(&server, "/api/v1/write", &headers, body).await;
         assert_eq!(response.status, status, "{}", response.body_text());
+        assert_eq!(response.header("accept-encoding"), "snappy, zstd");
     }
     let batches = server.sink.batches.lock();
     let sizes: Vec<usize> = batches.iter().map(|batch| batch.series.len()).collect();

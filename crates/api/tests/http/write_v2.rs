@@ -397,7 +397,7 @@ async fn content_type_selects_the_protobuf_message() {
         ),
         (
             "application/x-protobuf;proto=io.prometheus.write.v2.Request",
-            "zstd",
+            "br",
             415,
         ),
         (

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::{SeriesLocation, VERSION, zstd};
+use super::{SeriesLocation, VERSION};
 use crate::codec::{
     DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_signed_varint,
     put_varint,
@@ -21,7 +21,7 @@ const MAX_COMPRESSION_RATIO: usize = 4096;
 /// Encodes `contents` as a checksummed block of a day file. It is compressed only if that saves
 /// enough space to justify the cost of decompression.
 pub(super) fn encode_compressed_checksummed_block(contents: &[u8]) -> Vec<u8> {
-    let frame = zstd::compress(contents, contents.len() - contents.len() / 32);
+    let frame = native_zstd::compress(contents, contents.len() - contents.len() / 32).ok();
     let frame = frame.filter(|frame| contents.len() <= frame.len() * MAX_COMPRESSION_RATIO);
     let mut body = Vec::with_capacity(contents.len() + 8);
     put_varint(
@@ -37,7 +37,8 @@ pub(super) fn decode_compressed_checksummed_block(block: &[u8]) -> Result<Vec<u8
     let contents = match reader.read_varint()? as usize {
         0 => Some(reader.remaining_bytes().to_vec()),
         len if len <= reader.remaining_len() * MAX_COMPRESSION_RATIO => {
-            zstd::decompress(reader.remaining_bytes(), len)
+            (native_zstd::decompress(reader.remaining_bytes(), len).ok())
+                .filter(|contents| contents.len() == len)
         }
         _ => None,
     };

@@ -107,7 +107,7 @@ impl Batch {
 }
 
 /// A cursor over the keys of one column family. It sees a snapshot of the store as of its creation.
-pub trait Cursor {
+pub trait Cursor: Send {
     /// Moves to the first key that is not below `key`.
     fn seek(&mut self, key: &[u8]);
     /// Moves to the next key.

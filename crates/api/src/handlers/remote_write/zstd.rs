@@ -1,12 +1,7 @@
-//! Decompresses the Zstandard bodies that vmagent sends.
+//! Decompresses the Zstandard bodies that vmagent and Isobar send.
 //!
 //! Unlike a snappy block, a body need not declare its size, and may have several frames. The caller
 //! therefore gives a capacity, for which it has reserved memory, and decoding stops there.
-
-use std::fmt::Display;
-
-use ruzstd::decoding::errors::FrameDecoderError;
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use crate::error::ApiError;
 
@@ -24,57 +19,22 @@ pub(super) fn is_zstd_frame(body: &[u8]) -> bool {
 
 /// Returns a capacity that is sufficient for `body` if it is one frame that declares its size.
 pub(super) fn estimate_capacity(body: &[u8]) -> usize {
-    let mut decoder = FrameDecoder::new();
-    decoder.set_max_window_size(u64::MAX);
     // `decompress` reports an invalid header.
-    let declared = decoder.init(body).map_or(0, |()| decoder.content_size());
+    let declared = native_zstd::declared_len(body).unwrap_or(0);
     usize::try_from(declared)
         .unwrap_or(usize::MAX)
         .max(MIN_CAPACITY)
 }
 
-/// Decompresses `body`. Returns `None` if its content, or the window that the decoder must keep in
-/// memory, exceeds `capacity` bytes.
-pub(super) fn decompress(mut body: &[u8], capacity: usize) -> Result<Option<Vec<u8>>, ApiError> {
-    let mut content = Vec::new();
-    while !body.is_empty() {
-        let start = content.len();
-        // A reused decoder would allocate the whole window of each frame, however small the frame.
-        let mut decoder = FrameDecoder::new();
-        decoder.set_max_window_size(capacity as u64);
-        match decoder.init(&mut body) {
-            Err(FrameDecoderError::WindowSizeTooBig { .. }) => return Ok(None),
-            header => header.map_err(invalid_frame_error)?,
-        }
-
-        while !decoder.is_finished() {
-            decoder
-                .decode_blocks(&mut body, BlockDecodingStrategy::UptoBlocks(1))
-                .map_err(invalid_frame_error)?;
-            if content.len() + decoder.can_collect() > capacity {
-                return Ok(None);
-            }
-            decoder
-                .collect_to_writer(&mut content)
-                .map_err(invalid_frame_error)?;
-        }
-
-        let declared = decoder.content_size();
-        if declared != 0 && declared != (content.len() - start) as u64 {
-            return Err(invalid_frame_error(
-                "a frame has another size than it declares",
-            ));
-        }
-        let checksum = decoder.get_checksum_from_data();
-        if checksum.is_some() && checksum != decoder.get_calculated_checksum() {
-            return Err(invalid_frame_error("a frame has a wrong checksum"));
+/// Decompresses `body`. Returns `None` if its content exceeds `capacity` bytes.
+pub(super) fn decompress(body: &[u8], capacity: usize) -> Result<Option<Vec<u8>>, ApiError> {
+    match native_zstd::decompress(body, capacity) {
+        Ok(content) => Ok(Some(content)),
+        Err(native_zstd::Error::TooLong) => Ok(None),
+        Err(native_zstd::Error::Other(reason)) => {
+            Err(ApiError::bad_data(format!("zstd: {reason}")))
         }
     }
-    Ok(Some(content))
-}
-
-fn invalid_frame_error(reason: impl Display) -> ApiError {
-    ApiError::bad_data(format!("zstd: {reason}"))
 }
 
 #[cfg(test)]
