@@ -15,7 +15,7 @@ use prometheus_client::registry::Registry;
 
 use crate::cold::ColdAccess;
 use crate::day_file::DayCache;
-use crate::head::exemplars::ExemplarBudget;
+use crate::head::exemplar_budget::ExemplarBudget;
 use crate::kv::{Kv, RocksConfig, RocksKv};
 use crate::log::Wal;
 use crate::metrics::Metrics;
@@ -57,7 +57,7 @@ pub struct StoreConfig {
     /// `--storage.seal-delay`: how long a past day must have received no samples before it is
     /// sealed, in ms. Default 10 min.
     pub seal_delay_ms: i64,
-    /// The maximum number of exemplars kept for queries, shared fairly among the node's shards.
+    /// The maximum number of exemplars that the node's shards keep for queries.
     /// Default 100,000.
     pub max_exemplars: usize,
     /// The WAL that holds the shards' log entries. A shard's state is flushed only once its entries

@@ -626,14 +626,14 @@ fn invalid_remote_write_request_cases(now: i64) -> Vec<Case> {
         .with_exemplar(now - 5, 1.0, &[("trace_id", "a")])
         .with_exemplar(now + 1, 1.0, &[("trace_id", &"x".repeat(200))]);
     cases.push(Case {
-        written: [1, 0, 1],
+        written: [1, 0, 2],
         stored: &[("e", 1.0)],
         ..case(
             "exemplars",
             v2,
             encode_remote_write_v2(&[mixed]),
             400,
-            "out_of_order_exemplar",
+            "exemplar_labels",
         )
     });
 
@@ -888,7 +888,7 @@ fn remote_write_rejects_unsupported_content_types_and_encodings() -> Result<()> 
             415,
         ),
         ("application/json", "snappy", &compressed, 415),
-        (v2, "zstd", &compressed, 415),
+        (v2, "br", &compressed, 415),
         (v2, "snappy", &body, 400),
         (v2, "snappy", &vec![0xff, 0xff, 0xff, 0xff, 0x0f], 413),
         (v2, "snappy", &b"\xff\x06\x00\x00sNaPpY".to_vec(), 400),

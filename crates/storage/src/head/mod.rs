@@ -7,7 +7,7 @@
 //! | `tile.rs` | open tiles |
 //! | `histograms_and_starts.rs` | native histograms and start timestamps |
 //! | `out_of_order.rs` | out-of-order samples |
-//! | `exemplars.rs` | exemplars and their eviction |
+//! | `exemplars.rs`, `exemplar_budget.rs` | exemplars, and which of them a node keeps |
 //! | `metadata.rs` | type, help and unit of metric families |
 //! | `slots.rs` | sets of slots |
 //! | `source.rs` | a source: slots, tiles, sealed pages, out-of-order rows; how a tile becomes pages |
@@ -21,6 +21,7 @@
 //! order of a hash map. `shard/persist.rs` describes how it is stored and loaded.
 
 pub(crate) mod arrivals;
+pub(crate) mod exemplar_budget;
 pub(crate) mod exemplars;
 pub(crate) mod fences;
 pub(crate) mod histograms_and_starts;
@@ -33,6 +34,7 @@ pub(crate) mod source;
 pub(crate) mod sources;
 pub(crate) mod targets;
 pub(crate) mod tile;
+mod unsealed_histograms;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,7 +45,8 @@ use model::{Exemplar, Labels, MetricMetadata, TenantId, TimeRange};
 use crate::codec::DecodeError;
 use crate::index::SharedIndex;
 use crate::retention::SeriesFloors;
-use exemplars::{ExemplarBudget, ExemplarDecision, Exemplars};
+use exemplar_budget::ExemplarBudget;
+use exemplars::{ExemplarDecision, Exemplars};
 use fences::Fences;
 use metadata::MetadataTable;
 use series::SeriesTable;
@@ -337,34 +340,25 @@ impl Head {
         }
     }
 
-    /// Adds an exemplar to the series identified by `source` and `slot`, unless it is a duplicate
-    /// or older than the series' newest exemplar.
+    /// Adds an exemplar to the series identified by `source` and `slot`, unless it is a duplicate.
+    /// Returns `None` if the series is no longer in memory, so that queries could not find it.
     pub(crate) fn add_exemplar(
         &mut self,
         source: u32,
         slot: u32,
         exemplar: Exemplar,
-    ) -> ExemplarDecision {
+    ) -> Option<ExemplarDecision> {
         let state = &self.sources[source];
-        let tenant = state.tenant;
         let sid = state.slots[slot as usize].series;
         if sid == NO_SERIES {
-            // The series is no longer in memory, so queries could not return the exemplar. It is
-            // dropped.
-            return ExemplarDecision::OutOfOrder;
+            return None;
         }
 
+        let tenant = (state.tenant, &self.tenants[state.tenant as usize]);
         let series_ref = self.series.series_ref(sid);
-        let decision = self
-            .exemplars
-            .classify_exemplar(tenant, series_ref, &exemplar);
-        if decision == ExemplarDecision::New {
-            let number = self
-                .exemplars
-                .append_exemplar(tenant, source, series_ref, exemplar);
-            self.changes.exemplars.push((tenant, number));
-        }
-        decision
+        let (decision, number) = self.exemplars.add_exemplar(tenant, series_ref, exemplar);
+        (self.changes.exemplars).extend(number.map(|number| (tenant.0, number)));
+        Some(decision)
     }
 
     /// Applies a deletion: removes the samples from open tiles (in-memory sample blocks) and from

@@ -46,6 +46,8 @@ pub(crate) enum StateKind {
     Split = 10,
     /// Marks the records and files of a shard as the incomplete copy that a split is preparing.
     Preparation = 11,
+    /// An exemplar that arrived out of order, in the format of [`Self::Exemplar`].
+    LateExemplar = 12,
 }
 
 fn sortable_day_bytes(day: i64) -> [u8; 4] {
@@ -239,7 +241,7 @@ pub(crate) fn classify_shard_state_key(key: &[u8]) -> (String, StateRecordKind) 
             format!("deletion {rest:02x?} of shard {shard} (the deleted samples reappear)"),
             StateRecordKind::Other,
         ),
-        k if k == StateKind::Exemplar as u8 => (
+        k if k == StateKind::Exemplar as u8 || k == StateKind::LateExemplar as u8 => (
             format!("exemplar {rest:02x?} of shard {shard}"),
             StateRecordKind::Other,
         ),

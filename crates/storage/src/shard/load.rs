@@ -13,7 +13,8 @@ use super::persist::{Mark, STATE_VERSION};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, decode_checksummed_record};
 use crate::entry::{decode_histogram, decode_values, read_scrape_target_bucket_number};
-use crate::head::exemplars::{ExemplarBudget, NumberedExemplar};
+use crate::head::exemplar_budget::ExemplarBudget;
+use crate::head::exemplars::NumberedExemplar;
 use crate::head::series::SeriesTable;
 use crate::head::source::{NO_SERIES, Slot, Source};
 use crate::head::tile::Tile;
@@ -425,12 +426,10 @@ pub(crate) fn load_head(
         },
     )?;
 
-    let mut exemplars: BTreeMap<u32, Vec<(u32, NumberedExemplar)>> = BTreeMap::new();
-    for_each_key_with_prefix(
-        kv,
-        Family::State,
-        &keys::shard_state_key_prefix(shard, StateKind::Exemplar),
-        |key, value| {
+    let mut exemplars: BTreeMap<u32, Vec<NumberedExemplar>> = BTreeMap::new();
+    for kind in [StateKind::Exemplar, StateKind::LateExemplar] {
+        let prefix = keys::shard_state_key_prefix(shard, kind);
+        for_each_key_with_prefix(kv, Family::State, &prefix, |key, value| {
             let record_name = "exemplar";
             let tenant = u32_id_from_record_key(key).filter(|t| (*t as usize) < head.tenants.len());
             let tenant = tenant.ok_or_else(|| {
@@ -444,19 +443,14 @@ pub(crate) fn load_head(
                 head.changes.exemplars.push((tenant, numbered.number));
                 head.changes.legacy_exemplar_keys.push(key.to_vec());
             }
-            let sid = head.series.find_any_by_ref(numbered.series_ref);
-            let source = sid.map_or(u32::MAX, |sid| head.series.series_location_in_head(sid).0);
-            exemplars
-                .entry(tenant)
-                .or_default()
-                .push((source, numbered));
+            exemplars.entry(tenant).or_default().push(numbered);
             Ok(())
-        },
-    )?;
+        })?;
+    }
 
-    for (tenant, tenant_exemplars) in exemplars {
-        head.exemplars
-            .load_tenant_exemplars(tenant, tenant_exemplars);
+    for (tenant, stored) in exemplars {
+        let id = &head.tenants[tenant as usize];
+        head.exemplars.load_tenant_exemplars((tenant, id), stored);
     }
     Ok((head, mark))
 }

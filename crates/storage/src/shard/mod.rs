@@ -40,7 +40,7 @@ use model::{Epoch, Failure, LogIndex, ReplicaId, ShardId};
 use parking_lot::{Mutex, RwLock};
 
 use crate::day_file::ShardFiles;
-use crate::head::exemplars::ExemplarBudget;
+use crate::head::exemplar_budget::ExemplarBudget;
 use crate::head::source::TileScratch;
 use crate::kv::{Family, Kv};
 use crate::metrics::Metrics;

@@ -16,7 +16,7 @@ use crate::codec::{
     encode_checksummed_record, put_length_prefixed_bytes, put_signed_varint, put_varint,
 };
 use crate::entry::{encode_histogram, encode_sample_values_relative_to_bases};
-use crate::head::exemplars::NumberedExemplar;
+use crate::head::exemplars::{FIRST_LATE_NUMBER, NumberedExemplar};
 use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{
@@ -642,7 +642,11 @@ fn encode_metadata(entries: &[MetricMetadata]) -> Vec<u8> {
 }
 
 fn exemplar_key(shard: ShardId, tenant: u32, number: u64) -> Vec<u8> {
-    let mut key = keys::shard_state_key_with_u32_id(shard, StateKind::Exemplar, tenant);
+    let kind = match number {
+        FIRST_LATE_NUMBER.. => StateKind::LateExemplar,
+        _ => StateKind::Exemplar,
+    };
+    let mut key = keys::shard_state_key_with_u32_id(shard, kind, tenant);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }

@@ -296,6 +296,7 @@ impl Shard {
             StateKind::Metadata,
             StateKind::Tombstone,
             StateKind::Exemplar,
+            StateKind::LateExemplar,
             StateKind::Fences,
             StateKind::SeriesFloors,
         ] {
@@ -340,7 +341,9 @@ fn owner_of_state_record(
         StateKind::Source => load::u32_id_from_record_key(key)?,
         StateKind::Series => source_of_ref(load::u64_id_from_record_key(key)?)
             .or_else(|| load::scrape_source_id_of_series_record(value))?,
-        StateKind::Exemplar => source_of_ref(load::series_ref_of_exemplar_record(value)?)?,
+        StateKind::Exemplar | StateKind::LateExemplar => {
+            source_of_ref(load::series_ref_of_exemplar_record(value)?)?
+        }
         StateKind::Metadata => {
             let tenant = (head.tenants).get(load::u32_id_from_record_key(key)? as usize)?;
             let family = std::str::from_utf8(key.get(9..)?).ok()?;

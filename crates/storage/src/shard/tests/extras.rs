@@ -192,11 +192,7 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
         1,
         vec![(0, exemplar(6, "late")), (0, exemplar(8, "e"))],
     ));
-    assert_eq!(report.written.exemplars, 1);
-    assert_eq!(
-        report.rejected.get(&RejectReason::OutOfOrderExemplar),
-        Some(&1)
-    );
+    assert_eq!((report.written.exemplars, report.rejected.len()), (2, 0));
 
     let query_exemplars = |node: &Node, range| -> Vec<(Labels, Vec<(i64, String)>)> {
         let found = node
@@ -222,6 +218,7 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
             series_labels(0),
             vec![
                 (5, "a".to_owned()),
+                (6, "late".to_owned()),
                 (7, "c".to_owned()),
                 (8, "e".to_owned()),
             ],
@@ -238,7 +235,10 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
             TimeRange::from_inclusive_bounds(START + 6, START + 7)
         ),
         [
-            (series_labels(0), vec![(7, "c".to_owned())]),
+            (
+                series_labels(0),
+                vec![(6, "late".to_owned()), (7, "c".to_owned())]
+            ),
             (series_labels(6), vec![(6, "b".to_owned())]),
         ]
     );

@@ -444,3 +444,32 @@ fn out_of_order_up_samples_from_two_targets_with_equal_labels_cause_no_warning()
         );
     }
 }
+
+#[test]
+fn exemplar_may_be_late_by_less_than_the_window() {
+    for (window_ms, written) in [(Some(0), 1), (Some(2_000), 2), (Some(2_001), 3), (None, 3)] {
+        for batch_size in [1, 3] {
+            let (_store, mut node) = shard_leader_with_out_of_order_window(window_ms);
+            let (mut accepted, mut rejected) = (0, 0);
+            for seconds in [5, 4, 3].chunks(batch_size) {
+                let mut batch = write_batch_with_samples_at_seconds(0, 1, [5]);
+                batch.exemplars = Vec::from_iter(seconds.iter().map(|second| {
+                    let exemplar = model::Exemplar {
+                        labels: Labels::default(),
+                        value: 1.0,
+                        timestamp: START + second * 1000,
+                    };
+                    (0, exemplar)
+                }));
+                let report = node.write_batch(batch);
+                accepted += report.written.exemplars;
+                rejected += (report.rejected.get(&RejectReason::OutOfOrderExemplar)).unwrap_or(&0);
+            }
+            assert_eq!(
+                (accepted, rejected),
+                (written, 3 - written),
+                "{window_ms:?}"
+            );
+        }
+    }
+}

@@ -11,7 +11,6 @@
 use std::collections::BTreeSet;
 
 use model::TimeRange;
-use model::seam::Counts;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::apply_write::apply_write_entry_to_head;
@@ -53,25 +52,11 @@ pub(crate) fn apply_log_entry(
         }
         Entry::Write(write) => {
             apply_write_entry_to_head(head, index, write, &mut applied, scratch)?;
-            for batch in &applied.batches {
-                let Counts {
-                    samples,
-                    histograms,
-                    exemplars,
-                } = batch.written;
-                outcome_hash = [samples, histograms, exemplars]
-                    .into_iter()
+            for batch in &mut applied.batches {
+                outcome_hash = batch
+                    .numbers_to_hash()
                     .fold(outcome_hash, mix_number_into_hash);
-                for ((source, slot), timestamp, reason) in &batch.rejected {
-                    for number in [
-                        u64::from(*source),
-                        u64::from(*slot),
-                        *timestamp as u64,
-                        *reason as u64,
-                    ] {
-                        outcome_hash = mix_number_into_hash(outcome_hash, number);
-                    }
-                }
+                batch.count_late_exemplars_as_written();
             }
             outcome_hash = mix_number_into_hash(outcome_hash, applied.staleness_markers);
         }

@@ -299,18 +299,15 @@ impl WriteApplier<'_> {
             let ((source, slot), exemplar) = write.next_exemplar()?;
             check_series_slot_exists(self.head, source, slot)?;
             let timestamp = exemplar.timestamp;
-            match self.head.add_exemplar(source, slot, exemplar) {
-                ExemplarDecision::New | ExemplarDecision::Duplicate => {
-                    outcome.written.exemplars += 1
+            let reason = match self.head.add_exemplar(source, slot, exemplar) {
+                Some(ExemplarDecision::New | ExemplarDecision::Duplicate) => {
+                    outcome.written.exemplars += 1;
+                    continue;
                 }
-                ExemplarDecision::OutOfOrder => {
-                    outcome.rejected.push((
-                        (source, slot),
-                        timestamp,
-                        RejectReason::OutOfOrderExemplar,
-                    ));
-                }
-            }
+                Some(ExemplarDecision::OutOfOrder { .. }) => RejectReason::OutOfOrderExemplar,
+                None => RejectReason::ExemplarWithoutSeries,
+            };
+            outcome.rejected.push(((source, slot), timestamp, reason));
         }
         Ok(())
     }

@@ -33,6 +33,28 @@ pub(crate) struct BatchOutcome {
 }
 
 impl BatchOutcome {
+    /// Returns what the batch adds to the state hash. Replicas of all versions must agree on it, so
+    /// each exemplar that is not in order counts as rejected for that reason.
+    pub(super) fn numbers_to_hash(&self) -> impl Iterator<Item = u64> {
+        let rejections = (self.rejected.iter()).flat_map(|&((source, slot), timestamp, reason)| {
+            let reason = match reason {
+                RejectReason::ExemplarWithoutSeries => RejectReason::OutOfOrderExemplar,
+                other => other,
+            };
+            [source.into(), slot.into(), timestamp as u64, reason as u64]
+        });
+        let written = self.written;
+        let counts = [written.samples, written.histograms, written.exemplars];
+        counts.into_iter().chain(rejections)
+    }
+
+    /// The leader has accepted the out-of-order exemplars in the log, and the head has stored them.
+    pub(super) fn count_late_exemplars_as_written(&mut self) {
+        let before = self.rejected.len();
+        (self.rejected).retain(|(.., reason)| *reason != RejectReason::OutOfOrderExemplar);
+        self.written.exemplars += (before - self.rejected.len()) as u64;
+    }
+
     /// Returns the write report for a log entry that this replica did not plan. It has only counts,
     /// and no series refs or positions of rejected samples.
     pub(crate) fn to_write_report(&self) -> ShardReport {

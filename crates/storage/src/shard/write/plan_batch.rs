@@ -141,11 +141,12 @@ impl Planner {
             order,
             ..
         } = plan;
+        let window_ms = order.window.length_ms;
         order.advance_out_of_order_window_and_report_anomalies(context, batch, tenant);
         self.add_new_exemplars_to_log_entry(
             context,
             batch,
-            (oldest, newest),
+            (oldest, newest, window_ms),
             tenant_number,
             &mut pending,
             &mut repeated.exemplars,

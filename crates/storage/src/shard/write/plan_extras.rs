@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::Histogram;
 use model::seam::{RejectReason, ShardBatch};
+use model::{Exemplar, Histogram};
 
 use super::planner::{PendingBatch, PlanContext, Planner};
 use crate::entry::{HistogramRecord, RowStarts, SlotId, WriteBuilder};
@@ -145,17 +145,19 @@ impl PlanContext<'_> {
 
 impl Planner {
     /// Adds to the log entry those exemplars of the batch that the head does not have yet. Counts
-    /// the already stored ones in `repeated`.
+    /// the already stored ones in `repeated`. As in Prometheus, an exemplar may be older than the
+    /// newest of its series by less than the out-of-order time window.
     pub(in crate::shard) fn add_new_exemplars_to_log_entry(
         &self,
         context: &mut PlanContext<'_>,
         batch: &ShardBatch,
-        (oldest, newest): (i64, i64),
+        (oldest, newest, window_ms): (i64, i64, Option<i64>),
         tenant: Option<u32>,
         pending: &mut PendingBatch,
         repeated: &mut u64,
     ) {
-        let head = context.head;
+        let stored = &context.head.exemplars;
+        let mut newest_in_batch: HashMap<SlotId, &Exemplar> = HashMap::new();
         for (series, exemplar) in &batch.exemplars {
             let position = *series as usize;
             let timestamp = exemplar.timestamp;
@@ -167,29 +169,42 @@ impl Planner {
                 continue;
             };
 
-            let reason = match timestamp {
-                t if t < oldest => Some(RejectReason::TooOld),
-                t if t > newest => Some(RejectReason::TooFarAhead),
-                _ => None,
-            };
+            if !(oldest..=newest).contains(&timestamp) {
+                let reason = if timestamp < oldest {
+                    RejectReason::TooOld
+                } else {
+                    RejectReason::TooFarAhead
+                };
+                pending.add_rejection(position, timestamp, reason);
+                continue;
+            }
+
             let reference = pending.report.refs.get(position).copied().flatten();
-            let decision = match (reason, tenant.zip(reference)) {
-                (Some(reason), _) => {
-                    pending.add_rejection(position, timestamp, reason);
-                    continue;
+            let decision = match tenant.zip(reference) {
+                Some((tenant, series)) if stored.is_visible(tenant, series.0, exemplar) => {
+                    ExemplarDecision::Duplicate
                 }
-                (None, Some((tenant, reference))) => {
-                    head.exemplars
-                        .classify_exemplar(tenant, reference.0, exemplar)
-                }
-                (None, None) => ExemplarDecision::New,
+                Some((tenant, series)) => stored.classify_exemplar(tenant, series.0, exemplar),
+                None => ExemplarDecision::New,
+            };
+            let decision = match (decision, newest_in_batch.get(&slot_id)) {
+                (ExemplarDecision::Duplicate, _) | (_, None) => decision,
+                (_, Some(earlier)) => ExemplarDecision::after(earlier, exemplar),
             };
 
             match decision {
-                ExemplarDecision::New => context.builder.records.push_exemplar(slot_id, exemplar),
                 ExemplarDecision::Duplicate => *repeated += 1,
-                ExemplarDecision::OutOfOrder => {
-                    pending.add_rejection(position, timestamp, RejectReason::OutOfOrderExemplar)
+                ExemplarDecision::New => {
+                    newest_in_batch.insert(slot_id, exemplar);
+                    context.builder.records.push_exemplar(slot_id, exemplar);
+                }
+                ExemplarDecision::OutOfOrder { newest }
+                    if window_ms.is_some_and(|ms| timestamp <= newest.saturating_sub(ms)) =>
+                {
+                    pending.add_rejection(position, timestamp, RejectReason::OutOfOrderExemplar);
+                }
+                ExemplarDecision::OutOfOrder { .. } => {
+                    context.builder.records.push_exemplar(slot_id, exemplar);
                 }
             }
         }
