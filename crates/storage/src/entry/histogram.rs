@@ -2,6 +2,8 @@
 //! is written only if it differs; the zero count, count, sum and buckets are encoded like the
 //! values of a row.
 
+use std::cell::RefCell;
+
 use model::Histogram;
 use model::histogram::ResetHint;
 
@@ -16,6 +18,30 @@ const SAME_LAYOUT: u8 = 4;
 /// The maximum number of buckets on the positive or on the negative side of a decoded histogram.
 const MAX_BUCKETS: usize = 1 << 17;
 
+/// Buffers that are reused, because allocating them costs more than coding a histogram.
+#[derive(Default)]
+struct Scratch {
+    bases: Vec<u64>,
+    numbers: Vec<u64>,
+    values: ValueScratch,
+}
+
+impl Scratch {
+    /// Starts a histogram of `count` values.
+    fn set_bases(&mut self, base: Option<&Histogram>, count: usize) {
+        self.numbers.clear();
+        self.bases.clear();
+        match base {
+            Some(base) => self.bases.extend(histogram_value_bits(base)),
+            None => self.bases.resize(count, 0),
+        }
+    }
+}
+
+thread_local! {
+    static SCRATCH: RefCell<Scratch> = RefCell::default();
+}
+
 /// Appends `histogram` to `out`, delta-encoded against `base`, the previous histogram of its
 /// series.
 pub(crate) fn encode_histogram(base: Option<&Histogram>, histogram: &Histogram, out: &mut Vec<u8>) {
@@ -24,12 +50,12 @@ pub(crate) fn encode_histogram(base: Option<&Histogram>, histogram: &Histogram, 
     if base.is_none() {
         chunk::encode_histogram_bucket_layout(histogram, out);
     }
-    let numbers: Vec<u64> = histogram_value_bits(histogram).collect();
-    let bases = base.map_or_else(
-        || vec![0; numbers.len()],
-        |base| histogram_value_bits(base).collect(),
-    );
-    values::encode_floats_as_deltas(&bases, &numbers, &mut ValueScratch::default(), out);
+    SCRATCH.with_borrow_mut(|scratch| {
+        let count = 3 + histogram.positive_buckets.len() + histogram.negative_buckets.len();
+        scratch.set_bases(base, count);
+        scratch.numbers.extend(histogram_value_bits(histogram));
+        values::encode_floats_as_deltas(&scratch.bases, &scratch.numbers, &mut scratch.values, out);
+    });
 }
 
 /// Decodes the output of [`encode_histogram`]. `base` must be the one used for encoding.
@@ -38,9 +64,9 @@ pub(crate) fn decode_histogram(
     base: Option<&Histogram>,
 ) -> Result<Histogram, DecodeError> {
     let flags = reader.read_u8()?;
-    let (mut histogram, bases) = if flags & SAME_LAYOUT != 0 {
+    let (mut histogram, base) = if flags & SAME_LAYOUT != 0 {
         let base = base.ok_or_else(|| reader.invalid_field("base of a histogram"))?;
-        (base.clone(), histogram_value_bits(base).collect())
+        (base.clone(), Some(base))
     } else {
         let rest = reader.remaining_bytes();
         let (histogram, layout_len) = chunk::decode_histogram_bucket_layout(
@@ -49,9 +75,7 @@ pub(crate) fn decode_histogram(
         )
         .map_err(|_| reader.invalid_field("layout of a histogram"))?;
         reader.take_bytes(layout_len)?;
-        let bases =
-            vec![0; 3 + histogram.positive_buckets.len() + histogram.negative_buckets.len()];
-        (histogram, bases)
+        (histogram, None)
     };
 
     histogram.reset_hint = match flags & !SAME_LAYOUT {
@@ -62,25 +86,24 @@ pub(crate) fn decode_histogram(
         _ => return Err(reader.invalid_field("flags of a histogram")),
     };
 
-    let mut numbers = Vec::with_capacity(bases.len());
-    values::decode_floats_from_deltas(reader, &bases, &mut numbers)?;
-    let mut numbers = numbers.into_iter().map(f64::from_bits);
-    let Histogram {
-        zero_count,
-        count,
-        sum,
-        positive_buckets,
-        negative_buckets,
-        ..
-    } = &mut histogram;
-    let fields = [zero_count, count, sum]
-        .into_iter()
-        .chain(positive_buckets)
-        .chain(negative_buckets);
-    for (field, number) in fields.zip(&mut numbers) {
-        *field = number;
-    }
-    Ok(histogram)
+    SCRATCH.with_borrow_mut(|scratch| {
+        let positive = histogram.positive_buckets.len();
+        scratch.set_bases(base, 3 + positive + histogram.negative_buckets.len());
+        values::decode_floats_from_deltas(reader, &scratch.bases, &mut scratch.numbers)?;
+
+        let (totals, buckets) = scratch.numbers.split_at(3);
+        [histogram.zero_count, histogram.count, histogram.sum] =
+            [0, 1, 2].map(|at| f64::from_bits(totals[at]));
+        for (side, numbers) in [
+            (&mut histogram.positive_buckets, &buckets[..positive]),
+            (&mut histogram.negative_buckets, &buckets[positive..]),
+        ] {
+            for (bucket, bits) in side.iter_mut().zip(numbers) {
+                *bucket = f64::from_bits(*bits);
+            }
+        }
+        Ok(histogram)
+    })
 }
 
 /// Returns the bits of the values that change between samples: zero count, count, sum and buckets.

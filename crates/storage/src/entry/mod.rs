@@ -20,6 +20,8 @@ use model::{Exemplar, Histogram, LabelError, Labels, MetricKind, MetricMetadata}
 pub use crate::codec::DecodeError;
 use crate::codec::{Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
 use crate::retention::SeriesFloors;
+#[cfg(test)]
+pub(crate) use histogram::tests::arbitrary_histogram;
 pub(crate) use histogram::{decode_histogram, encode_histogram};
 use model::seam::{Counts, Fence};
 pub(crate) use records::{HistogramRecord, RecordEncoder, RowStarts};

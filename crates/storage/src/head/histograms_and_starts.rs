@@ -12,8 +12,9 @@ use model::Histogram;
 use model::seam::SeriesData;
 
 use super::slots::iter_set_bits;
+use super::unsealed_histograms::UnsealedHistograms;
 
-/// The size in bytes of the unsealed histograms at which their tile (a target's recent samples) is
+/// The decoded size in bytes of the unsealed histograms at which their tile (a target's recent samples) is
 /// sealed into chunks, regardless of its row count.
 const MAX_OPEN_BYTES: usize = 4 << 20;
 
@@ -23,7 +24,7 @@ pub(crate) struct Extras {
     /// The histograms and start timestamps of each series, indexed by its slot (its position among
     /// the target's series).
     slots: Vec<Option<Box<SlotExtras>>>,
-    /// The memory used by the histograms that are not sealed into chunks yet, in bytes.
+    /// The decoded size of the histograms that are not sealed into chunks yet, in bytes.
     open_bytes: usize,
 }
 
@@ -36,8 +37,7 @@ struct SlotExtras {
     /// The changes of the start timestamp among the series' unsealed samples, as (sample timestamp,
     /// new start). The start is 0 before the first change.
     start_changes: Vec<(i64, i64)>,
-    /// The series' histograms that are not sealed into chunks yet, ascending by timestamp.
-    histograms: Vec<(i64, Arc<Histogram>)>,
+    histograms: UnsealedHistograms,
 }
 
 impl SlotExtras {
@@ -89,7 +89,7 @@ impl Extras {
         let state = self.histograms_and_start_timestamps_of_series_mut(slot);
         state.record_start_timestamp(timestamp, start);
         state.newest_histogram = Some(Arc::clone(&histogram));
-        state.histograms.push((timestamp, histogram));
+        state.histograms.push(timestamp, histogram);
     }
 
     /// Returns the newest sample of the series at `slot` if it is a histogram.
@@ -121,14 +121,10 @@ impl Extras {
     }
 
     /// Returns the unsealed histogram at `timestamp` of the series at `slot`.
-    pub(crate) fn histogram_at(&self, slot: u32, timestamp: i64) -> Option<&Arc<Histogram>> {
-        let histograms = &self
-            .histograms_and_start_timestamps_of_series(slot)?
-            .histograms;
-        let position = histograms
-            .binary_search_by_key(&timestamp, |(t, _)| *t)
-            .ok()?;
-        Some(&histograms[position].1)
+    pub(crate) fn histogram_at(&self, slot: u32, timestamp: i64) -> Option<Arc<Histogram>> {
+        let state = self.histograms_and_start_timestamps_of_series(slot)?;
+        let (found, histogram) = state.histograms.newest_first(timestamp).last()?;
+        (found == timestamp).then_some(histogram)
     }
 
     /// Adds the histograms and start timestamps of the series at `slot` to its unsealed samples in
@@ -142,30 +138,17 @@ impl Extras {
         let Some(state) = self.histograms_and_start_timestamps_of_series(slot) else {
             return;
         };
-        let (Some(first), Some(last)) = (
-            out.timestamps.get(from).copied(),
-            out.timestamps.last().copied(),
-        ) else {
+        let Some(first) = out.timestamps.get(from).copied() else {
             return;
         };
 
-        let skipped = state.histograms.partition_point(|(t, _)| *t < first);
-        let mut row = from;
-        for (timestamp, histogram) in state.histograms[skipped..]
-            .iter()
-            .take_while(|(t, _)| *t <= last)
-        {
-            while out
-                .timestamps
-                .get(row)
-                .is_some_and(|row_timestamp| row_timestamp < timestamp)
-            {
-                row += 1;
-            }
-            if out.timestamps.get(row) == Some(timestamp) {
-                out.histograms.push((row as u32, Arc::clone(histogram)));
+        let attached = out.histograms.len();
+        for (timestamp, histogram) in state.histograms.newest_first(first) {
+            if let Ok(row) = out.timestamps[from..].binary_search(&timestamp) {
+                out.histograms.push(((from + row) as u32, histogram));
             }
         }
+        out.histograms[attached..].reverse();
 
         if !state.start_changes.is_empty() {
             out.starts.resize(from, 0);
@@ -193,10 +176,11 @@ impl Extras {
                 break;
             };
             if let Some(state) = state {
-                state.histograms.retain(|(t, _)| !range.contains(t));
+                self.open_bytes -= state.histograms.decoded_bytes();
+                state.histograms.retain(|t| !range.contains(&t));
+                self.open_bytes += state.histograms.decoded_bytes();
             }
         }
-        self.recompute_unsealed_histogram_bytes();
     }
 
     /// Returns a copy that keeps only the histogram and start timestamp of each series' newest
@@ -272,23 +256,14 @@ impl Extras {
         }
         state.start = newest_start;
 
+        let mut bytes = 0;
         for (row, histogram) in &data.histograms {
             if let Some(timestamp) = data.timestamps.get(*row as usize) {
-                state.histograms.push((*timestamp, Arc::clone(histogram)));
+                state.histograms.push(*timestamp, Arc::clone(histogram));
+                bytes += histogram.memory_bytes();
             }
         }
-        self.recompute_unsealed_histogram_bytes();
-    }
-
-    fn recompute_unsealed_histogram_bytes(&mut self) {
-        let histograms = self
-            .slots
-            .iter()
-            .flatten()
-            .flat_map(|state| &state.histograms);
-        self.open_bytes = histograms
-            .map(|(_, histogram)| histogram.memory_bytes())
-            .sum();
+        self.open_bytes += bytes;
     }
 
     /// Returns the approximate memory use in bytes.
@@ -296,7 +271,7 @@ impl Extras {
         let slot_bytes = |state: &SlotExtras| {
             size_of::<SlotExtras>()
                 + state.start_changes.capacity() * 16
-                + state.histograms.capacity() * 16
+                + state.histograms.memory_bytes()
                 + state
                     .newest_histogram
                     .as_ref()
@@ -309,7 +284,6 @@ impl Extras {
                 .flatten()
                 .map(|state| slot_bytes(state))
                 .sum::<usize>()
-            + self.open_bytes
     }
 }
 

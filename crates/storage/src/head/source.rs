@@ -333,9 +333,7 @@ impl Source {
 
         let bits = self.tile.as_ref()?.get_sample_bits(slot, timestamp)?;
         let histogram = extras.and_then(|extras| extras.histogram_at(slot, timestamp));
-        Some(histogram.map_or(StoredSample::Float(bits), |h| {
-            StoredSample::Histogram(Arc::clone(h))
-        }))
+        Some(histogram.map_or(StoredSample::Float(bits), StoredSample::Histogram))
     }
 
     /// Adds an out-of-order sample.

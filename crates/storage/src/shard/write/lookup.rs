@@ -132,9 +132,7 @@ impl<'a> SampleLookup<'a> {
                     .extras
                     .as_deref()
                     .and_then(|extras| extras.histogram_at(slot, timestamp));
-                let stored = histogram.map_or(StoredSample::Float(bits), |h| {
-                    StoredSample::Histogram(Arc::clone(h))
-                });
+                let stored = histogram.map_or(StoredSample::Float(bits), StoredSample::Histogram);
                 let start = closed
                     .extras
                     .as_deref()
