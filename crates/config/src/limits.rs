@@ -125,7 +125,7 @@ fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
 
 /// Updates `limits` with the values in `section`.
 fn read_tenant_limits(section: &mut Section<'_>, limits: &mut TenantLimits) {
-    let numbers: [(&[&str], _); 14] = [
+    let numbers: [(&[&str], _); 15] = [
         (
             &["max_series", "max_global_series_per_user"],
             &mut limits.max_series,
@@ -158,6 +158,10 @@ fn read_tenant_limits(section: &mut Section<'_>, limits: &mut TenantLimits) {
         (
             &["max_label_value_length"],
             &mut limits.max_label_value_length,
+        ),
+        (
+            &["max_native_histogram_buckets"],
+            &mut limits.max_native_histogram_buckets,
         ),
         (&["max_query_samples"], &mut limits.max_query_samples),
         (

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http_client::{HttpConfig, Secret};
 use model::Labels;
-use remote::{Settings, Version};
+use remote::{Compression, Settings, Version};
 
 use crate::alerting_and_remote_read::{
     read_required_url, read_secret_headers, read_unique_remote_config_name,
@@ -70,6 +70,11 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
                     EffectiveValue::Text(Version::V1.protobuf_message_name().into()),
                 );
             }
+            let name_of_compression =
+                item.read_enum_string("compression", &["auto", "snappy", "zstd"]);
+            let compression = [Compression::Snappy, Compression::Zstd]
+                .into_iter()
+                .find(|compression| Some(compression.name()) == name_of_compression.as_deref());
             let log_failed = item.read_bool_or_false("failed_request_logging");
 
             let mut http = HttpConfig {
@@ -80,6 +85,7 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
                 name: name.unwrap_or_default(),
                 url: String::new(),
                 version: version.unwrap_or_default(),
+                compression,
                 external_labels: external_labels.clone(),
                 relabel,
                 send_exemplars,
@@ -227,6 +233,7 @@ remote_write:
   convert_nhcb_to_classic: true
   failed_request_logging: true
   round_robin_dns: true
+  compression: zstd
   protobuf_message: io.prometheus.write.v2.Request
   write_relabel_configs: [{regex: a, action: labeldrop}]
   queue_config: {capacity: 5, max_shards: 4, min_shards: 3, max_samples_per_send: 2, batch_send_deadline: 1s,
@@ -260,6 +267,7 @@ remote_write:
             name: "two".into(),
             url: "http://h/2".into(),
             version: Version::V2,
+            compression: Some(Compression::Zstd),
             relabel,
             send_exemplars: true,
             send_native_histograms: true,

@@ -70,9 +70,11 @@ impl WireWriter {
             self.out[start] = length as u8;
             return;
         }
-        let mut header = Self::default();
-        header.write_varint(length as u64);
-        self.out.splice(start..=start, header.out);
+        let end = self.out.len();
+        self.out[start] = length as u8 | 0x80;
+        self.write_varint(length as u64 >> 7);
+        let added = self.out.len() - end;
+        self.out[start + 1..].rotate_right(added);
     }
 
     /// Writes a packed varint field, unless it is empty.

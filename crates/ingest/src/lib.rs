@@ -18,7 +18,6 @@
 
 mod cache;
 mod fingerprint;
-mod histogram;
 mod limits;
 mod metadata;
 mod metrics;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `isobar_ingest_samples_total{kind}` | floats, histograms and exemplars that were stored |
 //! | `isobar_ingest_rejected_total{reason}` | rejected samples, by reason |
+//! | `isobar_ingest_reduced_histograms_total` | histograms whose resolution was reduced |
 //! | `isobar_ingest_writes_total{result}` | write requests and scrapes: `ok`, `partial`, `failed` |
 //! | `isobar_ingest_cache_lookups_total{result}` | series looked up: `predicted`, `found`, `missing` |
 //! | `isobar_ingest_cache_entries` | cache entries, one per label encoding of a series |
@@ -73,6 +74,7 @@ pub(crate) struct Metrics {
     histograms: Counter,
     exemplars: Counter,
     rejected: Family<ReasonLabels, Counter>,
+    reduced_histograms: Counter,
     ok: Counter,
     partial: Counter,
     failed: Counter,
@@ -139,6 +141,13 @@ impl Metrics {
             deferred.clone(),
         );
 
+        let reduced_histograms = Counter::default();
+        registry.register(
+            "isobar_ingest_reduced_histograms",
+            "Native histograms whose resolution was reduced to fit the bucket limit or a supported schema",
+            reduced_histograms.clone(),
+        );
+
         let kind = |kind| samples.get_or_create(&KindLabels { kind }).clone();
         let write = |result| writes.get_or_create(&ResultLabels { result }).clone();
         let lookup = |result| lookups.get_or_create(&ResultLabels { result }).clone();
@@ -153,6 +162,7 @@ impl Metrics {
             found: lookup("found"),
             missing: lookup("missing"),
             rejected,
+            reduced_histograms,
             entries,
             evictions,
             retries,
@@ -185,6 +195,7 @@ impl Metrics {
         self.floats.inc_by(outcome.written.samples);
         self.histograms.inc_by(outcome.written.histograms);
         self.exemplars.inc_by(outcome.written.exemplars);
+        self.reduced_histograms.inc_by(outcome.reduced_histograms);
         for (reason, n) in &outcome.rejected {
             self.rejected
                 .get_or_create(&ReasonLabels {

@@ -5,7 +5,10 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use model::seam::{Counts, HaConfig, HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
+use model::histogram;
+use model::seam::{
+    Counts, HaConfig, HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch, WriteOrigin,
+};
 use model::{
     Epoch, Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId,
 };
@@ -16,7 +19,7 @@ use crate::part::{Part, SeriesOrigin};
 use crate::report::WriteOutcome;
 use crate::scrape_plan::CachedScrapePlan;
 use crate::text::format_batch_series;
-use crate::{Ingest, Settings, histogram, validate};
+use crate::{Ingest, Settings, validate};
 
 /// The maximum number of characters in an exemplar's labels, counted as in Prometheus.
 const MAX_EXEMPLAR_CHARS: usize = 128;
@@ -246,6 +249,8 @@ struct Planner<'a> {
     map: &'a Arc<ShardMap>,
     incarnations: HashMap<ShardId, u64>,
     timestamp_bounds: (i64, i64),
+    /// The limit on the buckets of a histogram; 0 if there is none.
+    max_buckets: u64,
     parts: Vec<PartBuilder>,
     /// The index in `parts` of the most recently used per-shard batch.
     last_part: usize,
@@ -280,6 +285,13 @@ impl<'a> Planner<'a> {
             map,
             incarnations,
             timestamp_bounds: settings.limits.timestamp_bounds(now),
+            max_buckets: match batch.effective_write_origin() {
+                WriteOrigin::External | WriteOrigin::Scrape => {
+                    (settings.tenants.for_tenant(batch.tenant.as_str()))
+                        .max_native_histogram_buckets
+                }
+                WriteOrigin::Rule | WriteOrigin::Import => 0,
+            },
             parts: Vec::new(),
             last_part: 0,
             builder: LabelsBuilder::new(),
@@ -341,7 +353,8 @@ impl<'a> Planner<'a> {
                     return;
                 }
                 Err(rejection) => {
-                    outcome.record_rejection(rejection.reason, sample_count, || rejection.text);
+                    let rejected = (index, 0, rejection.reason);
+                    outcome.record_rejection(rejected, sample_count, || rejection.text);
                     return;
                 }
             },
@@ -349,7 +362,7 @@ impl<'a> Planner<'a> {
 
         let (valid_histograms, valid_exemplars);
         if histograms.iter().any(|(_, h)| {
-            histogram::needs_histogram_resolution_reduction(h)
+            histogram::needs_histogram_resolution_reduction(h, self.max_buckets)
                 || histogram::find_histogram_validation_error(h).is_some()
         }) {
             valid_histograms =
@@ -419,7 +432,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the valid histograms and their start timestamps. Histograms whose schema is too high
-    /// to store are reduced in resolution.
+    /// to store, or that have too many buckets, are reduced in resolution.
     fn filter_valid_histograms(
         &self,
         index: u32,
@@ -430,22 +443,31 @@ impl<'a> Planner<'a> {
         let mut valid = Vec::with_capacity(histograms.len());
         let mut valid_starts = Vec::with_capacity(starts.len());
         for (position, (timestamp, histogram)) in histograms.iter().enumerate() {
-            if let Some(problem) = histogram::find_histogram_validation_error(histogram) {
-                outcome.record_rejection(RejectReason::InvalidHistogram, 1, || {
-                    format!(
-                        "histogram at {timestamp} of {} {problem}",
-                        format_batch_series(self.batch, index)
-                    )
-                });
-                continue;
-            }
-
-            let kept = if histogram::needs_histogram_resolution_reduction(histogram) {
-                Arc::new(histogram::reduce_histogram_resolution(histogram))
-            } else {
-                Arc::clone(histogram)
+            let limit = self.max_buckets;
+            let kept = match histogram::find_histogram_validation_error(histogram) {
+                Some(problem) => Err(problem.to_owned()),
+                None if histogram::needs_histogram_resolution_reduction(histogram, limit) => {
+                    let reduced = histogram::reduce_histogram_for_storage(histogram, limit);
+                    outcome.reduced_histograms += u64::from(reduced.is_some());
+                    reduced.map(Arc::new).ok_or_else(|| {
+                        format!(
+                            "cannot be reduced to {limit} buckets (max_native_histogram_buckets)"
+                        )
+                    })
+                }
+                None => Ok(Arc::clone(histogram)),
             };
-            valid.push((*timestamp, kept));
+            match kept {
+                Ok(kept) => valid.push((*timestamp, kept)),
+                Err(problem) => {
+                    let rejected = (index, *timestamp, RejectReason::InvalidHistogram);
+                    outcome.record_rejection(rejected, 1, || {
+                        let series = format_batch_series(self.batch, index);
+                        format!("histogram at {timestamp} of {series} {problem}")
+                    });
+                    continue;
+                }
+            }
             valid_starts.extend(starts.get(position));
         }
         (valid, valid_starts)
@@ -462,7 +484,8 @@ impl<'a> Planner<'a> {
             if is_within_exemplar_limit(exemplar) {
                 valid.push(exemplar.clone());
             } else {
-                outcome.record_rejection(RejectReason::ExemplarLabels, 1, || {
+                let rejected = (index, exemplar.timestamp, RejectReason::ExemplarLabels);
+                outcome.record_rejection(rejected, 1, || {
                     let series = format_batch_series(self.batch, index);
                     format!("exemplar of {series} has labels of more than {MAX_EXEMPLAR_CHARS} characters")
                 });

@@ -1,10 +1,14 @@
 //! The outcome of writing a batch, merged from the write router's own rejections and the reports of
 //! the shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
-use model::seam::{Counts, RejectReason, RunningTotal, ShardReport, WriteBatch, WriteReport};
+use model::seam::{
+    Counts, RejectReason, Rejection, RunningTotal, ShardBatch, ShardReport, WriteBatch, WriteReport,
+};
 use model::time::format_rfc3339;
+use model::{Histogram, Sample, SeriesRef};
 
 use crate::metadata::StoredFamilies;
 use crate::part::Part;
@@ -19,9 +23,12 @@ pub(crate) struct WriteOutcome {
     /// What relabelling dropped.
     pub(crate) dropped: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
+    /// The number of histograms whose resolution was reduced.
+    pub(crate) reduced_histograms: u64,
     /// The metric families of which the shards stored at least one series of this write. Collected
     /// only if the write's metadata is sent to the shards after its series.
     pub(crate) families: Option<StoredFamilies>,
+    rejections: Vec<Rejection>,
     messages: Vec<String>,
     examples: BTreeMap<RejectReason, String>,
     totals: Vec<RunningTotal>,
@@ -31,10 +38,11 @@ impl WriteOutcome {
     /// Counts `n` samples as rejected. `message` is only called if its result will be kept.
     pub(crate) fn record_rejection(
         &mut self,
-        reason: RejectReason,
+        rejection @ (_, _, reason): Rejection,
         n: u64,
         message: impl FnOnce() -> String,
     ) {
+        self.rejections.push(rejection);
         *self.rejected.entry(reason).or_default() += n;
         if self.has_room_for_rejection_message(reason) {
             self.add_rejection_message(reason, message());
@@ -76,7 +84,22 @@ impl WriteOutcome {
             })
         }));
 
+        let mut entries_by_sample = None;
         for (index, timestamp, reason) in &report.rejections {
+            // A shard may name any entry of a series that the batch lists several times.
+            let is_exact = reason.applies_to_whole_series()
+                || has_sample_at(&part.batch, *index as usize, *timestamp);
+            let entry = (report.refs.get(*index as usize).copied().flatten())
+                .filter(|_| !is_exact && !reason.is_exemplar_reason())
+                .and_then(|series_ref| {
+                    let entries = entries_by_sample
+                        .get_or_insert_with(|| last_entries_by_sample(&part.batch, report));
+                    entries.get(&(series_ref, *timestamp)).copied()
+                });
+            if let Some(origin) = part.origins.get(entry.unwrap_or(*index as usize)) {
+                self.rejections.push((origin.series, *timestamp, *reason));
+            }
+
             // Keep only one series limit message, because each shard returns the same long
             // explanation.
             let is_repeated =
@@ -118,7 +141,7 @@ impl WriteOutcome {
                     format!("belongs to a new series, and {limit}")
                 }
                 RejectReason::Fenced => "comes from a scraper that no longer owns its target".into(),
-                RejectReason::OutOfOrderExemplar => "is older than the newest one of the series".into(),
+                RejectReason::OutOfOrderExemplar => "is older than the newest one of the series, and outside storage.tsdb.out_of_order_time_window".into(),
                 RejectReason::ExemplarWithoutSeries => "has no accompanying sample or histogram".into(),
                 other => format!("was rejected: {}", other.as_str()),
             };
@@ -141,6 +164,7 @@ impl WriteOutcome {
             mut written,
             dropped,
             rejected,
+            rejections,
             messages: texts,
             examples,
             totals,
@@ -150,9 +174,47 @@ impl WriteOutcome {
         WriteReport {
             written,
             rejected,
+            rejections,
             first_reasons: texts,
             examples,
             totals,
         }
     }
+}
+
+/// Returns the floats and histograms of the series at `index` of a shard's batch.
+fn samples_of_entry(batch: &ShardBatch, index: usize) -> (&[Sample], &[(i64, Arc<Histogram>)]) {
+    let end_of = |index: usize| {
+        batch
+            .ends
+            .get(index)
+            .map_or((0, 0), |end| (end.0 as usize, end.1 as usize))
+    };
+    let (start, end) = (index.checked_sub(1).map_or((0, 0), end_of), end_of(index));
+    (
+        batch.samples.get(start.0..end.0).unwrap_or_default(),
+        batch.histograms.get(start.1..end.1).unwrap_or_default(),
+    )
+}
+
+/// May miss a sample of a series whose samples are not in time order.
+fn has_sample_at(batch: &ShardBatch, index: usize, timestamp: i64) -> bool {
+    let (floats, histograms) = samples_of_entry(batch, index);
+    (floats.binary_search_by_key(&timestamp, |sample| sample.timestamp)).is_ok()
+        || (histograms.binary_search_by_key(&timestamp, |(time, _)| *time)).is_ok()
+}
+
+/// Returns the index of the last entry of `batch` that has a sample, by series and timestamp.
+fn last_entries_by_sample(
+    batch: &ShardBatch,
+    report: &ShardReport,
+) -> HashMap<(SeriesRef, i64), usize> {
+    let mut entries = HashMap::new();
+    for (index, series_ref) in report.refs.iter().enumerate() {
+        let (floats, histograms) = samples_of_entry(batch, index);
+        let times = (floats.iter().map(|sample| sample.timestamp))
+            .chain(histograms.iter().map(|(time, _)| *time));
+        entries.extend(times.filter_map(|time| Some((((*series_ref)?, time), index))));
+    }
+    entries
 }

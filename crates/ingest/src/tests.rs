@@ -825,6 +825,42 @@ async fn valid_histograms_and_exemplars_are_written_and_invalid_ones_rejected() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn histogram_over_the_bucket_limit_is_reduced_or_rejected() {
+    let fixture = Fixture::new(Limits::default());
+    let mut limits = LimitTable::default();
+    limits.defaults.max_native_histogram_buckets = 2;
+    fixture.ingest.set_tenant_limits(&Arc::new(limits));
+
+    let exponential = Histogram {
+        schema: 3,
+        positive_spans: vec![model::histogram::Span {
+            offset: 1,
+            length: 4,
+        }],
+        positive_buckets: vec![1.0; 4],
+        ..Histogram::default()
+    };
+    let custom = Histogram {
+        schema: model::histogram::CUSTOM_BUCKETS_SCHEMA,
+        custom_values: Some([1.0, 2.0, 3.0, 4.0].into()),
+        ..exponential.clone()
+    };
+    let mut request = build_write_batch(&[(labels_with_name_and_instance("h", "a:80"), &[])]);
+    request.histograms = vec![(NOW, Arc::new(exponential)), (NOW + 1, Arc::new(custom))];
+    request.series[0].histograms = 0..2;
+
+    let report = fixture.write_batch(request).await.unwrap();
+    let rejected = (0, NOW + 1, RejectReason::InvalidHistogram);
+    assert_eq!(report.rejections, [rejected]);
+    assert!(report.first_reasons[0].contains("max_native_histogram_buckets"));
+    let shards = fixture.shards.shards.lock();
+    let batches = shards.values().flat_map(|shard| &shard.writes);
+    let stored = Vec::from_iter(batches.flat_map(|batch| &batch.histograms));
+    assert_eq!(stored.len(), 1);
+    assert_eq!(stored[0].1.positive_buckets, [2.0, 2.0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_target() {
     let fixture = Fixture::new(Limits::default());
     let scrape = |series: &[&str], timestamp: i64| {

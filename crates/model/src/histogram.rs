@@ -5,10 +5,15 @@
 //! `engine`.
 
 mod bounds;
+mod validate;
 
 use std::sync::Arc;
 
 pub use bounds::exponential_bucket_upper_bound;
+pub use validate::{
+    find_histogram_validation_error, needs_histogram_resolution_reduction,
+    reduce_histogram_for_storage,
+};
 
 /// The schema number of histograms with custom bucket boundaries.
 pub const CUSTOM_BUCKETS_SCHEMA: i8 = -53;

@@ -54,6 +54,8 @@ pub struct TenantLimits {
     pub max_label_name_length: u64,
     /// The maximum length of a label value in bytes.
     pub max_label_value_length: u64,
+    /// The maximum number of buckets of a received or scraped native histogram.
+    pub max_native_histogram_buckets: u64,
     /// The number of active series allowed in each reserve, a separate quota for series that must
     /// be stored even at the series limits, such as rule output and `up`. 0 selects the default of
     /// [`Self::reserved_series_limit`].
@@ -110,6 +112,7 @@ impl Default for TenantLimits {
             max_label_names: 0,
             max_label_name_length: 0,
             max_label_value_length: 0,
+            max_native_histogram_buckets: 0,
             reserved_series: 0,
             max_metadata: 0,
             ha_cluster_label: None,
@@ -253,6 +256,7 @@ fn format_comparable_limits(limits: &TenantLimits) -> String {
         max_label_names,
         max_label_name_length,
         max_label_value_length,
+        max_native_histogram_buckets,
         reserved_series,
         max_metadata,
         ha_cluster_label,
@@ -308,6 +312,10 @@ fn format_comparable_limits(limits: &TenantLimits) -> String {
         (
             "allowed_source_tenants",
             format!("{allowed_source_tenants:?}"),
+        ),
+        (
+            "max_native_histogram_buckets",
+            max_native_histogram_buckets.to_string(),
         ),
     ];
     for (key, value) in optional_keys {

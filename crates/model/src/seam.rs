@@ -16,6 +16,7 @@
 use std::future::Future;
 use std::pin::Pin;
 
+mod accepted;
 mod backup;
 mod budget;
 mod cardinality;
@@ -47,8 +48,8 @@ pub use fence::{Fence, FencingToken};
 pub use ha::{HaConfig, HaFailover, HaPairStatus, HaReplica};
 pub use key_value::KeyValueStore;
 pub use read::{
-    FragmentRunner, Projection, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
-    SeriesSource, ShardReader, ShardWork, Terms,
+    Division, FragmentRunner, Projection, ReadLevel, SelectRequest, SeriesData, SeriesExemplars,
+    SeriesIter, SeriesSource, ShardReader, ShardWork, Terms,
 };
 pub use shared::Shared;
 pub use views::{
@@ -57,9 +58,9 @@ pub use views::{
 };
 pub use windows::Windows;
 pub use write::{
-    BatchSeries, Counts, DecodeLabels, LabelResolver, MAX_ENTRY_BYTES, RejectReason, RunningTotal,
-    SampleSink, ScrapeMark, ShardBatch, ShardReport, ShardSeries, ShardWriteError, ShardWriter,
-    WeakSeriesRef, WriteBatch, WriteOrigin, WriteReport, decode_canonical_labels,
+    BatchSeries, Counts, DecodeLabels, LabelResolver, MAX_ENTRY_BYTES, RejectReason, Rejection,
+    RunningTotal, SampleSink, ScrapeMark, ShardBatch, ShardReport, ShardSeries, ShardWriteError,
+    ShardWriter, WeakSeriesRef, WriteBatch, WriteOrigin, WriteReport, decode_canonical_labels,
 };
 
 /// A boxed future, so that traits with async methods stay object-safe and free of a runtime.

@@ -2,11 +2,12 @@
 //! markers for series that a scrape target no longer has.
 
 use formats::remote_write::encode;
+use model::histogram::find_histogram_validation_error;
 use model::seam::{Counts, RejectReason, WriteBatch, WriteReport};
-use model::{Sample, stale_nan};
+use model::{Labels, Sample, stale_nan};
 
 use crate::record::{Item, Writer};
-use crate::series_table::SeriesTable;
+use crate::series_table::{SeriesTable, UNTRACKED};
 
 /// The maximum number of rejection messages in a `WriteReport`.
 const MAX_REJECTION_REASONS: usize = 3;
@@ -40,11 +41,7 @@ pub(crate) fn encode_batch_for_remote_write_queue(
         writer.write_item(&Item::Metadata(metadata.clone()));
     }
 
-    let mut tracked = Vec::with_capacity(if batch.scrape.is_some() {
-        batch.series.len()
-    } else {
-        0
-    });
+    let mut tracked = vec![UNTRACKED; batch.scrape.map_or(0, |_| batch.series.len())];
     let mut untracked = Vec::new();
     // If a scrape has the same series as the target's previous scrape, reuse the numbers that
     // identify them in the remote write queue, without hashing their labels.
@@ -56,12 +53,15 @@ pub(crate) fn encode_batch_for_remote_write_queue(
         let samples = range(&batch_series.samples);
         let histograms = range(&batch_series.histograms);
         let exemplars = &batch.exemplars[range(&batch_series.exemplars)];
-        let count = (samples.len() + histograms.len()) as u32;
+        let mut count = (samples.len() + histograms.len()) as u32;
         if count == 0 && exemplars.is_empty() {
             continue;
         }
 
-        let series = match cached_numbers.get(index).map_or_else(
+        let cached = cached_numbers
+            .get(index)
+            .filter(|number| **number != UNTRACKED);
+        let series = match cached.map_or_else(
             || table.get_or_assign_series_number(batch, batch_series),
             |number| Ok(Some(*number)),
         ) {
@@ -75,19 +75,15 @@ pub(crate) fn encode_batch_for_remote_write_queue(
                 continue;
             }
             Err(error) => {
-                *outcome
-                    .report
-                    .rejected
-                    .entry(RejectReason::InvalidLabels)
-                    .or_default() += u64::from(count).max(1);
-                if outcome.report.first_reasons.len() < MAX_REJECTION_REASONS {
-                    outcome.report.first_reasons.push(error.to_string());
-                }
+                let count = u64::from(count).max(1);
+                outcome.reject(RejectReason::InvalidLabels, count, error.to_string());
                 continue;
             }
         };
 
-        write_series_labels_once_per_segment(series, table, segment, writer, &mut outcome);
+        if table.mark_series_defined_in_segment(series, segment) {
+            outcome.write_definition(series, &table.labels_of(batch, batch_series), writer);
+        }
         for index in samples {
             let sample = batch.samples[index];
             let start = batch.starts.get(index).copied().unwrap_or(0);
@@ -101,6 +97,17 @@ pub(crate) fn encode_batch_for_remote_write_queue(
         }
         for index in histograms {
             let (timestamp, histogram) = &batch.histograms[index];
+            // An agent has no storage that would have rejected it.
+            if let Some(problem) = find_histogram_validation_error(histogram) {
+                let name = table.labels_of(batch, batch_series);
+                let message = format!(
+                    "histogram at {timestamp} of {} {problem}",
+                    name.metric_name()
+                );
+                outcome.reject(RejectReason::InvalidHistogram, 1, message);
+                count -= 1;
+                continue;
+            }
             let start = batch.histogram_starts.get(index).copied().unwrap_or(0);
             outcome.max_timestamp = outcome.max_timestamp.max(*timestamp);
             let encoded = &encode::encode_histogram(*timestamp, histogram);
@@ -121,13 +128,10 @@ pub(crate) fn encode_batch_for_remote_write_queue(
         }
 
         outcome.samples += count;
-        if batch.scrape.is_some() {
-            if batch_series.untracked {
-                &mut untracked
-            } else {
-                &mut tracked
-            }
-            .push(series);
+        match tracked.get_mut(index) {
+            Some(_) if batch_series.untracked => untracked.push(series),
+            Some(number) => *number = series,
+            None => {}
         }
     }
 
@@ -136,9 +140,10 @@ pub(crate) fn encode_batch_for_remote_write_queue(
             timestamp: mark.timestamp,
             value: stale_nan(),
         };
-        let series_list = (tracked.len() == batch.series.len()).then(|| batch.weak_series_ref());
-        for series in table.record_scrape(mark, tracked, series_list) {
-            write_series_labels_once_per_segment(series, table, segment, writer, &mut outcome);
+        for (series, labels) in table.record_scrape(mark, tracked, batch) {
+            if table.mark_series_defined_in_segment(series, segment) {
+                outcome.write_definition(series, &labels, writer);
+            }
             writer.write_item(&Item::Float {
                 series,
                 sample,
@@ -156,22 +161,21 @@ pub(crate) fn encode_batch_for_remote_write_queue(
     outcome
 }
 
-/// Writes the labels of the series with this `number` to the remote write queue, unless the queue
-/// segment already has them.
-fn write_series_labels_once_per_segment(
-    number: u32,
-    table: &mut SeriesTable,
-    segment: u64,
-    writer: &mut Writer,
-    outcome: &mut AppendOutcome,
-) {
-    if let Some(labels) = table.mark_series_defined_in_segment(number, segment) {
+impl AppendOutcome {
+    fn write_definition(&mut self, number: u32, labels: &Labels, writer: &mut Writer) {
         let len_before = writer.out.len();
         writer.write_item(&Item::Series {
             number,
             labels: labels.as_bytes(),
         });
-        outcome.definition_bytes += (writer.out.len() - len_before) as u64;
+        self.definition_bytes += (writer.out.len() - len_before) as u64;
+    }
+
+    fn reject(&mut self, reason: RejectReason, count: u64, message: String) {
+        *self.report.rejected.entry(reason).or_default() += count;
+        if self.report.first_reasons.len() < MAX_REJECTION_REASONS {
+            self.report.first_reasons.push(message);
+        }
     }
 }
 

@@ -6,22 +6,21 @@
 use std::sync::Arc;
 
 use formats::format_float;
-use formats::remote_write::encode::{PreparedSeries, Version};
 use model::{Histogram, Labels, LabelsBuilder, METRIC_NAME, Sample, stale_nan};
 
 /// The classic series that represent one histogram, in the order `_bucket`, `_count`, `_sum`.
 #[derive(Debug)]
 pub(crate) struct ClassicSeries {
     bounds: Arc<[f64]>,
-    series: Vec<Arc<PreparedSeries>>,
+    series: Vec<Labels>,
 }
 
 /// One sample of a classic histogram, together with the `_bucket`, `_count` or `_sum` series that
 /// it belongs to.
-pub(crate) type ClassicSample = (Arc<PreparedSeries>, Sample);
+pub(crate) type ClassicSample = (Labels, Sample);
 
 impl ClassicSeries {
-    fn new(histogram_labels: &Labels, bounds: &Arc<[f64]>, version: Version) -> Self {
+    fn new(histogram_labels: &Labels, bounds: &Arc<[f64]>) -> Self {
         let name = histogram_labels.get(METRIC_NAME).unwrap_or_default();
         let series = |suffix: &str, bound: Option<f64>| {
             let mut labels = LabelsBuilder::from_labels(histogram_labels);
@@ -31,10 +30,7 @@ impl ClassicSeries {
             }
             // Building cannot fail: these labels are derived from the histogram's labels, which are
             // valid.
-            Arc::new(PreparedSeries::new(
-                labels.build().unwrap_or_default(),
-                version,
-            ))
+            labels.build().unwrap_or_default()
         };
 
         let buckets = bounds.iter().copied().chain([f64::INFINITY]);
@@ -64,9 +60,8 @@ impl ClassicSeries {
     /// classic series used so far. Returns `None` if the histogram has no custom buckets.
     pub(crate) fn convert_to_classic_samples(
         cached: &mut Option<Box<Self>>,
-        source: &PreparedSeries,
+        source: &Labels,
         (timestamp, histogram): (i64, &Histogram),
-        version: Version,
     ) -> Option<Vec<ClassicSample>> {
         if histogram.is_stale() {
             return cached
@@ -79,20 +74,16 @@ impl ClassicSeries {
             .as_ref()
             .filter(|_| histogram.has_custom_buckets())?;
         let old = cached.take_if(|cached| cached.bounds != *bounds);
-        let cached =
-            cached.get_or_insert_with(|| Box::new(Self::new(source.labels(), bounds, version)));
+        let cached = cached.get_or_insert_with(|| Box::new(Self::new(source, bounds)));
 
-        let is_still_present =
-            |old: &PreparedSeries| cached.series.iter().any(|new| new.labels() == old.labels());
         let mut converted = old.map_or(Vec::new(), |old| old.into_stale_markers(timestamp));
-        converted.retain(|(series, _)| !is_still_present(series));
+        converted.retain(|(series, _)| !cached.series.contains(series));
 
         let values = cumulative_bucket_counts(histogram, bounds.len() + 1).into_iter();
         let values = values.chain([histogram.count, histogram.sum]);
         let samples = cached.series.iter().zip(values);
-        converted.extend(
-            samples.map(|(series, value)| (Arc::clone(series), Sample { timestamp, value })),
-        );
+        converted
+            .extend(samples.map(|(series, value)| (series.clone(), Sample { timestamp, value })));
         Some(converted)
     }
 }
@@ -162,8 +153,7 @@ mod tests {
     }
 
     fn format_classic_histogram_samples(parts: &[ClassicSample]) -> String {
-        let format_sample = |(series, sample): &ClassicSample| {
-            let labels = series.labels();
+        let format_sample = |(labels, sample): &ClassicSample| {
             let value = if model::is_stale(sample.value) {
                 "end".into()
             } else {
@@ -182,19 +172,11 @@ mod tests {
 
     #[test]
     fn buckets_become_series_and_removed_buckets_are_marked_stale() {
-        let source = PreparedSeries::new(
-            Labels::from_pairs([("__name__", "t"), ("job", "j")]).unwrap(),
-            Version::V1,
-        );
+        let source = Labels::from_pairs([("__name__", "t"), ("job", "j")]).unwrap();
         let mut cached = None;
         let mut convert = |timestamp, histogram: &Histogram| {
-            ClassicSeries::convert_to_classic_samples(
-                &mut cached,
-                &source,
-                (timestamp, histogram),
-                Version::V1,
-            )
-            .map(|parts| format_classic_histogram_samples(&parts))
+            ClassicSeries::convert_to_classic_samples(&mut cached, &source, (timestamp, histogram))
+                .map(|parts| format_classic_histogram_samples(&parts))
         };
 
         assert_eq!(

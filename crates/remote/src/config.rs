@@ -10,6 +10,8 @@ use model::Labels;
 use model::relabel::Rule;
 use model::seam::BoxFuture;
 
+use crate::compression::Compression;
+
 /// The settings of one remote write endpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
@@ -19,6 +21,8 @@ pub struct Settings {
     pub url: String,
     /// The remote write protocol version.
     pub version: Version,
+    /// The compression of requests; `None` for zstd if the endpoint offers it, and else snappy.
+    pub compression: Option<Compression>,
     /// External labels, added to series that do not already have them.
     pub external_labels: Labels,
     /// Relabelling rules, applied to all series after the external labels.
@@ -59,6 +63,7 @@ impl Default for Settings {
             name: String::new(),
             url: String::new(),
             version: Version::V1,
+            compression: None,
             external_labels: Labels::empty(),
             relabel: Vec::new(),
             send_exemplars: false,
@@ -100,8 +105,10 @@ impl fmt::Debug for Destination {
 /// transport adds.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The remote write protobuf message, compressed with snappy.
+    /// The remote write protobuf message, compressed.
     pub body: Bytes,
+    /// The compression of `body`.
+    pub compression: Compression,
     /// The remote write protocol version of `body`.
     pub version: Version,
     /// The number of earlier attempts to send this request.
@@ -115,6 +122,8 @@ pub struct EndpointResponse {
     pub status: u16,
     /// The value of the `Retry-After` header, or an empty string if there is none.
     pub retry_after: String,
+    /// The values of the `Accept-Encoding` headers, joined by commas.
+    pub accept_encoding: String,
     /// The numbers of samples, histograms and exemplars written, if the endpoint reports them.
     pub written: Option<[u64; 3]>,
     /// The beginning of the response body.

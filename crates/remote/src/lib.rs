@@ -4,7 +4,7 @@
 //! Path of a sample: [`Tap`] (in addition to local storage, or instead of it) → `intake` → `append`
 //! over `series_table` (a batch becomes a `record`) → `journal` (on disk, in `segment`s) → per
 //! endpoint, `lookahead` over a `reader` → `order` (waits for other nodes) → `queue` (relabelling,
-//! requests) → `sender` (retries) → `checkpoint` of the `cursor`. Accepted samples are sent at
+//! requests by `lane`) → `sender` (`compression`, retries) → `checkpoint` of the `cursor`. Accepted samples are sent at
 //! least once, and the samples of a series keep their order, also across nodes.
 //!
 //! Not here: HTTP clients and their credentials (see [`Transport`]), YAML.
@@ -20,11 +20,13 @@
 mod append;
 mod checkpoint;
 mod classic_histogram;
+mod compression;
 mod config;
 mod cursor;
 mod intake;
 mod journal;
 mod lag;
+mod lane;
 mod last_scrape;
 mod lookahead;
 mod metrics;
@@ -52,6 +54,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+pub use compression::Compression;
 pub use config::{Destination, EndpointResponse, Request, Settings, Transport};
 pub use formats::remote_write::encode::Version;
 pub use journal::Limits;
@@ -305,6 +308,7 @@ impl RemoteWriter {
             outstanding: Arc::clone(&outstanding),
             metrics: metrics.clone(),
             clock: Arc::clone(&self.clock),
+            negotiation: parking_lot::Mutex::default(),
             send_stats: parking_lot::Mutex::default(),
             stop: stop.clone(),
         });

@@ -12,10 +12,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use formats::remote_write::encode::{
-    PreparedSeries, RequestBuilder, Version, decode_histogram, find_metric_family_metadata,
+    RequestBuilder, Version, decode_histogram, find_metric_family_metadata,
 };
 use model::relabel::apply_relabel_rules;
-use model::{Labels, LabelsBuilder, MetricMetadata, is_stale};
+use model::{Labels, LabelsBuilder, METRIC_NAME, MetricMetadata, is_stale};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::classic_histogram::ClassicSeries;
 use crate::cursor::{PendingRequest, QueueMark};
 use crate::journal::QueueEnd;
+use crate::lane::{LANES, Lane, SeriesLanes};
 use crate::lookahead::{Lookahead, PendingRecord};
 use crate::metrics::CountsByKind;
 use crate::order::{Peers, SendOrder};
@@ -44,10 +45,11 @@ const MAX_FAMILIES: usize = 100_000;
 struct EndpointSeries {
     /// The hash of the labels in the queue, before external labels and relabelling.
     source_hash: u128,
-    /// These labels, which select the metadata. Empty for remote write 1.0, which needs none.
+    /// Labels with the metric name in the queue, which selects the metadata. Empty for remote write
+    /// 1.0, which needs none.
     source_labels: Labels,
     /// The series with external labels and relabelling applied, or `None` if relabelling drops it.
-    outgoing: Option<PreparedSeries>,
+    outgoing: Option<Labels>,
     /// The hash of the relabelled series, which selects its shard of the send queue.
     hash: u64,
     /// The cached metadata of the series' metric family, with the value of the queue's metadata
@@ -55,14 +57,23 @@ struct EndpointSeries {
     metadata: (u64, Option<Arc<MetricMetadata>>),
     /// The classic series that are sent instead of the series' native histograms.
     classic: Option<Box<ClassicSeries>>,
+    lanes: SeriesLanes,
 }
 
-/// A shard of the send queue. It sends one request at a time, and batches the samples for the next
-/// request.
-struct Shard {
+/// A request that is being filled.
+struct OpenRequest {
     builder: RequestBuilder,
     counts: CountsByKind,
     max_timestamp: i64,
+}
+
+/// A shard of the send queue. It sends one request at a time, and batches the samples for the next
+/// ones.
+struct Shard {
+    /// The batch: one request for each [`Lane`].
+    lanes: [OpenRequest; LANES],
+    /// The number of the batch, from 1.
+    batch: u32,
     pending_request: Option<PendingRequest>,
     /// The time at which the shard's batch is sent even if it is not full.
     send_deadline: Instant,
@@ -98,6 +109,8 @@ pub(crate) struct Queue {
     /// Incremented whenever `metadata` changes.
     metadata_version: u64,
     shards: Vec<Shard>,
+    /// When the record that is being read entered the queue, in ms. Earlier versions omit it.
+    received: Option<i64>,
     /// The time of the last resharding check, and the end of the queue at that time.
     last_reshard_check: (Instant, QueueEnd),
 }
@@ -142,6 +155,7 @@ impl Queue {
             metadata: HashMap::new(),
             metadata_version: 0,
             shards: Vec::new(),
+            received: None,
             last_reshard_check,
         };
         queue.start_shards(queue.sender.destination.settings.min_shards);
@@ -173,6 +187,7 @@ impl Queue {
                 .set_queue_read_position(mark);
         }
 
+        self.received = None;
         let mut items = pending.queue_item_reader();
         loop {
             match items.decode_next_record_item() {
@@ -220,7 +235,11 @@ impl Queue {
                 self.store_metadata(metadata);
                 return Ok(());
             }
-            Item::Scrape { .. } | Item::Received(_) => return Ok(()),
+            Item::Received(time) => {
+                self.received = Some(*time);
+                return Ok(());
+            }
+            Item::Scrape { .. } => return Ok(()),
             Item::Float { series, sample, .. } => (*series, 0, sample.timestamp),
             Item::Histogram {
                 series, timestamp, ..
@@ -240,6 +259,21 @@ impl Queue {
             return Ok(());
         }
 
+        let Some(Some(state)) = self.series.get(series as usize) else {
+            return Ok(());
+        };
+        let shard_index = (state.hash % self.shards.len() as u64) as usize;
+        // Endpoints skip an exemplar that they reject.
+        let is_sample = kind != 2;
+        let lane = match is_sample {
+            true => (state.lanes).lane_of(timestamp, self.received.unwrap_or(timestamp)),
+            false => Lane::Usual,
+        };
+        if is_sample && (state.lanes).would_overtake(lane, self.shards[shard_index].batch) {
+            self.flush_shard(shard_index).await?;
+        }
+
+        let settings = &self.sender.destination.settings;
         let Some(Some(state)) = self.series.get_mut(series as usize) else {
             return Ok(());
         };
@@ -257,7 +291,6 @@ impl Queue {
                         &mut state.classic,
                         outgoing,
                         (timestamp, &histogram),
-                        settings.version,
                     )
                 })
             }
@@ -284,7 +317,6 @@ impl Queue {
         }
         let metadata = state.metadata.1.as_deref();
 
-        let shard_index = (state.hash % self.shards.len() as u64) as usize;
         let shard = &mut self.shards[shard_index];
         if shard.pending_request.is_none() {
             shard.pending_request = Some(
@@ -295,9 +327,13 @@ impl Queue {
             );
             shard.send_deadline = Instant::now() + settings.batch_send_deadline;
         }
+        if is_sample {
+            state.lanes.record_sample(timestamp, lane, shard.batch);
+        }
+        let request = &mut shard.lanes[lane as usize];
         for (series, sample) in classic.iter().flatten() {
-            shard.builder.add_sample(series, *sample, 0, metadata);
-            shard.counts[0] += 1;
+            request.builder.add_sample(series, *sample, 0, metadata);
+            request.counts[0] += 1;
         }
 
         // The original sample is not sent if it is a native histogram that was converted to classic
@@ -308,21 +344,21 @@ impl Queue {
         };
         match item {
             _ if is_replaced => {}
-            Item::Float { sample, start, .. } => shard
+            Item::Float { sample, start, .. } => request
                 .builder
                 .add_sample(outgoing, *sample, *start, metadata),
-            Item::Histogram { encoded, start, .. } => shard
+            Item::Histogram { encoded, start, .. } => request
                 .builder
                 .add_histogram(outgoing, encoded, *start, metadata),
             Item::Exemplar { exemplar, .. } => {
-                shard.builder.add_exemplar(outgoing, exemplar, metadata)
+                request.builder.add_exemplar(outgoing, exemplar, metadata)
             }
             Item::Series { .. } | Item::Metadata(_) | Item::Scrape { .. } | Item::Received(_) => {}
         }
-        shard.counts[kind] += u64::from(!is_replaced);
-        shard.max_timestamp = shard.max_timestamp.max(timestamp);
+        request.counts[kind] += u64::from(!is_replaced);
+        request.max_timestamp = request.max_timestamp.max(timestamp);
 
-        if shard.counts.iter().sum::<u64>() >= settings.max_samples_per_send as u64 {
+        if request.counts.iter().sum::<u64>() >= settings.max_samples_per_send as u64 {
             self.flush_shard(shard_index).await?;
         }
         Ok(())
@@ -361,17 +397,18 @@ impl Queue {
             let hash = relabeled
                 .as_ref()
                 .map_or(0, |labels| labels.hash128() as u64);
-            let outgoing = relabeled.map(|labels| PreparedSeries::new(labels, settings.version));
             EndpointSeries {
                 source_hash,
-                source_labels: match settings.version {
-                    Version::V1 => Labels::empty(),
-                    Version::V2 => labels,
+                source_labels: match (settings.version, &relabeled) {
+                    (Version::V1, _) | (_, None) => Labels::empty(),
+                    (_, Some(same)) if same.metric_name() == labels.metric_name() => same.clone(),
+                    _ => labels.filter_labels_by_name(|name| name == METRIC_NAME),
                 },
-                outgoing,
+                outgoing: relabeled,
                 hash,
                 metadata: (u64::MAX, None),
                 classic: None,
+                lanes: SeriesLanes::new(),
             }
         });
     }
@@ -388,30 +425,43 @@ impl Queue {
         self.metadata_version += 1;
     }
 
-    /// Takes the samples batched in a queue shard as a remote write request. Returns `None` if the
-    /// shard has no batch.
-    fn take_shard_batch_as_request(&mut self, shard_index: usize) -> Option<OutgoingRequest> {
+    /// Takes the samples batched in a queue shard as remote write requests, in sending order.
+    fn take_shard_batch_as_requests(&mut self, shard_index: usize) -> Vec<OutgoingRequest> {
         let shard = &mut self.shards[shard_index];
-        let pending_request = shard.pending_request.take()?;
-        let counts = std::mem::take(&mut shard.counts);
-        self.sender.metrics.adjust_pending_data_gauges(counts, 1);
-        self.sender
-            .metrics
-            .record_batched_timestamp(shard.max_timestamp);
-        Some(OutgoingRequest {
-            body: shard.builder.take_encoded_request(),
-            counts,
-            max_timestamp: shard.max_timestamp,
-            pending_request: Some(pending_request),
-        })
+        let Some(pending_request) = shard.pending_request.take() else {
+            return Vec::new();
+        };
+        shard.batch = shard.batch.wrapping_add(1).max(1);
+
+        let metrics = &self.sender.metrics;
+        let mut requests = Vec::new();
+        for lane in shard
+            .lanes
+            .iter_mut()
+            .filter(|lane| !lane.builder.is_empty())
+        {
+            metrics.adjust_pending_data_gauges(lane.counts, 1);
+            metrics.record_batched_timestamp(lane.max_timestamp);
+            requests.push(OutgoingRequest {
+                body: lane.builder.take_encoded_request(),
+                counts: std::mem::take(&mut lane.counts),
+                max_timestamp: std::mem::take(&mut lane.max_timestamp),
+                pending_request: None,
+            });
+        }
+        match requests.last_mut() {
+            Some(last) => last.pending_request = Some(pending_request),
+            None => (self.sender.outstanding.progress).remove_pending_request(pending_request),
+        }
+        requests
     }
 
     /// Hands the batch of a shard to its sender task. Waits while that task's channel is full.
     async fn flush_shard(&mut self, shard_index: usize) -> Result<(), Stopped> {
-        match self.take_shard_batch_as_request(shard_index) {
-            Some(request) => self.enqueue_request(shard_index, request).await,
-            None => Ok(()),
+        for request in self.take_shard_batch_as_requests(shard_index) {
+            self.enqueue_request(shard_index, request).await?;
         }
+        Ok(())
     }
 
     async fn enqueue_request(
@@ -477,9 +527,12 @@ impl Queue {
         let shard = |_| {
             let (requests, incoming) = mpsc::channel(channel_capacity);
             Shard {
-                builder: RequestBuilder::new(settings.version),
-                counts: [0; 4],
-                max_timestamp: 0,
+                lanes: std::array::from_fn(|_| OpenRequest {
+                    builder: RequestBuilder::new(settings.version),
+                    counts: [0; 4],
+                    max_timestamp: 0,
+                }),
+                batch: 1,
                 pending_request: None,
                 send_deadline: Instant::now(),
                 requests,

@@ -1,22 +1,22 @@
 //! Sends requests one at a time, and retries each until it gets a final response.
 //!
 //! A request is retried with a backoff after no response, a 5xx or, if configured, a 429. Every
-//! other rejection is final: the samples are counted and logged.
+//! other rejection is final, unless it may be due to zstd: the samples are counted and logged.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use formats::RequestLimits;
 use formats::remote_write::encode::{RequestBuilder, Version};
 use formats::remote_write::{decode_remote_write_v1, decode_remote_write_v2};
-use formats::{RequestLimits, snappy};
 use model::seam::Clock;
 use model::time::parse_rfc3339;
 use model::{Backoff, LabelsBuilder, Sample, TenantId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use crate::compression::{Compression, Negotiation};
 use crate::config::{Destination, EndpointResponse, Request};
 use crate::cursor::PendingRequest;
 use crate::metrics::{CountsByKind, EndpointMetrics};
@@ -45,7 +45,7 @@ pub(crate) struct OutgoingRequest {
     /// The newest timestamp in the request, in milliseconds.
     pub(crate) max_timestamp: i64,
     /// Keeps the endpoint's position in the remote write queue from advancing past this request
-    /// until it is finished; `None` for metadata requests.
+    /// until it is finished. Only the last request of a batch has one.
     pub(crate) pending_request: Option<PendingRequest>,
 }
 
@@ -55,6 +55,7 @@ pub(crate) struct Sender {
     pub(crate) outstanding: Arc<UnconfirmedRecords>,
     pub(crate) metrics: EndpointMetrics,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) negotiation: parking_lot::Mutex<Negotiation>,
     /// Remote write send statistics since the last resharding check.
     pub(crate) send_stats: parking_lot::Mutex<SendStats>,
     pub(crate) stop: CancellationToken,
@@ -108,14 +109,13 @@ impl Sender {
     /// Checks whether the endpoint accepts requests, by sending an empty one.
     pub(crate) async fn probe_endpoint(&self) -> bool {
         let version = self.destination.settings.version;
-        let body =
-            snappy::compress_snappy_block(&RequestBuilder::new(version).take_encoded_request())
-                .unwrap_or_default()
-                .into();
+        let compression = Compression::Snappy;
+        let empty = RequestBuilder::new(version).take_encoded_request();
+        let body = compression.compress(&empty).unwrap_or_default();
         tokio::select! {
             biased;
             () = self.stop.cancelled() => false,
-            result = self.destination.transport.send_request(Request { body, version, attempt: 0 }) => {
+            result = self.destination.transport.send_request(Request { body, compression, version, attempt: 0 }) => {
                 matches!(self.classify_response(result, [0; 4]), AttemptOutcome::Final { .. })
             }
         }
@@ -125,16 +125,6 @@ impl Sender {
     /// if the sender was stopped first.
     async fn send_with_retries(&self, request: &OutgoingRequest) -> bool {
         let settings = &self.destination.settings;
-        let body = match snappy::compress_snappy_block(&request.body) {
-            Ok(body) => Bytes::from(body),
-            Err(error) => {
-                tracing::error!(remote = %settings.name, url = %settings.url, %error, "failed to compress a request; dropping it");
-                self.metrics
-                    .record_finished_request(request.counts, request.counts, 0, 0);
-                return true;
-            }
-        };
-
         let mut backoff = Backoff::new(settings.backoff.0, settings.backoff.1);
         for attempt in 0.. {
             if attempt > 0 && self.drop_request_if_samples_too_old(request) {
@@ -142,12 +132,15 @@ impl Sender {
             }
 
             let started_at = self.clock.monotonic_time();
-            let message = Request {
-                body: body.clone(),
-                version: settings.version,
-                attempt,
+            let (result, sent_bytes) = match self.send_once(&request.body, attempt).await {
+                Ok(sent) => sent,
+                Err(error) => {
+                    tracing::error!(remote = %settings.name, url = %settings.url, %error, "failed to compress a request; dropping it");
+                    self.metrics
+                        .record_finished_request(request.counts, request.counts, 0, 0);
+                    return true;
+                }
             };
-            let result = self.destination.transport.send_request(message).await;
             let seconds = (self.clock.monotonic_time() - started_at).as_secs_f64();
             self.metrics.observe_attempt_duration(seconds);
 
@@ -167,7 +160,7 @@ impl Sender {
                     self.metrics.record_finished_request(
                         request.counts,
                         failed,
-                        body.len(),
+                        sent_bytes,
                         request.max_timestamp,
                     );
                     let mut send_stats = self.send_stats.lock();
@@ -193,6 +186,47 @@ impl Sender {
             }
         }
         false
+    }
+
+    /// Makes one attempt to send `body`, and repeats it with snappy if the endpoint may not support
+    /// zstd. Returns the response and the size of the request, or why it cannot be compressed.
+    async fn send_once(
+        &self,
+        body: &[u8],
+        attempt: u32,
+    ) -> Result<(Result<EndpointResponse, String>, usize), String> {
+        let Destination {
+            settings,
+            transport,
+        } = &self.destination;
+        let preferred = self
+            .negotiation
+            .lock()
+            .next_compression(settings.compression);
+        let mut compression = preferred;
+        loop {
+            let request = Request {
+                body: compression.compress(body)?,
+                compression,
+                version: settings.version,
+                attempt,
+            };
+            let bytes = request.body.len();
+            let result = transport.send_request(request).await;
+            let Ok(response) = &result else {
+                return Ok((result, bytes));
+            };
+            let mut negotiation = self.negotiation.lock();
+            if negotiation.record_response(compression, response) {
+                compression = Compression::Snappy;
+                continue;
+            }
+            if compression != preferred && response.status / 100 == 2 {
+                negotiation.record_rejection_of_zstd();
+                tracing::warn!(remote = %settings.name, url = %settings.url, "the endpoint rejected zstd; using snappy");
+            }
+            return Ok((result, bytes));
+        }
     }
 
     /// Logs the series and samples of a failed request at debug level, if the endpoint is
@@ -350,10 +384,8 @@ mod tests {
         let labels = model::Labels::from_pairs([("__name__", "up"), ("job", "a")]).unwrap();
         for version in [Version::V1, Version::V2] {
             let mut builder = RequestBuilder::new(version);
-            let series =
-                formats::remote_write::encode::PreparedSeries::new(labels.clone(), version);
             builder.add_sample(
-                &series,
+                &labels,
                 Sample {
                     timestamp: 7,
                     value: 1.5,

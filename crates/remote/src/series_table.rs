@@ -4,12 +4,15 @@
 //! Remote write needs staleness markers just as storage does. Storage derives them on the node that
 //! stores the samples; this module derives them when a scrape is queued, the only point at which
 //! the scrape is known to be complete.
+//!
+//! The table keeps no labels. Those of a vanished series come from the list of its last scrape,
+//! which is shared with the scraper.
 
 use std::collections::hash_map::{Entry, RandomState};
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, Hasher};
 
-use model::seam::{BatchSeries, ScrapeMark, WeakSeriesRef, WriteBatch};
+use model::seam::{BatchSeries, ScrapeMark, WriteBatch};
 use model::{LabelError, Labels, LabelsBuilder, TenantId};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
@@ -21,6 +24,9 @@ const TARGET_EXPIRY_MS: i64 = 60 * 60 * 1000;
 
 /// Takes the place of the number of a series that relabelling drops.
 const DROPPED: u32 = u32::MAX;
+
+/// Takes the place of the number of a scraped series that gets no staleness marker.
+pub(crate) const UNTRACKED: u32 = u32::MAX;
 
 /// A pass-through hasher for keys that are already hashes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,8 +50,6 @@ impl Hasher for IdentityHasher {
 
 #[derive(Debug)]
 struct SeriesDefinition {
-    key: u128,
-    labels: Labels,
     /// The last segment of the remote write queue that contains the definition (number and labels)
     /// of this series.
     defined_in_segment: u64,
@@ -57,10 +61,11 @@ struct SeriesDefinition {
 /// The series of a target's last scrape.
 #[derive(Debug)]
 struct Target {
+    /// The number of each series of `series_list`, or [`UNTRACKED`].
     series: Vec<u32>,
-    /// A weak reference to the series list of the scrape's write batch, if it contains exactly
-    /// `series`. A later scrape with the same list reuses these series numbers without lookups.
-    series_list: Option<WeakSeriesRef>,
+    /// The scrape's write batch without its samples. A later scrape with the same list reuses the
+    /// series numbers without lookups.
+    series_list: WriteBatch,
     timestamp: i64,
     /// The number of the queue segment that holds this scrape.
     segment: u64,
@@ -103,17 +108,14 @@ impl SeriesTable {
 
     /// Returns the numbers by which the remote write queue refers to the series of `batch`, if it
     /// has the same series list as the last scrape of `target`. Otherwise returns an empty list.
+    /// A series that the scrape did not track has [`UNTRACKED`].
     pub(crate) fn series_numbers_if_same_as_last_scrape(
         &self,
         target: u64,
         batch: &WriteBatch,
     ) -> Vec<u32> {
         let last = self.targets.get(&target);
-        let last = last.filter(|last| {
-            last.series_list
-                .as_ref()
-                .is_some_and(|list| batch.has_same_series(list))
-        });
+        let last = last.filter(|last| batch.has_same_series(&last.series_list.weak_series_ref()));
         last.map_or(Vec::new(), |last| last.series.clone())
     }
 
@@ -136,14 +138,11 @@ impl SeriesTable {
             Entry::Vacant(entry) => entry,
         };
 
-        let labels = batch.series_labels(series, &mut self.builder)?;
-        let Some(labels) = batch.relabel_series(labels)? else {
+        if decode_labels(batch, series, &mut self.builder)?.is_none() {
             entry.insert(DROPPED);
             return Ok(None);
-        };
+        }
         let definition = SeriesDefinition {
-            key,
-            labels,
             defined_in_segment: 0,
             seen_in_generation: 0,
         };
@@ -160,51 +159,63 @@ impl SeriesTable {
         Ok(Some(*entry.insert(number)))
     }
 
-    /// Marks series `number` as defined in `segment`. Returns its labels if the segment did not
-    /// define it yet.
-    pub(crate) fn mark_series_defined_in_segment(
-        &mut self,
-        number: u32,
-        segment: u64,
-    ) -> Option<Labels> {
-        let definition = self.series.get_mut(number as usize)?.as_mut()?;
-        let previous_segment = std::mem::replace(&mut definition.defined_in_segment, segment);
-        (previous_segment != segment).then(|| definition.labels.clone())
+    /// Marks series `number` as defined in `segment`. Returns whether it was not yet.
+    pub(crate) fn mark_series_defined_in_segment(&mut self, number: u32, segment: u64) -> bool {
+        let definition = self
+            .series
+            .get_mut(number as usize)
+            .and_then(Option::as_mut);
+        definition.is_some_and(|d| std::mem::replace(&mut d.defined_in_segment, segment) != segment)
     }
 
-    /// Records that a target's scrape had exactly `series`, in the order of `series_list`. Returns
-    /// the series that have disappeared since its previous scrape.
+    /// Returns the labels of a series that has a number.
+    pub(crate) fn labels_of(&mut self, batch: &WriteBatch, series: &BatchSeries) -> Labels {
+        // Decoding and relabelling succeeded when the number was assigned.
+        let labels = decode_labels(batch, series, &mut self.builder);
+        labels.ok().flatten().unwrap_or_default()
+    }
+
+    /// Records a scrape. `series` has the number of each series of `batch`, or [`UNTRACKED`].
+    /// Returns the series that have disappeared since the target's previous scrape.
     pub(crate) fn record_scrape(
         &mut self,
         mark: ScrapeMark,
         series: Vec<u32>,
-        series_list: Option<WeakSeriesRef>,
-    ) -> Vec<u32> {
-        let has_ended = series.is_empty();
-        let previous = self
-            .targets
-            .remove(&mark.target)
-            .map(|target| target.series)
-            .unwrap_or_default();
+        batch: &WriteBatch,
+    ) -> Vec<(u32, Labels)> {
         let mut vanished = Vec::new();
         if let Some(last) = self.recovered_targets.remove(&mark.target)
             && mark.timestamp - last.timestamp < TARGET_EXPIRY_MS
         {
-            vanished = self.series_vanished_since_restart(&last, &series);
+            vanished = self.series_vanished_since_restart(&last, &series, batch);
         }
 
-        if previous != series {
+        if let Some(previous) = self
+            .targets
+            .remove(&mark.target)
+            .filter(|t| t.series != series)
+        {
             self.generation += 1;
             for number in &series {
                 if let Some(Some(definition)) = self.series.get_mut(*number as usize) {
                     definition.seen_in_generation = self.generation;
                 }
             }
-            let is_present = |number: &u32| matches!(&self.series[*number as usize], Some(definition) if definition.seen_in_generation == self.generation);
-            vanished.extend(previous.into_iter().filter(|number| !is_present(number)));
+            let list = &previous.series_list;
+            for (number, series) in previous.series.iter().zip(&list.series) {
+                if let Some(Some(definition)) = self.series.get(*number as usize)
+                    && definition.seen_in_generation != self.generation
+                {
+                    vanished.push((*number, self.labels_of(list, series)));
+                }
+            }
         }
 
-        if !has_ended {
+        if series.iter().any(|number| *number != UNTRACKED) {
+            let series_list = WriteBatch {
+                series: batch.series.clone(),
+                ..batch.without_series()
+            };
             self.targets.insert(
                 mark.target,
                 Target {
@@ -218,34 +229,31 @@ impl SeriesTable {
         vanished
     }
 
-    /// Returns the series of a target's last scrape before the restart that are not in `series`.
-    fn series_vanished_since_restart(&mut self, last: &LastScrape, series: &[u32]) -> Vec<u32> {
-        let present: HashSet<&[u8]> = series
-            .iter()
-            .filter_map(|number| {
-                Some(
-                    self.series
-                        .get(*number as usize)?
-                        .as_ref()?
-                        .labels
-                        .as_bytes(),
-                )
-            })
+    /// Returns the series of a target's last scrape before the restart that `batch` does not have.
+    fn series_vanished_since_restart(
+        &mut self,
+        last: &LastScrape,
+        numbers: &[u32],
+        batch: &WriteBatch,
+    ) -> Vec<(u32, Labels)> {
+        let present: HashSet<Labels> = (numbers.iter().zip(&batch.series))
+            .filter(|(number, _)| **number != UNTRACKED)
+            .map(|(_, series)| self.labels_of(batch, series))
             .collect();
+        let labels = || {
+            last.series
+                .iter()
+                .filter(|labels| !present.contains(labels))
+        };
         let mut vanished = WriteBatch::new(TenantId::anonymous());
-        for labels in last
-            .series
-            .iter()
-            .filter(|labels| !present.contains(labels.as_bytes()))
-        {
-            vanished.push(labels, [], []);
-        }
+        labels().for_each(|labels| vanished.push(labels, [], []));
         // These labels were valid before the restart, so assigning series numbers to them does not
         // fail.
-        vanished
-            .series
-            .iter()
-            .filter_map(|series| self.get_or_assign_series_number(&vanished, series).ok()?)
+        (vanished.series.iter().zip(labels()))
+            .filter_map(|(series, labels)| {
+                let number = self.get_or_assign_series_number(&vanished, series).ok()??;
+                Some((number, labels.clone()))
+            })
             .collect()
     }
 
@@ -288,7 +296,6 @@ impl SeriesTable {
             .retain(|_, target| target.timestamp > now - TARGET_EXPIRY_MS);
         self.recovered_targets
             .retain(|_, last| last.timestamp > now - TARGET_EXPIRY_MS);
-        self.numbers.retain(|_, number| *number != DROPPED);
 
         self.generation += 1;
         for number in self.targets.values().flat_map(|target| &target.series) {
@@ -298,15 +305,24 @@ impl SeriesTable {
         }
 
         for (number, slot) in self.series.iter_mut().enumerate() {
-            if let Some(definition) = slot.take_if(|definition| {
+            let unused = slot.take_if(|definition| {
                 definition.defined_in_segment < segment
                     && definition.seen_in_generation != self.generation
-            }) {
-                self.numbers.remove(&definition.key);
-                self.free_numbers.push(number as u32);
-            }
+            });
+            self.free_numbers.extend(unused.map(|_| number as u32));
         }
+        (self.numbers)
+            .retain(|_, number| matches!(self.series.get(*number as usize), Some(Some(_))));
     }
+}
+
+/// Returns the labels of `series` after the batch's relabelling, or `None` if that drops it.
+fn decode_labels(
+    batch: &WriteBatch,
+    series: &BatchSeries,
+    builder: &mut LabelsBuilder,
+) -> Result<Option<Labels>, LabelError> {
+    batch.relabel_series(batch.series_labels(series, builder)?)
 }
 
 #[cfg(test)]
@@ -340,34 +356,23 @@ mod tests {
     #[test]
     fn series_that_vanish_from_a_scrape_are_reported_once() {
         let mut table = SeriesTable::new(HashMap::new());
-        let mark = |target, timestamp| ScrapeMark { target, timestamp };
-        let numbers = assign_series_numbers_to_metric_names(&mut table, &["a", "b", "c"]);
-        assert_eq!(
-            table.record_scrape(mark(1, 0), numbers.clone(), None),
-            Vec::<u32>::new()
-        );
-        assert_eq!(
-            table.record_scrape(mark(2, 0), numbers.clone(), None),
-            Vec::<u32>::new(),
-            "another target"
-        );
-        assert_eq!(
-            table.record_scrape(mark(1, 1), vec![numbers[2], numbers[0]], None),
-            [numbers[1]]
-        );
-        assert_eq!(
-            table.record_scrape(mark(1, 2), vec![numbers[2], numbers[0]], None),
-            Vec::<u32>::new()
-        );
-        assert_eq!(
-            table.record_scrape(mark(1, 3), vec![], None),
-            [numbers[2], numbers[0]],
-            "the target has ended"
-        );
-        assert_eq!(
-            table.record_scrape(mark(1, 4), vec![numbers[0]], None),
-            Vec::<u32>::new()
-        );
+        let mut vanished = |target, names: &[&str]| {
+            let numbers = assign_series_numbers_to_metric_names(&mut table, names);
+            let mark = ScrapeMark {
+                target,
+                timestamp: 0,
+            };
+            let vanished =
+                table.record_scrape(mark, numbers, &write_batch_with_metric_names(names));
+            let names = vanished.iter().map(|(_, labels)| labels.metric_name());
+            names.collect::<String>()
+        };
+        assert_eq!(vanished(1, &["a", "b", "c"]), "");
+        assert_eq!(vanished(2, &["a", "b", "c"]), "", "another target");
+        assert_eq!(vanished(1, &["c", "a"]), "b");
+        assert_eq!(vanished(1, &["c", "a"]), "");
+        assert_eq!(vanished(1, &[]), "ca", "the target has ended");
+        assert_eq!(vanished(1, &["a"]), "");
     }
 
     #[test]
@@ -375,29 +380,17 @@ mod tests {
         let mut table = SeriesTable::new(HashMap::new());
         let numbers = assign_series_numbers_to_metric_names(&mut table, &["a", "b", "a"]);
         assert_eq!(numbers[0], numbers[2]);
-        assert!(
-            table
-                .mark_series_defined_in_segment(numbers[0], 1)
-                .is_some()
-                && table
-                    .mark_series_defined_in_segment(numbers[0], 1)
-                    .is_none()
-        );
-        assert!(
-            table
-                .mark_series_defined_in_segment(numbers[1], 1)
-                .is_some()
-                && table
-                    .mark_series_defined_in_segment(numbers[1], 2)
-                    .is_some()
-        );
+        let defined = [(0, 1), (0, 1), (1, 1), (1, 2)].map(|(series, segment)| {
+            table.mark_series_defined_in_segment(numbers[series], segment)
+        });
+        assert_eq!(defined, [true, false, true, true]);
         table.record_scrape(
             ScrapeMark {
                 target: 1,
                 timestamp: 0,
             },
             vec![numbers[0]],
-            None,
+            &write_batch_with_metric_names(&["a"]),
         );
         table.remove_unused_series_and_targets(2, 0);
         assert_eq!(

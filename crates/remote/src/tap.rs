@@ -9,8 +9,8 @@ use crate::RemoteWriter;
 use crate::intake::Intake;
 
 /// A sink that writes to the local store, if there is one, and after the store has responded
-/// forwards the batch to the remote write endpoints. Samples that the store rejected or already had
-/// are forwarded too.
+/// forwards the batch to the remote write endpoints. Samples that the store rejected are left out.
+/// Those that it already had are forwarded, because the earlier write may not have queued them.
 pub struct Tap {
     remote: Arc<RemoteWriter>,
     store: Option<Arc<dyn SampleSink>>,
@@ -63,11 +63,10 @@ impl SampleSink for Tap {
                 if report.rejected.contains_key(&RejectReason::Fenced) {
                     return Ok(report);
                 }
-                let stored = if cloned.is_delta {
-                    build_cumulative_batch_from_deltas(&cloned, &report)
-                } else {
-                    cloned
-                };
+                let mut stored = cloned.without_rejected(&report.rejections);
+                if stored.is_delta {
+                    stored = build_cumulative_batch_from_deltas(&stored, &report);
+                }
                 enqueue_for_remote_write_or_log(&self.remote, &intake, stored).await;
                 Ok(report)
             }),
@@ -96,12 +95,9 @@ impl SampleSink for Forwarder {
 /// The deltas are not forwarded, because endpoints would mistake them for counter values.
 fn build_cumulative_batch_from_deltas(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
     let mut batch = WriteBatch {
-        buffer: deltas.buffer.clone(),
-        decode_labels: deltas.decode_labels,
-        label_resolver: deltas.label_resolver.clone(),
         exemplars: deltas.exemplars.clone(),
-        relabeling: deltas.relabeling.clone(),
-        ..WriteBatch::new(deltas.tenant.clone())
+        is_delta: false,
+        ..deltas.without_series()
     };
 
     for total in &report.totals {

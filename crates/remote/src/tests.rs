@@ -1,6 +1,7 @@
 //! End-to-end tests of remote write against scripted endpoints.
 
 mod order;
+mod rejections;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,20 +28,30 @@ struct MockEndpoint {
     accepted: Mutex<BTreeMap<String, Vec<(i64, f64)>>>,
     attempts: Mutex<Vec<u32>>,
     retry_after: String,
+    accept_encoding: String,
+    /// The status for requests with zstd, if they are not supported.
+    zstd_status: Mutex<Option<u16>>,
+    compressions: Mutex<Vec<Compression>>,
+    /// Whether a request is rejected whole if one sample is old or out of order, as in Prometheus.
+    is_strict: bool,
 }
 
 impl Transport for MockEndpoint {
     fn send_request(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
         self.attempts.lock().push(request.attempt);
-        let status = self
-            .forced_status
-            .lock()
+        self.compressions.lock().push(request.compression);
+        let is_zstd = request.compression == Compression::Zstd;
+        let mut status = (self.forced_status.lock())
+            .or(self.zstd_status.lock().filter(|_| is_zstd))
             .or_else(|| self.next_statuses.lock().pop_front())
             .unwrap_or(204);
 
         let mut written = [0; 3];
         if status == 204 {
-            let body = snappy::decompress_snappy_block(&request.body, 0).unwrap();
+            let body = match is_zstd {
+                true => native_zstd::decompress(&request.body, 1 << 20).unwrap(),
+                false => snappy::decompress_snappy_block(&request.body, 0).unwrap(),
+            };
             let tenant = TenantId::anonymous();
             let batch = match request.version {
                 Version::V1 => decode_remote_write_v1(body, tenant).unwrap(),
@@ -52,6 +63,7 @@ impl Transport for MockEndpoint {
             };
             written[0] = batch.samples.len() as u64;
             let mut accepted = self.accepted.lock();
+            let before = self.is_strict.then(|| accepted.clone());
             for series in &batch.series {
                 let labels = batch
                     .series_labels(series, &mut LabelsBuilder::new())
@@ -65,6 +77,13 @@ impl Transport for MockEndpoint {
                         .map(|sample| (sample.timestamp, sample.value)),
                 );
             }
+            let is_valid = |samples: &Vec<(i64, f64)>| {
+                samples.is_sorted_by(|a, b| a.0 < b.0)
+                    && samples.iter().all(|sample| sample.0 > NOW - 3_600_000)
+            };
+            if let Some(before) = before.filter(|_| !accepted.values().all(is_valid)) {
+                (*accepted, status, written) = (before, 400, [0; 3]);
+            }
         }
 
         Box::pin(async move {
@@ -74,6 +93,7 @@ impl Transport for MockEndpoint {
                     status,
                     written: Some(written),
                     retry_after: self.retry_after.clone(),
+                    accept_encoding: self.accept_encoding.clone(),
                     ..EndpointResponse::default()
                 }),
             }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use model::seam::{
-    BoxFuture, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardBatch,
+    BoxFuture, Projection, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardBatch,
 };
 use model::{Failure, Labels, LogIndex, MetricMetadata, NodeId, ShardId, TenantId};
 use rpc::codec::report::WriteResponse;
@@ -266,7 +266,11 @@ fn unreachable_error<T>() -> Result<T, Failure> {
 }
 
 impl SeriesSource for UnreachableSource {
-    fn select<'a>(&'a self, _: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+    fn select_with_projection<'a>(
+        &'a self,
+        _: &SelectRequest,
+        _: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         unreachable_error()
     }
 

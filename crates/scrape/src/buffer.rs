@@ -32,7 +32,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The result of an attempt to store a scrape.
 #[derive(Debug)]
 pub(crate) enum Delivery {
-    Stored(WriteReport),
+    Stored(Box<WriteReport>),
     /// Storage rejected the scrape because another node owns the target.
     Fenced,
     /// The scrape is buffered and will be stored later. The string is the reason for the delay.
@@ -95,7 +95,7 @@ impl State {
     }
 }
 
-/// Stores a scrape of `target`, now or later, and forwards it to remote write. Waits for storage
+/// Stores a scrape of `target`, now or later, and forwards what storage does not reject. Waits for storage
 /// for at most half of `interval`, so that the next scrape is on time.
 pub(crate) async fn store_and_forward_scraped_samples(
     shared: &Arc<Shared>,
@@ -108,7 +108,9 @@ pub(crate) async fn store_and_forward_scraped_samples(
         .forward
         .as_ref()
         .map(|sink| (sink, batch.clone()));
-    let delivery = match enqueue_scrape_for_storage(shared, target, batch, false) {
+    let enqueued = enqueue_scrape_for_storage(shared, target, batch, false);
+    let has_reached_storage = enqueued.is_ok();
+    let delivery = match enqueued {
         Err(delivery) => delivery,
         Ok(outcome) => {
             let shutdown_timeout = async {
@@ -125,12 +127,18 @@ pub(crate) async fn store_and_forward_scraped_samples(
         }
     };
 
-    // A scrape that storage rejected because another node owns the target is not forwarded to
-    // remote write: that node forwards its own samples.
-    if let Some((sink, copy)) = forward.filter(|_| !matches!(delivery, Delivery::Fenced)) {
+    let rejections = match &delivery {
+        Delivery::Stored(report) => &report.rejections[..],
+        // The owner of the target forwards its own samples.
+        Delivery::Fenced => return delivery,
+        Delivery::Dropped(_) if has_reached_storage => return delivery,
+        // Endpoints do not wait for the end of a storage outage.
+        Delivery::Buffered(_) | Delivery::Dropped(_) => &[],
+    };
+    if let Some((sink, copy)) = forward {
         // The result is ignored, because the remote write sink counts and logs the samples that it
         // rejects.
-        let _ = sink.write(copy).await;
+        let _ = sink.write(copy.without_rejected(rejections)).await;
     }
     delivery
 }
@@ -287,7 +295,7 @@ fn classify_and_count_scrape_write_result(
         }
         Ok(report) => {
             metrics.count_rejections(&report);
-            return Delivery::Stored(report);
+            return Delivery::Stored(Box::new(report));
         }
         Err(failure) => failure,
     };

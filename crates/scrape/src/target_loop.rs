@@ -498,7 +498,7 @@ impl Scraper {
                 if written.rejected.contains_key(&RejectReason::SeriesLimit) {
                     self.cache.mark_metadata_unsent();
                 }
-                self.report_rejected_samples(written, sent, skipped)
+                self.report_rejected_samples(*written, sent, skipped)
             }
             Delivery::Buffered(reason) => {
                 format!("the scrape is held until it can be stored: {reason}")

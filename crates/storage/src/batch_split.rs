@@ -525,7 +525,5 @@ fn record_rejected_sample_in_report(
     reason: RejectReason,
 ) {
     *report.rejected.entry(reason).or_default() += 1;
-    if report.rejections.len() < 100 {
-        report.rejections.push((series as u32, timestamp, reason));
-    }
+    report.rejections.push((series as u32, timestamp, reason));
 }

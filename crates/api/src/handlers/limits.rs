@@ -94,6 +94,7 @@ fn limits_to_json(limits: &TenantLimits) -> Value {
         "max_label_names": limits.max_label_names,
         "max_label_name_length": limits.max_label_name_length,
         "max_label_value_length": limits.max_label_value_length,
+        "max_native_histogram_buckets": limits.max_native_histogram_buckets,
         "query_timeout": format_duration(limits.query_timeout_ms),
         "max_query_samples": limits.max_query_samples,
         "max_query_memory": limits.max_query_memory,

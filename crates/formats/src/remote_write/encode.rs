@@ -1,5 +1,5 @@
 //! Encodes remote write requests for senders. Samples are appended one at a time to a single
-//! buffer, and the labels of each series are encoded only once.
+//! buffer.
 
 use std::collections::HashMap;
 
@@ -61,34 +61,6 @@ pub fn decode_histogram(encoded: &[u8]) -> Option<Histogram> {
         .map(|(histogram, ..)| histogram)
 }
 
-/// A series' labels, encoded in advance where the remote write version allows it.
-#[derive(Clone, Debug)]
-pub struct PreparedSeries {
-    labels: Labels,
-    /// The series' labels as encoded protobuf fields, for remote write 1.0. Empty for 2.0, where
-    /// each request has its own symbol table.
-    label_fields: Box<[u8]>,
-}
-
-impl PreparedSeries {
-    /// Wraps `labels` for remote write requests of `version`. For 1.0, encodes them in advance.
-    pub fn new(labels: Labels, version: Version) -> Self {
-        let mut writer = WireWriter::default();
-        if version == Version::V1 {
-            write_labels(&mut writer, &labels);
-        }
-        Self {
-            labels,
-            label_fields: writer.out.into(),
-        }
-    }
-
-    /// Returns the labels of the series.
-    pub fn labels(&self) -> &Labels {
-        &self.labels
-    }
-}
-
 /// Builds a remote write request incrementally.
 #[derive(Debug, Default)]
 pub struct RequestBuilder {
@@ -125,13 +97,13 @@ impl RequestBuilder {
     /// to the series' family.
     pub fn add_sample(
         &mut self,
-        prepared: &PreparedSeries,
+        labels: &Labels,
         sample: Sample,
         start: i64,
         metadata: Option<&MetricMetadata>,
     ) {
         let is_v2 = self.version == Version::V2;
-        self.add_series(prepared, metadata, |series| {
+        self.add_series(labels, metadata, |series| {
             series.write_message(2, |out| {
                 out.write_double_always(1, sample.value);
                 out.write_uint_always(2, sample.timestamp as u64);
@@ -145,13 +117,13 @@ impl RequestBuilder {
     /// Adds a native histogram that was encoded with [`encode_histogram`].
     pub fn add_histogram(
         &mut self,
-        prepared: &PreparedSeries,
+        labels: &Labels,
         encoded: &[u8],
         start: i64,
         metadata: Option<&MetricMetadata>,
     ) {
         let is_v2 = self.version == Version::V2;
-        self.add_series(prepared, metadata, |series| {
+        self.add_series(labels, metadata, |series| {
             series.write_message(if is_v2 { 3 } else { 4 }, |out| {
                 out.out.extend_from_slice(encoded);
                 if is_v2 {
@@ -161,10 +133,10 @@ impl RequestBuilder {
         });
     }
 
-    /// Adds `exemplar` to the request, as a `TimeSeries` with the labels of `prepared`.
+    /// Adds `exemplar` to the request, as a `TimeSeries` with the given `labels`.
     pub fn add_exemplar(
         &mut self,
-        prepared: &PreparedSeries,
+        labels: &Labels,
         exemplar: &Exemplar,
         metadata: Option<&MetricMetadata>,
     ) {
@@ -174,7 +146,7 @@ impl RequestBuilder {
         };
 
         let is_v2 = self.version == Version::V2;
-        self.add_series(prepared, metadata, |series| {
+        self.add_series(labels, metadata, |series| {
             series.write_message(if is_v2 { 4 } else { 3 }, |out| {
                 if is_v2 {
                     out.write_packed_varints(1, refs);
@@ -201,27 +173,25 @@ impl RequestBuilder {
     /// Returns the uncompressed request and resets the builder.
     pub fn take_encoded_request(&mut self) -> Vec<u8> {
         let finished = std::mem::replace(self, Self::new(self.version));
-        let mut out = finished.symbol_table.out;
-        out.extend_from_slice(&finished.series.out);
-        out
+        [finished.symbol_table.out, finished.series.out].concat()
     }
 
     /// Appends a `TimeSeries` message. `write` adds the fields that follow the labels.
     fn add_series(
         &mut self,
-        prepared: &PreparedSeries,
+        labels: &Labels,
         metadata: Option<&MetricMetadata>,
         write: impl FnOnce(&mut WireWriter),
     ) {
         if self.version == Version::V1 {
             self.series.write_message(1, |series| {
-                series.out.extend_from_slice(&prepared.label_fields);
+                write_labels(series, labels);
                 write(series);
             });
             return;
         }
 
-        let refs = self.intern_labels(&prepared.labels);
+        let refs = self.intern_labels(labels);
         let metadata = metadata.map(|metadata| {
             (
                 metadata.kind,
@@ -312,7 +282,7 @@ mod tests {
     fn assert_remote_write_request_round_trips(version: Version) {
         let labels =
             Labels::from_pairs([("__name__", "rpc_sum"), ("job", "a"), ("z", "ä")]).unwrap();
-        let series = PreparedSeries::new(labels.clone(), version);
+        let series = labels.clone();
         let metadata = MetricMetadata {
             family: "rpc".into(),
             kind: MetricKind::Histogram,

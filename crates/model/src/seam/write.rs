@@ -139,6 +139,23 @@ impl WriteBatch {
         }
     }
 
+    /// Returns a batch with the same settings and label buffer, but no series and no metadata.
+    pub fn without_series(&self) -> Self {
+        Self {
+            buffer: self.buffer.clone(),
+            decode_labels: self.decode_labels,
+            label_resolver: self.label_resolver.clone(),
+            scrape: self.scrape,
+            token: self.token,
+            backfill: self.backfill,
+            is_delta: self.is_delta,
+            is_remote_write: self.is_remote_write,
+            origin: self.origin,
+            relabeling: self.relabeling.clone(),
+            ..Self::new(self.tenant.clone())
+        }
+    }
+
     /// Applies the batch's relabelling to the `labels` of one of its series. Returns `None` if the
     /// series is dropped.
     pub fn relabel_series(&self, labels: Labels) -> Result<Option<Labels>, LabelError> {
@@ -312,7 +329,8 @@ pub enum RejectReason {
     /// The sample was rejected because its writer's lease or ownership epoch is older than the
     /// shard accepts.
     Fenced,
-    /// An exemplar that is older than the newest one of its series.
+    /// An exemplar that is older than the newest one of its series, and outside the out-of-order
+    /// time window.
     OutOfOrderExemplar,
     /// An exemplar of a series that has no sample.
     ExemplarWithoutSeries,
@@ -326,6 +344,14 @@ impl RejectReason {
         matches!(
             self,
             Self::OutOfOrderExemplar | Self::ExemplarWithoutSeries | Self::ExemplarLabels
+        )
+    }
+
+    /// Whether the reason applies to all samples of a series, whatever their timestamps.
+    pub fn applies_to_whole_series(self) -> bool {
+        matches!(
+            self,
+            Self::InvalidLabels | Self::LabelLimit | Self::SeriesLimit
         )
     }
 
@@ -347,6 +373,10 @@ impl RejectReason {
         }
     }
 }
+
+/// A rejected sample, exemplar or whole series: the index of the series in its batch, the
+/// timestamp, and the reason.
+pub type Rejection = (u32, i64, RejectReason);
 
 /// The cumulative sample that was stored for an OTLP delta sample: the sum of all deltas of its
 /// series so far.
@@ -370,6 +400,8 @@ pub struct WriteReport {
     pub written: Counts,
     /// Rejected samples, histograms and exemplars by reason.
     pub rejected: BTreeMap<RejectReason, u64>,
+    /// What was rejected, if the sink stores samples; see [`WriteBatch::without_rejected`].
+    pub rejections: Vec<Rejection>,
     /// The messages of the first few rejections, naming the series and the limit.
     pub first_reasons: Vec<String>,
     /// An example rejection message for each reason, if the sink has one.
@@ -492,9 +524,8 @@ pub struct ShardReport {
     /// The samples that were stored, were already stored with the same value, or are covered by
     /// another replica of an HA pair.
     pub written: Counts,
-    /// The rejections as (series index, timestamp, reason). Long lists are truncated; `rejected`
-    /// counts all.
-    pub rejections: Vec<(u32, i64, RejectReason)>,
+    /// What was rejected. Older nodes truncate long lists; `rejected` counts all.
+    pub rejections: Vec<Rejection>,
     /// The total number of rejections for each reason.
     pub rejected: BTreeMap<RejectReason, u64>,
     /// The message for the first [`RejectReason::SeriesLimit`] rejection. Older nodes cannot decode

@@ -146,10 +146,11 @@ impl LocalShards {
                 RejectReason::SeriesLimit,
                 removed.samples + removed.histograms,
             );
-            let first = positions.first().zip(first_timestamp);
-            report.rejections.extend(first.map(|(position, timestamp)| {
-                (*position as u32, timestamp, RejectReason::SeriesLimit)
-            }));
+            // Only the first timestamp is reported to the sender.
+            let timestamp = first_timestamp.unwrap_or(0);
+            let rejection =
+                |position: &usize| (*position as u32, timestamp, RejectReason::SeriesLimit);
+            report.rejections.extend(positions.iter().map(rejection));
             report.exceeded_limit = Some(reason).filter(|_| self.context.uses_day_files());
         }
         Ok(report)

@@ -209,7 +209,7 @@ async fn full_scrape_buffer_counts_dropped_scrapes_and_keeps_the_end_of_target_m
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fenced_scrape_is_not_forwarded_and_a_rejected_one_is_not_retried() {
+async fn fenced_and_rejected_scrapes_are_neither_forwarded_nor_retried() {
     let fixture = Fixture::new(1 << 20, false);
     let fenced = WriteReport {
         rejected: [(RejectReason::Fenced, 1)].into(),
@@ -236,11 +236,15 @@ async fn a_fenced_scrape_is_not_forwarded_and_a_rejected_one_is_not_retried() {
         scrape_timestamps(&fixture.storage.stored.take_batches(), 1),
         [0, 1, 2]
     );
-    assert_eq!(
-        scrape_timestamps(&fixture.forwarded.take_batches(), 1),
-        [1, 2]
-    );
+    assert_eq!(scrape_timestamps(&fixture.forwarded.take_batches(), 1), [2]);
     assert_eq!(fixture.dropped_count(DropReason::Rejected), 1);
+
+    fixture.storage.stored.set_next_result(Ok(WriteReport {
+        rejections: vec![(0, 3, RejectReason::SeriesLimit)],
+        ..WriteReport::default()
+    }));
+    fixture.deliver_test_scrape(1, 3, 5).await;
+    assert_eq!(fixture.forwarded.take_batches()[0].samples.len(), 4);
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use config::RemoteWrite;
 use config::flags::ServeFlags;
-use http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
+use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use http_client::{OutboundRequest, Redactor, RequestClient, Secret};
 use model::TenantId;
@@ -181,7 +181,10 @@ impl EndpointTransport {
         } = request;
         let content_type = version.content_type();
         let mut headers = vec![
-            (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
+            (
+                CONTENT_ENCODING,
+                HeaderValue::from_static(request.compression.name()),
+            ),
             (CONTENT_TYPE, HeaderValue::from_static(content_type)),
             (
                 HeaderName::from_static("x-prometheus-remote-write-version"),
@@ -240,7 +243,10 @@ impl remote::Transport for EndpointTransport {
                 .headers
                 .get(RETRY_AFTER)
                 .and_then(|value| value.to_str().ok());
+            let encodings = response.headers.get_all(ACCEPT_ENCODING).iter();
+            let encodings: Vec<&str> = encodings.filter_map(|value| value.to_str().ok()).collect();
             Ok(EndpointResponse {
+                accept_encoding: encodings.join(","),
                 status: response.status,
                 retry_after: retry_after.unwrap_or_default().to_owned(),
                 written: parse_written_count_headers(&response.headers),

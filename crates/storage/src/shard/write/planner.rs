@@ -29,9 +29,6 @@ use crate::metrics::Metrics;
 use crate::out_of_order::OutOfOrderPolicy;
 use crate::shard::{Plan, PlannedBatch};
 
-/// The maximum number of rejected samples listed individually in a write report. The first
-/// rejection for each reason is always listed.
-const MAX_LISTED_REJECTIONS: usize = 100;
 /// Timestamps outside this range are rejected regardless of the limits, so that arithmetic on them
 /// cannot overflow.
 pub(in crate::shard) const VALID_TIMESTAMPS: std::ops::RangeInclusive<i64> =
@@ -748,11 +745,8 @@ impl PendingBatch {
         reason: RejectReason,
     ) {
         let report = &mut self.report;
-        let count = report.rejected.entry(reason).or_default();
-        *count += 1;
-        if *count == 1 || report.rejections.len() < MAX_LISTED_REJECTIONS {
-            report.rejections.push((series as u32, timestamp, reason));
-        }
+        *report.rejected.entry(reason).or_default() += 1;
+        report.rejections.push((series as u32, timestamp, reason));
     }
 
     fn into_write_report(mut self, outcome: &BatchOutcome) -> ShardReport {
@@ -774,15 +768,16 @@ impl PendingBatch {
             ..written
         };
         self.report.written += self.deduplicated;
+        if outcome.rejected.is_empty() {
+            return self.report;
+        }
+
+        let positions: HashMap<SlotId, usize> = (self.slots.iter().enumerate())
+            .filter_map(|(position, slot)| Some(((*slot)?, position)))
+            .collect();
         for (slot_id, timestamp, reason) in &outcome.rejected {
-            let is_listed = self.report.rejections.len() < MAX_LISTED_REJECTIONS
-                || !self.report.rejected.contains_key(reason);
-            let series = if is_listed {
-                self.slots.iter().position(|slot| slot == &Some(*slot_id))
-            } else {
-                None
-            };
-            self.add_rejection(series.unwrap_or(0), *timestamp, *reason);
+            let series = positions.get(slot_id).copied().unwrap_or(0);
+            self.add_rejection(series, *timestamp, *reason);
         }
         self.report
     }

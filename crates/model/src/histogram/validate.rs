@@ -1,37 +1,39 @@
 //! Validates native histograms by Prometheus's rules (`model/histogram`, `Validate`). Schemas that
 //! are too fine to store are reduced in resolution, as in Prometheus's receiver.
 
-use model::Histogram;
-use model::histogram::Span;
+use super::{Histogram, Span};
 
+/// The lowest-resolution exponential histogram schema.
+const MIN_SCHEMA: i8 = -4;
 /// The highest-resolution exponential histogram schema that is stored.
 const MAX_STORED_SCHEMA: i8 = 8;
 /// The highest-resolution exponential histogram schema that the wire formats allow for.
 const MAX_WIRE_SCHEMA: i8 = 52;
 
-/// Whether the histogram needs [`reduce_histogram_resolution`] before it can be stored.
-pub(crate) fn needs_histogram_resolution_reduction(histogram: &Histogram) -> bool {
-    (MAX_STORED_SCHEMA + 1..=MAX_WIRE_SCHEMA).contains(&histogram.schema)
+/// Returns the finest form of a valid `histogram` that can be stored: with a stored schema and,
+/// unless `max_buckets` is 0, at most that many buckets. Neighbouring buckets are merged as needed.
+/// Returns `None` if the buckets are custom or no schema is coarse enough.
+pub fn reduce_histogram_for_storage(histogram: &Histogram, max_buckets: u64) -> Option<Histogram> {
+    let mut out = histogram.clone();
+    while needs_histogram_resolution_reduction(&out, max_buckets) {
+        if out.schema <= MIN_SCHEMA {
+            return None;
+        }
+        let schema = MAX_STORED_SCHEMA.min(out.schema - 1);
+        let delta = std::mem::replace(&mut out.schema, schema) - schema;
+        (out.positive_spans, out.positive_buckets) =
+            merge_buckets_to_coarser_schema(&out.positive_spans, &out.positive_buckets, delta);
+        (out.negative_spans, out.negative_buckets) =
+            merge_buckets_to_coarser_schema(&out.negative_spans, &out.negative_buckets, delta);
+    }
+    Some(out)
 }
 
-/// Converts a valid `histogram` to the finest stored schema by merging neighbouring buckets.
-pub(crate) fn reduce_histogram_resolution(histogram: &Histogram) -> Histogram {
-    let schema_delta = histogram.schema - MAX_STORED_SCHEMA;
-    let mut out = Histogram {
-        schema: MAX_STORED_SCHEMA,
-        ..histogram.clone()
-    };
-    (out.positive_spans, out.positive_buckets) = merge_buckets_to_coarser_schema(
-        &histogram.positive_spans,
-        &histogram.positive_buckets,
-        schema_delta,
-    );
-    (out.negative_spans, out.negative_buckets) = merge_buckets_to_coarser_schema(
-        &histogram.negative_spans,
-        &histogram.negative_buckets,
-        schema_delta,
-    );
-    out
+/// Whether the histogram needs [`reduce_histogram_for_storage`].
+pub fn needs_histogram_resolution_reduction(histogram: &Histogram, max_buckets: u64) -> bool {
+    let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
+    (MAX_STORED_SCHEMA + 1..=MAX_WIRE_SCHEMA).contains(&histogram.schema)
+        || (max_buckets > 0 && buckets as u64 > max_buckets && !histogram.is_stale())
 }
 
 /// Lowers the schema of spans and buckets by `schema_delta`. Each new bucket covers
@@ -77,7 +79,7 @@ fn merge_buckets_to_coarser_schema(
 }
 
 /// Returns the reason why `histogram` is invalid, if it is. Staleness markers are always valid.
-pub(crate) fn find_histogram_validation_error(histogram: &Histogram) -> Option<&'static str> {
+pub fn find_histogram_validation_error(histogram: &Histogram) -> Option<&'static str> {
     if histogram.is_stale() {
         return None;
     }
@@ -89,7 +91,7 @@ pub(crate) fn find_histogram_validation_error(histogram: &Histogram) -> Option<&
     } else {
         // Schemas above the highest stored schema are valid up to the wire format's limit; their
         // resolution is reduced afterwards.
-        if !(-4..=MAX_WIRE_SCHEMA).contains(&histogram.schema) {
+        if !(MIN_SCHEMA..=MAX_WIRE_SCHEMA).contains(&histogram.schema) {
             return Some("has an unknown schema");
         }
         if histogram
@@ -322,7 +324,7 @@ mod tests {
         );
         assert_histogram_validation_result(
             exponential_histogram(),
-            |h| (h.sum, h.schema) = (model::stale_nan(), 99),
+            |h| (h.sum, h.schema) = (crate::stale_nan(), 99),
             "fine",
         );
     }
@@ -348,11 +350,11 @@ mod tests {
             ..Histogram::default()
         };
         assert!(
-            needs_histogram_resolution_reduction(&fine)
-                && !needs_histogram_resolution_reduction(&exponential_histogram())
+            needs_histogram_resolution_reduction(&fine, 0)
+                && !needs_histogram_resolution_reduction(&exponential_histogram(), 0)
         );
 
-        let coarse = reduce_histogram_resolution(&fine);
+        let coarse = reduce_histogram_for_storage(&fine, 0).unwrap();
         assert_eq!((coarse.schema, coarse.count), (8, 36.0));
         // Old buckets -3..=0 become new bucket 0, old buckets 1, 3 and 4 become bucket 1, and old
         // bucket 5 becomes bucket 2.
@@ -379,7 +381,9 @@ mod tests {
             ..fine
         };
         assert_eq!(
-            reduce_histogram_resolution(&sparse).positive_spans,
+            reduce_histogram_for_storage(&sparse, 0)
+                .unwrap()
+                .positive_spans,
             [
                 Span {
                     offset: 0,
@@ -431,5 +435,27 @@ mod tests {
             |h| h.positive_spans[0].offset = -1,
             "has a span with a negative offset",
         );
+    }
+
+    #[test]
+    fn histogram_is_reduced_to_a_bucket_limit_unless_that_is_impossible() {
+        let reduced = |histogram, limit| {
+            let reduced = reduce_histogram_for_storage(&histogram, limit)?;
+            assert_eq!(find_histogram_validation_error(&reduced), None);
+            Some((reduced.schema, reduced.positive_buckets))
+        };
+        let wide = Histogram {
+            schema: 3,
+            positive_spans: vec![Span {
+                offset: 1,
+                length: 8,
+            }],
+            positive_buckets: vec![1.0; 8],
+            ..Histogram::default()
+        };
+        assert_eq!(reduced(wide.clone(), 8), Some((3, vec![1.0; 8])));
+        assert_eq!(reduced(wide, 3), Some((1, vec![4.0, 4.0])));
+        assert_eq!(reduced(exponential_histogram(), 1), None);
+        assert_eq!(reduced(custom_bucket_histogram(), 1), None);
     }
 }

@@ -1,0 +1,104 @@
+//! What storage or an endpoint rejects costs no other sample.
+
+use model::seam::fake::RecordingSink;
+use model::seam::{RejectReason, WriteReport};
+
+use super::*;
+
+async fn node_with_one_shard(
+    endpoint: MockEndpoint,
+    compression: Option<Compression>,
+) -> (TestNode, Arc<MockEndpoint>) {
+    let (node, endpoint) = (TestNode::new(LARGE_QUEUE_BYTES), Arc::new(endpoint));
+    let settings = Settings {
+        min_shards: 1,
+        max_shards: 1,
+        compression,
+        ..remote_write_endpoint_settings("one")
+    };
+    node.configure_endpoints(&[(&endpoint, settings)]).await;
+    (node, endpoint)
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_samples_that_storage_accepted_are_forwarded() {
+    let (node, endpoint) = node_with_one_shard(MockEndpoint::default(), None).await;
+    let store = Arc::new(RecordingSink::default());
+    store.set_next_result(Ok(WriteReport {
+        rejections: vec![
+            (0, NOW + 1, RejectReason::DuplicateTimestamp),
+            (1, 0, RejectReason::SeriesLimit),
+        ],
+        ..WriteReport::default()
+    }));
+    let mut batch = WriteBatch::new(TenantId::anonymous());
+    for name in ["a", "b", "c"] {
+        let samples = [NOW, NOW + 1].map(|timestamp| Sample {
+            timestamp,
+            value: 1.0,
+        });
+        batch.push(&Labels::empty().with_label("__name__", name), samples, []);
+    }
+    let tap = Tap::new(Arc::clone(&node.remote), Some(store), TenantId::anonymous());
+    tap.write(batch).await.unwrap();
+
+    endpoint.wait_for_samples(3).await;
+    let forwarded = ["a", "b", "c"].map(|name| endpoint.accepted_timestamps(name));
+    assert_eq!(forwarded, [vec![0], vec![], vec![0, 1]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_and_unordered_samples_do_not_cost_the_others() {
+    let strict = MockEndpoint {
+        is_strict: true,
+        ..MockEndpoint::default()
+    };
+    let (node, endpoint) = node_with_one_shard(strict, None).await;
+    node.write_samples(&["a", "b"], 10).await;
+    node.write_samples(&["a"], 5).await;
+    node.write_samples(&["b"], 10).await;
+    node.write_samples(&["old"], -7_200_000).await;
+    node.write_samples(&["a", "b"], 20).await;
+    endpoint.wait_for_samples(4).await;
+
+    // An old sample is still sent before the newer ones of its series.
+    node.write_samples(&["c"], -3_300_000).await;
+    node.write_samples(&["c"], 0).await;
+    endpoint.wait_for_samples(6).await;
+
+    let accepted = ["a", "b", "c"].map(|name| endpoint.accepted_timestamps(name));
+    assert_eq!(accepted, [[10, 20], [10, 20], [-3_300_000, 0]]);
+    node.assert_metrics_contain_line(
+        r#"samples_failed_total{remote_name="one",url="http://receiver/"} 3"#,
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn zstd_is_sent_if_offered_or_configured_and_falls_back_without_loss() {
+    use Compression::{Snappy, Zstd};
+    for (offer, configured, zstd_status, expected) in [
+        ("", None, None, &[Snappy, Snappy, Snappy][..]),
+        ("snappy, zstd", None, None, &[Snappy, Zstd, Zstd]),
+        ("zstd", Some(Snappy), None, &[Snappy, Snappy, Snappy]),
+        ("", Some(Zstd), None, &[Zstd, Zstd, Zstd]),
+        ("", Some(Zstd), Some(415), &[Zstd, Snappy, Snappy, Snappy]),
+        ("zstd", None, Some(400), &[Snappy, Zstd, Snappy, Snappy]),
+    ] {
+        let endpoint = MockEndpoint {
+            accept_encoding: offer.into(),
+            zstd_status: Mutex::new(zstd_status),
+            ..MockEndpoint::default()
+        };
+        let (node, endpoint) = node_with_one_shard(endpoint, configured).await;
+        for offset in 0..3 {
+            node.write_samples(&["a"], offset).await;
+            endpoint.wait_for_samples(offset as usize + 1).await;
+        }
+        assert_eq!(endpoint.accepted_timestamps("a"), [0, 1, 2]);
+        assert_eq!(
+            *endpoint.compressions.lock(),
+            expected,
+            "{offer:?} {configured:?}"
+        );
+    }
+}
