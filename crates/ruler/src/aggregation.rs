@@ -21,6 +21,7 @@ mod first_sample;
 mod fold;
 mod history;
 mod initial_checkpoint;
+mod new_targets;
 mod outputs;
 mod relabeling;
 mod renamed;

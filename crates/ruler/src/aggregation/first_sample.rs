@@ -2,7 +2,8 @@
 //!
 //! A series can be new to Isobar and its counter old: its labels have changed, a limit has kept it
 //! out, or its target ran before it was first scraped. The first value therefore counts from zero
-//! only if it is small, or if there is evidence.
+//! only if it is small, or if there is evidence. `renamed` finds a counter's earlier series within
+//! its target, and `new_targets` judges the counters of a whole new target together.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use model::seam::{ADMITTED_LATE, SeriesData};
 use model::{Failure, Labels, TimeRange};
 
+use super::new_targets::NewTargets;
 use super::renamed::{RenamedSeries, metric_and_target_labels};
 use super::store::{AggregationStore, run_blocking, selectors_for_series};
 use super::sum::{Point, samples_without_nan_or_infinity};
@@ -44,13 +46,19 @@ pub(super) enum InitialIncrease {
 pub(super) struct FirstSample {
     pub(super) labels: Labels,
     group: Labels,
-    sample: Point,
+    pub(super) sample: Point,
     /// The start timestamp of the counter in ms. Zero or negative if unknown.
     start_time: i64,
     next: Option<Point>,
-    previous: Option<Point>,
-    /// Whether Isobar has seen the series before, although no earlier sample of it is stored.
-    is_old: bool,
+    /// The time of the next sample of any kind, such as a staleness marker.
+    pub(super) next_time: Option<i64>,
+    pub(super) previous: Option<Point>,
+    /// Whether `previous` is a sample of a series with other labels.
+    pub(super) is_renamed: bool,
+    /// The earliest time at which the first value counts, because its evidence is complete.
+    pub(super) counts_from: i64,
+    /// Whether the counter is known to be old, although no earlier sample of it is stored.
+    pub(super) is_old: bool,
 }
 
 impl FirstSample {
@@ -73,7 +81,10 @@ impl FirstSample {
             sample: sample.clone(),
             start_time,
             next: samples_without_nan_or_infinity(series, row + 1..series.timestamps.len()).next(),
+            next_time: series.timestamps.get(row + 1).copied(),
             previous: None,
+            is_renamed: false,
+            counts_from: sample.0,
         }
     }
 
@@ -134,53 +145,81 @@ impl FirstSample {
             })
             .await?;
 
+        let targets = run_blocking(move || NewTargets::new(renamed.into_first_samples())).await?;
+        let targets = targets.read_evidence(store, read_range).await?;
+
         let origin = move |first: Self| {
             (
                 first.group.clone(),
                 first.into_initial_counter_increase(max_initial_value),
             )
         };
-        run_blocking(move || {
-            renamed
-                .into_first_samples()
-                .into_iter()
-                .map(origin)
-                .collect()
-        })
-        .await
+        let judge = move || targets.judge_counters(max_initial_value).into_iter();
+        run_blocking(move || judge().map(origin).collect()).await
     }
 
     pub(super) fn may_continue_renamed_series(&self) -> bool {
         self.previous.is_none() && self.sample.1.value_or_count() > 0.0
     }
 
-    fn into_initial_counter_increase(self, max_initial_value: f64) -> InitialIncrease {
-        let (time, value) = self.sample;
-        if let Some((_, previous)) = &self.previous {
-            return InitialIncrease::Continued(time, value.increase_since(previous));
-        }
-        if self.is_old && value.value_or_count() > 0.0 {
-            return InitialIncrease::Unknown(time);
-        }
-        if value.value_or_count() <= max_initial_value
-            || self.start_time > 0 && time - self.start_time <= MAX_EVIDENCE_DISTANCE
-        {
-            return InitialIncrease::Zero(time, value);
+    /// Whether the counter's start timestamp shows that it is new.
+    pub(super) fn has_recent_start(&self) -> bool {
+        self.start_time > 0 && self.sample.0 - self.start_time <= MAX_EVIDENCE_DISTANCE
+    }
+
+    /// Returns the time from which the counter's own samples show that it started at zero, or
+    /// `None` if they do not.
+    pub(super) fn time_of_evidence_for_zero(&self, max_initial_value: f64) -> Option<i64> {
+        let (time, value) = (self.sample.0, self.sample.1.value_or_count());
+        if value <= max_initial_value || self.has_recent_start() {
+            return Some(time);
         }
 
         // A large first value counts as an increase from zero only if the next sample shows a rate
         // high enough for a newly started counter to have reached it. The increase is dated at that
         // next sample, so that no aggregation interval depends on later samples.
-        let proof = self.next.filter(|(next_time, next)| {
-            let elapsed = next_time - time;
-            let rate = (next.value_or_count() - value.value_or_count()) / elapsed as f64;
-            elapsed <= MAX_EVIDENCE_DISTANCE
-                && value.value_or_count()
-                    <= rate * NEW_COUNTER_AGE.max(NEW_COUNTER_SCRAPES * elapsed) as f64
-        });
-        proof.map_or(InitialIncrease::Unknown(time), |(next_time, _)| {
-            InitialIncrease::Zero(next_time, value)
-        })
+        let (next_time, next) = self.next.as_ref()?;
+        let elapsed = next_time - time;
+        let rate = (next.value_or_count() - value) / elapsed as f64;
+        let is_explained = elapsed <= MAX_EVIDENCE_DISTANCE
+            && value <= rate * NEW_COUNTER_AGE.max(NEW_COUNTER_SCRAPES * elapsed) as f64;
+        is_explained.then_some(*next_time)
+    }
+
+    fn into_initial_counter_increase(self, max_initial_value: f64) -> InitialIncrease {
+        let zero_from = self.time_of_evidence_for_zero(max_initial_value);
+        let (time, value) = self.sample;
+        match (&self.previous, zero_from) {
+            (Some((_, previous)), _) => {
+                InitialIncrease::Continued(self.counts_from, value.increase_since(previous))
+            }
+            _ if self.is_old && value.value_or_count() > 0.0 => InitialIncrease::Unknown(time),
+            (None, Some(from)) => InitialIncrease::Zero(from.max(self.counts_from), value),
+            (None, None) => InitialIncrease::Unknown(time),
+        }
+    }
+
+    /// Returns the last sample of `other` before this one and its scrape interval, if `other` was
+    /// scraped regularly until then.
+    pub(super) fn last_regular_sample_of(&self, other: &SeriesData) -> Option<(Point, i64)> {
+        let row = other.timestamps.partition_point(|at| *at < self.sample.0);
+        let mut before = samples_without_nan_or_infinity(other, 0..row).rev();
+        let last = before.next()?;
+        let second = before.next()?.0;
+        let third = before.next()?.0;
+        let interval = last.0 - second;
+        let earlier_interval = second - third;
+        let is_regular = interval <= MAX_EVIDENCE_DISTANCE.min(3 * earlier_interval)
+            && earlier_interval <= MAX_EVIDENCE_DISTANCE.min(3 * interval)
+            && self.sample.0 - last.0 <= MAX_EVIDENCE_DISTANCE;
+        (is_regular && last.1.has_same_type(&self.sample.1)).then_some((last, interval))
+    }
+
+    /// Returns the time of the first sample of `other` that is not before this one.
+    pub(super) fn next_sample_time_of(&self, other: &SeriesData) -> Option<i64> {
+        let row = other.timestamps.partition_point(|at| *at < self.sample.0);
+        let mut samples = samples_without_nan_or_infinity(other, row..other.timestamps.len());
+        samples.next().map(|(time, _)| time)
     }
 
     /// Returns the last earlier sample of the series `other`, if this counter appears to continue
@@ -188,29 +227,17 @@ impl FirstSample {
     /// its next one was due.
     pub(super) fn find_preceding_sample_in_series(&self, other: &SeriesData) -> Option<Point> {
         let (time, value) = &self.sample;
-        let row = other.timestamps.partition_point(|at| at < time);
-        let mut before = samples_without_nan_or_infinity(other, 0..row).rev();
-        let last = before.next()?;
-        let second = before.next()?.0;
-        let third = before.next()?.0;
-        let interval = last.0 - second;
-        let earlier_interval = second - third;
-
-        let is_regular = interval <= MAX_EVIDENCE_DISTANCE.min(3 * earlier_interval)
-            && earlier_interval <= MAX_EVIDENCE_DISTANCE.min(3 * interval);
-        let next = samples_without_nan_or_infinity(other, row..other.timestamps.len()).next();
-        let has_ended = (interval / 2..=MAX_EVIDENCE_DISTANCE).contains(&(time - last.0))
-            && next.is_none_or(|(at, _)| at - time > interval / 2);
-        let can_follow =
-            last.1.has_same_type(value) && last.1.value_or_count() <= value.value_or_count();
-        (is_regular && has_ended && can_follow).then_some(last)
+        let (last, interval) = self.last_regular_sample_of(other)?;
+        let has_ended = time - last.0 >= interval / 2
+            && (self.next_sample_time_of(other)).is_none_or(|at| at - time > interval / 2);
+        (has_ended && last.1.value_or_count() <= value.value_or_count()).then_some(last)
     }
 
     /// Records `last` as the counter's previous sample, unless a newer one is already recorded.
     pub(super) fn set_previous_sample_if_newer(&mut self, last: Point) {
         let key = |(time, value): &Point| (*time, value.value_or_count());
         if Some(key(&last)) > self.previous.as_ref().map(key) {
-            self.previous = Some(last);
+            (self.previous, self.is_renamed) = (Some(last), true);
         }
     }
 }

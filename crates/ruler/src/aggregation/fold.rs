@@ -1,6 +1,7 @@
 //! Aggregates the input series of a time range into values by output group and interval.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use model::seam::SeriesData;
@@ -290,9 +291,9 @@ impl Cell {
 /// The aggregated values of a group of input series that have the same labels after aggregation.
 #[derive(Debug, Default)]
 pub(super) struct OutputGroup {
-    /// A zero value of the same type (float or histogram) as the group's first sample. Samples of
-    /// another type are ignored.
-    pub(super) zero: Option<SampleValue>,
+    /// For each interval, a zero value of the same type (float or histogram) as its first sample.
+    /// Samples of another type are ignored.
+    pub(super) zeros: Vec<Option<SampleValue>>,
     /// The accumulated values, indexed by aggregation output (such as `total`) and then by time
     /// interval.
     pub(super) cells: Vec<Vec<Cell>>,
@@ -309,8 +310,8 @@ pub(super) struct OutputGroup {
 }
 
 impl OutputGroup {
-    fn accepts_sample_type(&mut self, value: &SampleValue) -> bool {
-        self.zero
+    fn accepts_sample_type(&mut self, position: usize, value: &SampleValue) -> bool {
+        self.zeros[position]
             .get_or_insert_with(|| value.increase_since(value))
             .has_same_type(value)
     }
@@ -430,13 +431,24 @@ impl AggregatedRange {
     fn add_series(&mut self, series: &SeriesData, part: TimeRange, period: TimeRange) {
         let spec = Arc::clone(&self.spec);
         let intervals = self.interval_count();
-        let Some(labels) = spec
-            .grouping_labels_of_input(&series.labels)
-            .filter(|group| self.partition.contains_output_group(&spec, group))
-        else {
+        let Some(labels) = spec.grouping_labels_of_input(&series.labels) else {
             return;
         };
         if self.exceeds_memory_limit() {
+            return;
+        }
+
+        let counted = intersect_time_ranges(part, period);
+        let rows = sample_indexes_in_time_range(series, counted);
+        let counts_increases = spec
+            .outputs
+            .iter()
+            .any(|output| output.sums_counter_increases());
+        // The counters of a target are judged together, whichever partition they are in.
+        if counts_increases && !rows.is_empty() {
+            self.collect_first_samples(series, rows.clone(), &labels);
+        }
+        if !self.partition.contains_output_group(&spec, &labels) {
             return;
         }
 
@@ -449,6 +461,7 @@ impl AggregatedRange {
             };
             let cells = vec![vec![Cell::default(); intervals]; spec.outputs.len()];
             OutputGroup {
+                zeros: vec![None; intervals],
                 cells,
                 floats,
                 ..OutputGroup::default()
@@ -459,36 +472,15 @@ impl AggregatedRange {
             .inputs
             .is_new_aggregation_input(&series.labels, part.after);
 
-        let counted = intersect_time_ranges(part, period);
-        let rows = sample_indexes_in_time_range(series, counted);
-        let mut before = samples_without_nan_or_infinity(series, 0..rows.start).rev();
-        let mut previous = before.next();
+        let mut previous = samples_without_nan_or_infinity(series, 0..rows.start).next_back();
         if part.after == self.range.after && period.until > part.after {
             group.newest_before = group
                 .newest_before
                 .max(previous.as_ref().map(|(time, _)| *time));
         }
 
-        let is_new = |previous: Option<&Point>, time: i64| {
-            previous.is_none_or(|(at, _)| time - at > spec.staleness_interval)
-        };
-        let counts_increases = spec
-            .outputs
-            .iter()
-            .any(|output| output.sums_counter_increases());
-        let first_sample =
-            |sample: &Point| FirstSample::new(series, sample, &labels, &self.known_series);
         self.series
             .extend(counts_increases.then(|| series.labels.hash128() as u64));
-        if counts_increases && !rows.is_empty() {
-            // A counter's first sample may lie just before the sub-range being read. Collect it
-            // anyway, because its value may count as an increase at the time of the counter's next
-            // sample.
-            let first = previous
-                .as_ref()
-                .filter(|(time, _)| is_new(before.next().as_ref(), *time));
-            self.first_samples.extend(first.map(first_sample));
-        }
 
         let position_of = |time: i64| ((time - self.range.after - 1) / spec.interval) as usize;
         let mut current = SeriesInterval::default();
@@ -506,7 +498,7 @@ impl AggregatedRange {
             if value.is_stale_marker() {
                 continue;
             }
-            if !value.is_finite() || !group.accepts_sample_type(&value) {
+            if !value.is_finite() || !group.accepts_sample_type(position_of(time), &value) {
                 self.ignored_samples += 1;
                 self.has_unusable_samples |= value.is_finite();
                 continue;
@@ -519,25 +511,18 @@ impl AggregatedRange {
                 flush(group, std::mem::take(&mut current));
             }
 
-            match previous
-                .as_ref()
-                .filter(|previous| !is_new(Some(previous), time))
+            if let Some((at, before)) = &previous
+                && time - at <= spec.staleness_interval
             {
-                Some((at, before)) => {
-                    let increase = value.increase_since(before);
-                    current.increase.add_value_to_sum(&increase);
-                    // The rate outputs ignore the increase across a gap longer than the idle
-                    // timeout. The sample before such a gap is not always read, so the rate would
-                    // otherwise depend on the range being computed.
-                    if time - at <= spec.total_idle_timeout_ms() {
-                        current.recent_increase.add_value_to_sum(&increase);
-                        current.elapsed += time - at;
-                    }
+                let increase = value.increase_since(before);
+                current.increase.add_value_to_sum(&increase);
+                // The rate outputs ignore the increase across a gap longer than the idle timeout.
+                // The sample before such a gap is not always read, so the rate would otherwise
+                // depend on the range being computed.
+                if time - at <= spec.total_idle_timeout_ms() {
+                    current.recent_increase.add_value_to_sum(&increase);
+                    current.elapsed += time - at;
                 }
-                None if counts_increases => self
-                    .first_samples
-                    .push(first_sample(&(time, value.clone()))),
-                None => {}
             }
 
             current.samples.add_value_to_sum(&value);
@@ -570,11 +555,31 @@ impl AggregatedRange {
             .position(|output| *output == Output::SumLast)
         {
             for (end, value) in series_values_at_interval_ends(series, counted, spec.interval) {
-                if group.accepts_sample_type(&value) {
+                if group.accepts_sample_type(position_of(end), &value) {
                     group.cells[output][position_of(end)]
                         .sum
                         .add_value_to_sum(&value);
                 }
+            }
+        }
+    }
+
+    /// Collects the samples in `rows` that have no predecessor within the staleness interval. The
+    /// sample just before `rows` is included, because a first value may count at the next sample.
+    fn collect_first_samples(&mut self, series: &SeriesData, rows: Range<usize>, group: &Labels) {
+        let staleness_interval = self.spec.staleness_interval;
+        let mut before = samples_without_nan_or_infinity(series, 0..rows.start).rev();
+        let just_before = before.next();
+        let mut previous = before.next().map(|(time, _)| time);
+        let last = series.timestamps[rows.end - 1];
+        for sample in (just_before.into_iter()).chain(samples_without_nan_or_infinity(series, rows))
+        {
+            if (previous.replace(sample.0)).is_none_or(|at| sample.0 - at > staleness_interval) {
+                let first = FirstSample::new(series, &sample, group, &self.known_series);
+                self.first_samples.push(first);
+            }
+            if last - sample.0 <= staleness_interval {
+                break;
             }
         }
     }
@@ -589,18 +594,20 @@ impl AggregatedRange {
                 InitialIncrease::Continued(time, increase) => (time, increase, false),
                 InitialIncrease::Zero(time, value) => (time, value, true),
                 InitialIncrease::Unknown(time) => {
-                    self.skipped_first_values += u64::from(part.contains(time));
+                    let is_own = part.contains(time) && self.groups.contains_key(&labels);
+                    self.skipped_first_values += u64::from(is_own);
                     continue;
                 }
             };
             let Some(group) = self.groups.get_mut(&labels).filter(|_| part.contains(time)) else {
                 continue;
             };
-            if !group.accepts_sample_type(&increase) {
+            let position = ((time - self.range.after - 1) / self.spec.interval) as usize;
+            if !group.accepts_sample_type(position, &increase) {
+                self.skipped_first_values += 1;
                 continue;
             }
 
-            let position = ((time - self.range.after - 1) / self.spec.interval) as usize;
             for (output, cells) in self.spec.outputs.iter().zip(&mut group.cells) {
                 let takes_zero = matches!(output, Output::Total | Output::Increase);
                 if takes_zero || output.sums_counter_increases() && !is_from_zero {

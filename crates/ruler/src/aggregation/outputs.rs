@@ -68,6 +68,7 @@ struct ComputedSeries {
     labels: Labels,
     output: Output,
     has_added_series: bool,
+    /// The value at which a total without a stored value starts.
     zero: Option<SampleValue>,
     /// For each aggregation interval, the output's value or, for a cumulative (`total`) output, its
     /// increase in that interval.
@@ -165,7 +166,7 @@ impl Aggregation {
                             labels,
                             output: *output,
                             has_added_series: group.has_added_series,
-                            zero: group.zero.clone(),
+                            zero: group.zeros.iter().flatten().next().cloned(),
                             values,
                             is_live: is_live.clone(),
                         }),
@@ -185,10 +186,9 @@ impl Aggregation {
             } else {
                 add(
                     labels,
-                    cells
-                        .iter()
-                        .map(|cell| {
-                            aggregated_value_for_interval(*output, cell, group.zero.as_ref())
+                    (cells.iter().zip(&group.zeros))
+                        .map(|(cell, zero)| {
+                            aggregated_value_for_interval(*output, cell, zero.as_ref())
                         })
                         .collect(),
                 );
@@ -388,9 +388,9 @@ impl ComputedSeries {
                     .map(|(_, value)| value.clone())
                     .filter(SampleValue::is_finite);
                 let base = total.as_ref().filter(|_| self.output.is_running_total());
-                let own_value = value.map(|value| {
-                    base.and_then(|base| base.checked_add(&value))
-                        .unwrap_or(value)
+                let own_value = value.map(|value| match base {
+                    Some(base) => base.total_after(&value),
+                    None => value,
                 });
                 let differs = own_value.is_some_and(|own_value| {
                     foreign_value
@@ -411,18 +411,10 @@ impl ComputedSeries {
 
             let new = if self.output.is_running_total() {
                 let is_live = self.is_live[position];
-                if let Some(zero) = self.zero.as_ref().filter(|_| is_live) {
-                    // A `total` output restarts from zero if its input samples have changed their
-                    // type (float or histogram).
-                    total = total
-                        .filter(|total| value.is_none() || total.has_same_type(zero))
-                        .or_else(|| Some(zero.clone()));
+                total = total.or_else(|| self.zero.clone().filter(|_| is_live));
+                if let Some(increase) = value {
+                    total = total.map(|total| total.total_after(&increase));
                 }
-                total = total.map(|total| {
-                    value
-                        .and_then(|increase| total.checked_add(&increase))
-                        .unwrap_or(total)
-                });
                 let has_changed =
                     difference.differs_from.is_some() || !difference.missing.is_empty();
                 total

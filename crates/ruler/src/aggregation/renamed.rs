@@ -18,9 +18,9 @@ const MAX_SHAPES: usize = 32;
 const MAX_REPLICAS: usize = 3;
 
 /// The sorted label names of a series.
-type LabelNames = Vec<String>;
+pub(super) type LabelNames = Vec<String>;
 
-fn label_names(labels: &Labels) -> LabelNames {
+pub(super) fn label_names(labels: &Labels) -> LabelNames {
     labels.iter().map(|(name, _)| name.to_owned()).collect()
 }
 
@@ -34,8 +34,8 @@ pub(super) fn metric_and_target_labels(labels: &Labels) -> Labels {
 }
 
 /// The first samples of new counter series that share a metric name and a set of label names.
-struct RenameCandidates {
-    shape: LabelNames,
+pub(super) struct RenameCandidates {
+    pub(super) shape: LabelNames,
     positions: Vec<usize>,
     /// Lookup tables, built on demand for each subset of the label names. Each maps the values of
     /// those labels to the new series that have them, given as indexes into the list of the new
@@ -43,10 +43,51 @@ struct RenameCandidates {
     indexes: HashMap<LabelNames, HashMap<Labels, Vec<usize>>>,
 }
 
+/// Groups the first samples at `positions` by metric name and set of label names.
+pub(super) fn candidates_by_metric(
+    first_samples: &[FirstSample],
+    positions: impl Iterator<Item = usize>,
+) -> HashMap<String, Vec<RenameCandidates>> {
+    let mut by_metric: HashMap<String, Vec<RenameCandidates>> = HashMap::new();
+    for position in positions {
+        let labels = &first_samples[position].labels;
+        let shapes = by_metric
+            .entry(labels.metric_name().to_owned())
+            .or_default();
+        let shape = label_names(labels);
+        if let Some(candidates) = shapes.iter_mut().find(|other| other.shape == shape) {
+            candidates.positions.push(position);
+        } else if shapes.len() < MAX_SHAPES {
+            shapes.push(RenameCandidates {
+                shape,
+                positions: vec![position],
+                indexes: HashMap::new(),
+            });
+        }
+    }
+    by_metric
+}
+
 impl RenameCandidates {
+    /// Like [`Self::find_all_matching_labels`], but finds none if there are more than
+    /// [`MAX_REPLICAS`].
+    fn find_candidates_matching_labels(
+        &mut self,
+        first_samples: &[FirstSample],
+        labels: &Labels,
+        common: LabelNames,
+    ) -> &[usize] {
+        let same = self.find_all_matching_labels(first_samples, labels, common);
+        if same.len() <= MAX_REPLICAS {
+            same
+        } else {
+            &[]
+        }
+    }
+
     /// Finds the new series that have the same values as `labels` for the label names in `common`,
     /// and returns their indexes in `first_samples`.
-    fn find_candidates_matching_labels(
+    pub(super) fn find_all_matching_labels(
         &mut self,
         first_samples: &[FirstSample],
         labels: &Labels,
@@ -66,10 +107,7 @@ impl RenameCandidates {
             }
             index
         });
-        index
-            .get(&lookup_key)
-            .filter(|same| same.len() <= MAX_REPLICAS)
-            .map_or(&[], Vec::as_slice)
+        index.get(&lookup_key).map_or(&[], Vec::as_slice)
     }
 }
 
@@ -86,29 +124,9 @@ pub(super) struct RenamedSeries {
 
 impl RenamedSeries {
     pub(super) fn new(first_samples: Vec<FirstSample>) -> Self {
-        let mut by_metric: HashMap<String, Vec<RenameCandidates>> = HashMap::new();
-        for (position, first) in first_samples
-            .iter()
-            .enumerate()
-            .filter(|(_, first)| first.may_continue_renamed_series())
-        {
-            let shapes = by_metric
-                .entry(first.labels.metric_name().to_owned())
-                .or_default();
-            let shape = label_names(&first.labels);
-            if let Some(candidates) = shapes
-                .iter_mut()
-                .find(|candidates| candidates.shape == shape)
-            {
-                candidates.positions.push(position);
-            } else if shapes.len() < MAX_SHAPES {
-                shapes.push(RenameCandidates {
-                    shape,
-                    positions: vec![position],
-                    indexes: HashMap::new(),
-                });
-            }
-        }
+        let positions = (0..first_samples.len())
+            .filter(|position| first_samples[*position].may_continue_renamed_series());
+        let by_metric = candidates_by_metric(&first_samples, positions);
         Self {
             first_samples,
             by_metric,

@@ -98,6 +98,26 @@ impl SampleValue {
         }
     }
 
+    /// Returns whether the two values are both floats, or histograms with the same bucket bounds.
+    fn has_same_layout(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Float(_), Float(_)) => true,
+            (Histogram(a), Histogram(b)) => {
+                (a.schema, a.zero_threshold, &a.custom_values)
+                    == (b.schema, b.zero_threshold, &b.custom_values)
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns a total after an `increase`. The total restarts, as after a counter reset, if it has
+    /// another type or if its old buckets would blur those of the increase.
+    pub(super) fn total_after(&self, increase: &Self) -> Self {
+        let sum = self.checked_add(increase);
+        sum.filter(|sum| sum.has_same_layout(increase))
+            .unwrap_or_else(|| increase.clone())
+    }
+
     /// Returns the value of a float, or the observation count of a histogram.
     pub(super) fn value_or_count(&self) -> f64 {
         match self {
@@ -110,7 +130,8 @@ impl SampleValue {
         match (self, other) {
             (Float(a), Float(b)) => equal_within_rounding_error(*a, *b),
             (Histogram(a), Histogram(b)) => {
-                equal_within_rounding_error(a.count, b.count)
+                self.has_same_layout(other)
+                    && equal_within_rounding_error(a.count, b.count)
                     && equal_within_rounding_error(a.sum, b.sum)
             }
             _ => false,

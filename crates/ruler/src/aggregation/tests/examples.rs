@@ -624,3 +624,111 @@ fn rule_that_reads_expired_aggregation_inputs_gets_a_warning() {
         );
     }
 }
+
+#[tokio::test]
+async fn new_labels_of_a_target_add_nothing_to_a_total() {
+    // The labels of the old and the new target; the old target's requests; the new one's first
+    // requests, if they are an input; the age of its process; and the expected rise of the errors.
+    type Target = &'static [(&'static str, &'static str)];
+    let old: Target = &[("instance", "address"), ("pod", "a")];
+    let renamed: Target = &[("instance", "name"), ("pod", "a")];
+    let other_pod: Target = &[("instance", "name"), ("pod", "b")];
+    let (old_host, new_host): (Target, Target) = (&[("instance", "x")], &[("instance", "y")]);
+    for (old, new, requests, process_age, rise) in [
+        (old, renamed, None, None, 0.0),
+        (old_host, new_host, None, None, 0.0),
+        (old_host, new_host, Some((50.0, 51.0)), None, 0.0),
+        (old, other_pod, Some((1e6, 1e6)), None, 0.0),
+        (old, other_pod, None, Some(DAY), 0.0),
+        // These are new processes.
+        (old, other_pod, None, None, 7.0),
+        (old_host, new_host, Some((50.0, 9.0)), None, 7.0),
+        (old_host, new_host, Some((1e6, 1e6)), Some(MINUTE), 7.0),
+    ] {
+        let spec = clone_aggregation_with_edit(
+            &aggregation_dropping_pod_label(&["m", "requests"], &[Total]),
+            |spec| spec.without = vec!["instance".into(), "pod".into()],
+        );
+        let labels = |target: Target, name| {
+            let labels = Labels::from_pairs(target.iter().copied()).unwrap();
+            labels.with_label(METRIC_NAME, name)
+        };
+        let mut world = Harness::default();
+        // The new target's first scrape is the last of its interval.
+        let change = START + 2 * MINUTE - 5_000;
+        for scrape in 0..12 {
+            let (before, after) = (change - 10_000 - scrape * 15_000, change + scrape * 15_000);
+            world.insert_sample(&labels(old, "m"), before, Float(7.0));
+            world.insert_sample(&labels(new, "m"), after, Float(7.0));
+            if let Some((old_value, new_value)) = requests {
+                world.insert_sample(&labels(old, "requests"), before, Float(old_value));
+                world.insert_sample(&labels(new, "requests"), after, Float(new_value));
+            }
+            if let Some(age) = process_age {
+                let start = Float((change - age) as f64 / 1000.0);
+                world.insert_sample(&labels(new, "process_start_time_seconds"), after, start);
+            }
+        }
+
+        world.evaluate_aggregation_each_minute(&spec, 1..5).await;
+        let total = Labels::empty().with_label(METRIC_NAME, "m:1m_without_instance_pod_total");
+        let totals = world.stored_non_stale_samples_of_series(&total);
+        let at_minute = |minute| {
+            totals
+                .iter()
+                .find(|(time, _)| *time == START + minute * MINUTE)
+        };
+        assert_eq!(
+            at_minute(4).unwrap().1 - at_minute(1).unwrap().1,
+            rise,
+            "{new:?} {requests:?} {process_age:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn total_of_histograms_takes_the_buckets_of_its_current_inputs() {
+    let with_layout = |count: f64, (schema, zero_threshold, bounds): (i8, f64, &[f64])| {
+        let Histogram(mut histogram) = histogram_with_count(count) else {
+            unreachable!()
+        };
+        let layout = Arc::make_mut(&mut histogram);
+        (layout.schema, layout.zero_threshold) = (schema, zero_threshold);
+        layout.custom_values = (!bounds.is_empty()).then(|| bounds.into());
+        Histogram(histogram)
+    };
+    let custom = |bounds| (model::histogram::CUSTOM_BUCKETS_SCHEMA, 0.0, bounds);
+    let fine = (5, 0.0, &[][..]);
+    for (old, new) in [
+        ((0, 0.0, &[][..]), fine),
+        ((5, 0.25, &[]), fine),
+        (custom(&[1.0][..]), custom(&[0.2, 1.0][..])),
+        (custom(&[1.0][..]), fine),
+    ] {
+        // Both as the samples arrive, and as history.
+        for first_minute in [1, 8] {
+            let mut world = Harness::default();
+            for minute in 1..=4 {
+                let value = |layout| with_layout(10.0 * minute as f64, layout);
+                let time = START + minute * MINUTE - 1_000;
+                world.insert_sample(&test_series_labels_with_pod("a"), time, value(old));
+                world.insert_sample(
+                    &test_series_labels_with_pod("b"),
+                    time + 4 * MINUTE,
+                    value(new),
+                );
+            }
+            let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
+            world
+                .evaluate_aggregation_each_minute(&spec, first_minute..9)
+                .await;
+
+            let totals = world.aggregation_output_values("total");
+            assert_eq!(totals, [10.0, 20.0, 30.0, 40.0].repeat(2), "{old:?}");
+            let name = Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total");
+            let last = world.store.0.lock().series[&name][&(START + 8 * MINUTE)].clone();
+            assert!(last.is_close_to(&with_layout(40.0, new)), "{last:?}");
+            assert_eq!(world.ignored_samples, 0);
+        }
+    }
+}
