@@ -8,7 +8,7 @@ use std::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use engine::{EvalContext, distribute, evaluate_promql_query};
 use model::seam::{
-    QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
+    Projection, QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
 };
 use model::{Failure, Labels, MetricMetadata, StepGrid, TenantId, TimeRange};
 use promql::{ParseOptions, parse};
@@ -38,7 +38,11 @@ impl SeriesIter for InMemoryIter<'_> {
 }
 
 impl SeriesSource for InMemorySource {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+    fn select_with_projection<'a>(
+        &'a self,
+        request: &SelectRequest,
+        _: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         Ok(Box::new(InMemoryIter(self.0.iter(), request.range)))
     }
 

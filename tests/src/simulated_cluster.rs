@@ -8,8 +8,8 @@ use engine::distribute::{
 use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate_promql_query};
 use model::seam::fake::MemorySource;
 use model::seam::{
-    Projection, QueryBudget, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
-    SeriesSource, ShardWork,
+    Division, Projection, QueryBudget, ReadLevel, SelectRequest, SeriesData, SeriesExemplars,
+    SeriesIter, SeriesSource, ShardWork,
 };
 use model::{
     Epoch, Failure, Histogram, Labels, MetricMetadata, ShardId, StepGrid, TenantId, TimeRange,
@@ -451,11 +451,7 @@ impl SeriesIter for MultiShardIter<'_> {
 }
 
 impl SeriesSource for MultiShardSource<'_> {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_with_projection(request, &Projection::default())
-    }
-
-    fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
+    fn try_for_each_shard(&self, _: Division, work: &ShardWork<'_>) -> bool {
         std::thread::scope(|scope| {
             for shards in self.shards.chunks(1).rev() {
                 let run = move || work(&MultiShardSource { shards, ..*self }, &|| ());

@@ -88,6 +88,37 @@ impl Writer {
         }
     }
 
+    /// Writes `count` floats: `values` from position `first` on, and `padding` before and after
+    /// them. The output does not depend on how much padding `values` itself begins or ends with.
+    pub(crate) fn write_padded_floats(
+        &mut self,
+        count: usize,
+        (first, values): (usize, &[f64]),
+        padding: f64,
+    ) {
+        let is_value = |v: &f64| v.to_bits() != padding.to_bits();
+        let Some((start, last)) =
+            (values.iter().position(is_value)).zip(values.iter().rposition(is_value))
+        else {
+            return self.write_padding(count, padding);
+        };
+        self.write_padding(first + start, padding);
+        self.write_floats(&values[start..=last]);
+        self.write_padding(count - (first + last + 1), padding);
+    }
+
+    fn write_padding(&mut self, len: usize, padding: f64) {
+        if len == 0 {
+            return;
+        }
+        if is_missing_value_marker(padding) {
+            self.write_varint((len as u64) << 2 | RunKind::Absent as u64);
+        } else {
+            self.write_varint((len as u64) << 2 | RunKind::Equal as u64);
+            self.write_float(padding);
+        }
+    }
+
     pub(crate) fn write_histogram(&mut self, h: &Histogram) {
         let hint = match h.reset_hint {
             ResetHint::Unknown => 0,
@@ -289,19 +320,50 @@ impl<'b> Reader<'b> {
     /// Reads `count` floats. The caller must have checked that they fit into memory.
     pub(crate) fn read_floats(&mut self, count: usize) -> Result<Vec<f64>, Failure> {
         let mut values = Vec::with_capacity(count);
+        self.read_float_runs(count, None, &mut values)?;
+        Ok(values)
+    }
+
+    /// Reads `count` floats, but leaves out a run of `padding` at either end. Returns the others,
+    /// and the position of the first.
+    pub(crate) fn read_padded_floats(
+        &mut self,
+        count: usize,
+        padding: f64,
+    ) -> Result<(usize, Vec<f64>), Failure> {
+        let mut values = Vec::new();
+        let first = self.read_float_runs(count, Some(padding.to_bits()), &mut values)?;
+        Ok((first, values))
+    }
+
+    fn read_float_runs(
+        &mut self,
+        count: usize,
+        padding_bits: Option<u64>,
+        values: &mut Vec<f64>,
+    ) -> Result<usize, Failure> {
+        let mut first = 0;
         let mut last_integer = 0i64;
-        while values.len() < count {
+        while first + values.len() < count {
+            let remaining = count - first - values.len();
             let header = self.read_varint()?;
             let len = usize::try_from(header >> 2).unwrap_or(usize::MAX);
-            if len == 0 || len > count - values.len() {
+            if len == 0 || len > remaining {
                 return Err(self.corruption_error("a run of floats with an invalid length"));
             }
 
             match header & 3 {
-                0 => values.resize(values.len() + len, ABSENT),
-                1 => {
-                    let value = self.read_float()?;
-                    values.resize(values.len() + len, value);
+                kind @ (0 | 1) => {
+                    let value = if kind == 0 {
+                        ABSENT
+                    } else {
+                        self.read_float()?
+                    };
+                    match padding_bits == Some(value.to_bits()) {
+                        true if len == remaining => break,
+                        true if values.is_empty() => first += len,
+                        _ => values.resize(values.len() + len, value),
+                    }
                 }
                 2 => {
                     for _ in 0..len {
@@ -316,7 +378,7 @@ impl<'b> Reader<'b> {
                 }
             }
         }
-        Ok(values)
+        Ok(first)
     }
 
     /// Reads a length-prefixed list of at most `limit` floats.
@@ -410,6 +472,24 @@ mod tests {
             let mut reader = Reader::new(&writer.bytes);
             prop_assert_eq!(to_bit_patterns(&reader.read_floats(values.len()).unwrap()), to_bit_patterns(&values));
             reader.ensure_no_trailing_bytes().unwrap();
+        }
+
+        #[test]
+        fn padded_floats_decode_like_the_whole_list(
+            values in prop::collection::vec(arbitrary_float_strategy(), 0..20), before in 0usize..5, after in 0usize..5,
+            padding in prop_oneof![Just(ABSENT), Just(0.0)],
+        ) {
+            let whole = [vec![padding; before], values.clone(), vec![padding; after]].concat();
+            let mut writer = Writer::default();
+            writer.write_padded_floats(whole.len(), (before, &values), padding);
+            let decoded = Reader::new(&writer.bytes).read_floats(whole.len()).unwrap();
+            prop_assert_eq!(to_bit_patterns(&decoded), to_bit_patterns(&whole));
+
+            let (first, trimmed) = Reader::new(&writer.bytes).read_padded_floats(whole.len(), padding).unwrap();
+            prop_assert!(trimmed.len() <= values.len());
+            let mut again = Writer::default();
+            again.write_padded_floats(whole.len(), (first, &trimmed), padding);
+            prop_assert_eq!(again.bytes, writer.bytes);
         }
 
         #[test]

@@ -8,6 +8,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -21,10 +22,14 @@ use crate::column::{ABSENT, Charge, Column, is_missing_value_marker};
 use crate::histogram::{ExactHistogram, compact_histogram};
 use crate::moments::Moments;
 use crate::quantile::quantile_of_values;
+use crate::step_span::Growth;
 use crate::sum::ExactSums;
 
-/// The accumulator for the float samples of one PromQL aggregation group, with one entry per query
-/// step.
+/// The memory that is charged for a group besides its labels and steps, in bytes.
+const GROUP_BYTES: u64 = 128;
+
+/// The accumulator for the float samples of one PromQL aggregation group, with one entry for each
+/// step of the group's span.
 #[derive(Debug)]
 pub(crate) enum State {
     /// For `sum` and `avg`: the exact sums and the number of floats.
@@ -43,48 +48,75 @@ pub(crate) enum State {
 impl State {
     /// Creates the empty float accumulator for `op`. Operators that select series, such as `topk`,
     /// do not use an accumulator.
-    pub(crate) fn new(op: AggregateOp, steps: usize) -> Self {
+    fn new(op: AggregateOp) -> Self {
         match op {
             AggregateOp::Sum | AggregateOp::Avg => Self::Sum {
-                sums: ExactSums::new(steps),
-                count: vec![0; steps],
+                sums: ExactSums::new(0),
+                count: Vec::new(),
             },
-            AggregateOp::Min | AggregateOp::Max => Self::Extreme(vec![ABSENT; steps]),
-            AggregateOp::Stddev | AggregateOp::Stdvar => Self::Moments(Moments::new(steps)),
-            AggregateOp::Quantile => Self::Values(vec![Vec::new(); steps]),
-            _ => Self::Count(vec![0; steps]),
+            AggregateOp::Min | AggregateOp::Max => Self::Extreme(Vec::new()),
+            AggregateOp::Stddev | AggregateOp::Stdvar => Self::Moments(Moments::new(0)),
+            AggregateOp::Quantile => Self::Values(Vec::new()),
+            _ => Self::Count(Vec::new()),
         }
     }
 
-    /// Returns the memory size in bytes of an empty accumulator for `op` with `steps` steps.
-    fn empty_accumulator_bytes(op: AggregateOp, steps: usize) -> u64 {
-        let sums_bytes = ExactSums::initial_memory_bytes(steps);
-        match op {
-            AggregateOp::Sum | AggregateOp::Avg => sums_bytes + 4 * steps as u64,
-            AggregateOp::Min | AggregateOp::Max => 8 * steps as u64,
-            AggregateOp::Stddev | AggregateOp::Stdvar => Moments::initial_memory_bytes(steps),
+    /// Returns the number of steps that have an entry.
+    fn len(&self) -> usize {
+        match self {
+            Self::Sum { count, .. } | Self::Count(count) => count.len(),
+            Self::Extreme(best) => best.len(),
+            Self::Moments(moments) => moments.value_counts_per_step().len(),
+            Self::Values(values) => values.len(),
+        }
+    }
+
+    /// Returns the memory size of the entries in bytes, without the values that `quantile` keeps.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.len() as u64 * self.bytes_per_step()
+    }
+
+    fn bytes_per_step(&self) -> u64 {
+        match self {
+            Self::Sum { .. } => ExactSums::BYTES_PER_STEP + 4,
+            Self::Extreme(_) => 8,
+            Self::Count(_) => 4,
+            Self::Moments(_) => Moments::BYTES_PER_STEP,
             // `quantile` keeps one `Vec` per step (24 bytes), which allocates at least four values
             // (32 bytes).
-            AggregateOp::Quantile => (24 + 32) * steps as u64,
-            _ => 4 * steps as u64,
+            Self::Values(_) => 24 + 32,
         }
     }
 
-    fn accumulate_float_values(&mut self, op: AggregateOp, floats: &[f64]) {
+    fn grow(&mut self, growth: Growth) {
         match self {
             Self::Sum { sums, count } => {
-                sums.add_one_value_per_step(floats);
-                count_present_values_per_step(count, floats);
+                sums.grow(growth);
+                growth.apply(count, 0);
+            }
+            Self::Extreme(best) => growth.apply(best, ABSENT),
+            Self::Count(count) => growth.apply(count, 0),
+            Self::Moments(moments) => moments.grow(growth),
+            Self::Values(values) => growth.apply(values, Vec::new()),
+        }
+    }
+
+    /// Adds `floats` to the entries from `offset` on.
+    fn accumulate_float_values(&mut self, op: AggregateOp, offset: usize, floats: &[f64]) {
+        match self {
+            Self::Sum { sums, count } => {
+                sums.add_one_value_per_step(offset, floats);
+                count_present_values_per_step(&mut count[offset..], floats);
             }
             Self::Extreme(best) => {
-                for (best, value) in best.iter_mut().zip(floats) {
+                for (best, value) in best[offset..].iter_mut().zip(floats) {
                     *best = update_min_or_max_aggregate(op, *best, *value);
                 }
             }
-            Self::Count(count) => count_present_values_per_step(count, floats),
-            Self::Moments(moments) => moments.add_series_values(floats),
+            Self::Count(count) => count_present_values_per_step(&mut count[offset..], floats),
+            Self::Moments(moments) => moments.add_series_values(offset, floats),
             Self::Values(values) => {
-                for (values, value) in values
+                for (values, value) in values[offset..]
                     .iter_mut()
                     .zip(floats)
                     .filter(|(_, v)| !is_missing_value_marker(**v))
@@ -95,8 +127,8 @@ impl State {
         }
     }
 
-    /// Adds to an aggregation group the values that another query engine has already aggregated.
-    /// `members` is the number of series that were aggregated into the value at each step.
+    /// Adds to an aggregation group the values that another query engine has already aggregated,
+    /// one per entry. `members` is the number of series that were aggregated into each.
     pub(crate) fn add_preaggregated_values(
         &mut self,
         op: AggregateOp,
@@ -105,31 +137,18 @@ impl State {
     ) {
         let count = match self {
             Self::Sum { sums, count } => {
-                sums.add_one_value_per_step(floats);
+                sums.add_one_value_per_step(0, floats);
                 count
             }
             Self::Count(count) => count,
-            _ => return self.accumulate_float_values(op, floats),
+            _ => return self.accumulate_float_values(op, 0, floats),
         };
-        count
-            .iter_mut()
-            .zip(members)
-            .for_each(|(count, more)| *count = count.saturating_add(*more));
+        add_counts(count, members);
     }
 
-    /// Merges in the state of the same group from another shard or node.
-    fn merge(&mut self, op: AggregateOp, other: Self) {
-        let merge_sums = |into: &mut ExactSums, from: &ExactSums, count: &[u32]| {
-            for step in (0..count.len()).filter(|step| count[*step] > 0) {
-                into.add_exact_sum_at_step(step, &from.exact_sum_at_step(step));
-            }
-        };
-        let add_counts = |into: &mut [u32], from: &[u32]| {
-            into.iter_mut()
-                .zip(from)
-                .for_each(|(a, b)| *a = a.saturating_add(*b));
-        };
-
+    /// Merges the state of the same group from another shard or node into the entries from `offset`
+    /// on.
+    fn merge(&mut self, op: AggregateOp, offset: usize, other: Self) {
         match (self, other) {
             (
                 Self::Sum { sums, count },
@@ -138,18 +157,18 @@ impl State {
                     count: n,
                 },
             ) => {
-                merge_sums(sums, &more, &n);
-                add_counts(count, &n);
+                for from in (0..n.len()).filter(|from| n[*from] > 0) {
+                    sums.add_exact_sum_at_step(offset + from, &more.exact_sum_at_step(from));
+                }
+                add_counts(&mut count[offset..], &n);
             }
-            (Self::Extreme(best), Self::Extreme(more)) => {
-                best.iter_mut().zip(more).for_each(|(best, value)| {
-                    *best = update_min_or_max_aggregate(op, *best, value)
-                });
+            (state @ Self::Extreme(_), Self::Extreme(more)) => {
+                state.accumulate_float_values(op, offset, &more)
             }
-            (Self::Count(count), Self::Count(n)) => add_counts(count, &n),
-            (Self::Moments(moments), Self::Moments(more)) => moments.merge(&more),
+            (Self::Count(count), Self::Count(n)) => add_counts(&mut count[offset..], &n),
+            (Self::Moments(moments), Self::Moments(more)) => moments.merge(offset, &more),
             (Self::Values(values), Self::Values(more)) => {
-                values
+                values[offset..]
                     .iter_mut()
                     .zip(more)
                     .for_each(|(all, mut more)| all.append(&mut more));
@@ -158,6 +177,12 @@ impl State {
             // occur.
             _ => {}
         }
+    }
+}
+
+fn add_counts(counts: &mut [u32], more: &[u32]) {
+    for (count, more) in counts.iter_mut().zip(more) {
+        *count = count.saturating_add(*more);
     }
 }
 
@@ -190,6 +215,8 @@ fn count_present_values_per_step(count: &mut [u32], floats: &[f64]) {
 pub(crate) struct Accumulator {
     pub(crate) labels: Labels,
     pub(crate) drop_name: bool,
+    /// The step that the first entry of `state` belongs to.
+    pub(crate) first_step: usize,
     pub(crate) state: State,
     /// The sum of the aggregation group's native histograms, for each query step that has any.
     pub(crate) histograms: BTreeMap<usize, ExactHistogram>,
@@ -200,13 +227,27 @@ pub(crate) struct Accumulator {
 
 impl Accumulator {
     /// Creates the accumulator of an aggregation group that has no series yet.
-    pub(crate) fn new(op: AggregateOp, labels: Labels, steps: usize) -> Self {
+    fn new(op: AggregateOp, labels: Labels) -> Self {
         Self {
             labels,
             drop_name: false,
-            state: State::new(op, steps),
+            first_step: 0,
+            state: State::new(op),
             histograms: BTreeMap::new(),
             histogram_metric_names: [None, None],
+        }
+    }
+
+    fn steps(&self) -> Range<usize> {
+        self.first_step..self.first_step + self.state.len()
+    }
+
+    /// Returns the index in `state` at which `steps` begin. They must lie within the group's span.
+    fn offset_of(&self, steps: &Range<usize>) -> usize {
+        if steps.is_empty() {
+            0
+        } else {
+            steps.start - self.first_step
         }
     }
 
@@ -246,27 +287,35 @@ impl Groups {
         }
     }
 
-    /// Returns the group whose labels have the canonical encoding `key`, creating it if needed.
+    /// Returns the group whose labels have the canonical encoding `key`, with entries for at least
+    /// `steps`. Creates it if needed.
     pub(crate) fn get_or_create_group_accumulator(
         &mut self,
         key: &[u8],
+        steps: Range<usize>,
     ) -> Result<&mut Accumulator, EvalError> {
         let index = match self.index_by_key.get(key) {
             Some(index) => *index,
             None => {
-                self.charge.reserve_memory(
-                    State::empty_accumulator_bytes(self.op, self.steps) + 2 * key.len() as u64 + 64,
-                )?;
+                self.charge
+                    .reserve_memory(2 * key.len() as u64 + GROUP_BYTES)?;
                 let labels = Labels::from_canonical_bytes(key)
                     .map_err(|e| EvalError::Invalid(e.to_string()))?;
                 self.index_by_key
                     .insert(key.to_vec(), self.accumulators.len());
-                self.accumulators
-                    .push(Accumulator::new(self.op, labels, self.steps));
+                self.accumulators.push(Accumulator::new(self.op, labels));
                 self.accumulators.len() - 1
             }
         };
-        Ok(&mut self.accumulators[index])
+
+        let group = &mut self.accumulators[index];
+        if let Some(growth) = Growth::to_include(group.steps(), steps) {
+            let bytes = growth.added_steps() as u64 * group.state.bytes_per_step();
+            self.charge.reserve_memory(bytes)?;
+            group.state.grow(growth);
+            group.first_step = growth.first_step;
+        }
+        Ok(group)
     }
 
     /// Adds the series `column` (one value per step), whose metric name is `name`, to the
@@ -282,18 +331,21 @@ impl Groups {
     ) -> Result<(), EvalError> {
         let op = self.op;
         if op == AggregateOp::Quantile {
-            self.charge.reserve_memory(8 * self.steps as u64)?;
+            self.charge.reserve_memory(8 * column.floats.len() as u64)?;
         }
 
-        let group = self.get_or_create_group_accumulator(key)?;
+        let group = self.get_or_create_group_accumulator(key, column.steps())?;
+        let offset = group.offset_of(&column.steps());
         group.drop_name |= column.drop_name;
-        group.state.accumulate_float_values(op, &column.floats);
+        group
+            .state
+            .accumulate_float_values(op, offset, &column.floats);
 
         if column.histograms.iter().all(Option::is_none) {
             return Ok(());
         }
         if let State::Count(count) = &mut group.state {
-            count
+            count[offset..]
                 .iter_mut()
                 .zip(&column.histograms)
                 .for_each(|(n, h)| *n += u32::from(h.is_some()));
@@ -306,12 +358,7 @@ impl Groups {
 
         let mut added_bytes = 0;
         let mut seen_bucket_kinds = [false; 2];
-        for (step, h) in column
-            .histograms
-            .iter()
-            .enumerate()
-            .filter_map(|(step, h)| Some((step, h.as_ref()?)))
-        {
+        for (step, h) in column.histograms_by_step() {
             seen_bucket_kinds[usize::from(h.has_custom_buckets())] = true;
             let sum = group.histograms.entry(step).or_default();
             let bytes_before = sum.memory_bytes();
@@ -342,9 +389,15 @@ impl Groups {
         drop(other.charge);
 
         for incoming in other.accumulators {
-            let group = self.get_or_create_group_accumulator(incoming.labels.as_bytes())?;
+            let steps = incoming.steps();
+            let group =
+                self.get_or_create_group_accumulator(incoming.labels.as_bytes(), steps.clone())?;
             group.drop_name |= incoming.drop_name;
-            group.state.merge(op, incoming.state);
+            if let State::Values(values) = &incoming.state {
+                added_bytes += values.iter().map(|v| 8 * v.len() as u64).sum::<u64>();
+            }
+            let offset = group.offset_of(&steps);
+            group.state.merge(op, offset, incoming.state);
             for (step, sum) in incoming.histograms {
                 let into = group.histograms.entry(step).or_default();
                 let bytes_before = into.memory_bytes();
@@ -356,9 +409,6 @@ impl Groups {
                 if let Some(name) = name {
                     group.record_metric_name(custom == 1, &name);
                 }
-            }
-            if let (AggregateOp::Quantile, State::Values(values)) = (op, &group.state) {
-                added_bytes += values.iter().map(|v| 8 * v.len() as u64).sum::<u64>();
             }
         }
 
@@ -376,16 +426,14 @@ impl Groups {
     ) -> impl Iterator<Item = Column> {
         let Self {
             op,
-            steps,
             accumulators,
             mut charge,
             ..
         } = self;
         accumulators.into_iter().map(move |group| {
-            charge.release_memory(State::empty_accumulator_bytes(op, steps));
+            charge.release_memory(group.state.memory_bytes());
             compute_aggregation_group_result(
                 op,
-                steps,
                 group,
                 quantiles,
                 site,
@@ -397,7 +445,6 @@ impl Groups {
 
 fn compute_aggregation_group_result(
     op: AggregateOp,
-    steps: usize,
     group: Accumulator,
     quantiles: &[f64],
     site: AggregationSite,
@@ -406,13 +453,16 @@ fn compute_aggregation_group_result(
     let Accumulator {
         labels,
         drop_name,
+        first_step,
         state,
         histograms,
         histogram_metric_names: names,
     } = group;
+    let steps = state.len();
     let mut column = Column {
         labels,
         drop_name,
+        first_step,
         ..Column::default()
     };
 
@@ -442,7 +492,7 @@ fn compute_aggregation_group_result(
                 or_absent(
                     count,
                     quantile_of_values(
-                        quantiles.get(s).copied().unwrap_or(f64::NAN),
+                        quantiles.get(first_step + s).copied().unwrap_or(f64::NAN),
                         &mut values[s],
                     ),
                 )
@@ -463,9 +513,9 @@ fn compute_aggregation_group_result(
             annotations.add_mixed_bucket_schemas_warning(name, site.span);
         }
 
-        if !is_missing_value_marker(column.floats[step]) {
+        if !is_missing_value_marker(column.float_at(step)) {
             annotations.add_mixed_types_in_aggregation_warning(site.span);
-            column.floats[step] = ABSENT;
+            column.remove_value(step);
             continue;
         }
         if sum.mixes_exponential_and_custom_buckets() {

@@ -5,6 +5,7 @@ use model::Histogram;
 
 use crate::EvalError;
 use crate::histogram;
+pub use crate::histogram::format_histogram;
 
 /// Returns `a + b`, or `a − b` if `subtract` is set, compacted. Layouts are reconciled as by
 /// PromQL's operators. Fails if one has exponential and the other custom buckets.

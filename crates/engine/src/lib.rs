@@ -1,6 +1,6 @@
 //! The PromQL engine: evaluates a type-checked expression over a [`SeriesSource`], in columns. Each
 //! series is read once for the whole step grid, and every function fills one column of floats (and
-//! histograms) for all steps.
+//! histograms) for the steps at which the series exists.
 //!
 //! The result depends neither on the order in which a source returns its series nor on how they are
 //! spread over sources: [`distribute`] evaluates parts of an expression on the nodes that hold the
@@ -28,9 +28,11 @@ mod label_set;
 mod lower;
 mod math;
 mod moments;
+mod order;
 mod plan;
 mod quantile;
 mod step_independence;
+mod step_span;
 mod steps;
 mod sum;
 mod value;

@@ -35,6 +35,9 @@ pub(crate) fn lower_query_to_plan(
     };
     let (mut node, invariance) = lowering.lower_expr_to_plan_node(expr, ExprPosition::default())?;
     node.evaluate_once = invariance.evaluate_once;
+    if ctx.is_instant {
+        crate::order::mark_ordered_nodes(&mut node);
+    }
     Ok(node)
 }
 
@@ -216,6 +219,7 @@ impl Lowering {
                 kind,
                 span: expr.span,
                 evaluate_once: false,
+                is_ordered: false,
                 remote_part: None,
             },
             invariance,

@@ -8,6 +8,7 @@ use model::Failure;
 
 use crate::column::is_missing_value_marker;
 use crate::encoding::{Reader, Writer};
+use crate::step_span::Growth;
 use crate::sum::{ExactSum, ExactSums, multiply_with_rounding_error, scale_by_power_of_two};
 
 /// The squares of values of at least this magnitude (2^300) are summed separately.
@@ -41,17 +42,24 @@ impl Moments {
         }
     }
 
-    /// Returns the memory size in bytes of an empty variance accumulator for `steps` steps.
-    pub(crate) fn initial_memory_bytes(steps: usize) -> u64 {
-        2 * ExactSums::initial_memory_bytes(steps) + 4 * steps as u64
+    /// The memory size of the entries of one step, in bytes.
+    pub(crate) const BYTES_PER_STEP: u64 = 2 * ExactSums::BYTES_PER_STEP + 4;
+
+    /// Adds steps without values at either end.
+    pub(crate) fn grow(&mut self, growth: Growth) {
+        self.sums.grow(growth);
+        self.squares.grow(growth);
+        if let Some(large) = &mut self.large_squares {
+            large.grow(growth);
+        }
+        growth.apply(&mut self.count, 0);
     }
 
-    /// Adds the values of one series, one per query step, to the variance accumulator.
-    pub(crate) fn add_series_values(&mut self, floats: &[f64]) {
-        self.sums.add_one_value_per_step(floats);
-        for (step, value) in floats
-            .iter()
-            .enumerate()
+    /// Adds the values of one series, one per step from `first_step` on.
+    pub(crate) fn add_series_values(&mut self, first_step: usize, floats: &[f64]) {
+        self.sums.add_one_value_per_step(first_step, floats);
+        for (step, value) in (first_step..)
+            .zip(floats)
             .filter(|(_, v)| !is_missing_value_marker(**v))
         {
             self.count[step] += 1;
@@ -62,7 +70,7 @@ impl Moments {
             } else if value.is_finite() {
                 let large = self
                     .large_squares
-                    .get_or_insert_with(|| ExactSums::new(floats.len()));
+                    .get_or_insert_with(|| ExactSums::new(self.count.len()));
                 add_square_to_exact_sum(
                     large,
                     step,
@@ -72,17 +80,19 @@ impl Moments {
         }
     }
 
-    /// Merges in the counts, sums and sums of squares from another shard or node.
-    pub(crate) fn merge(&mut self, other: &Self) {
-        for step in (0..self.count.len()).filter(|step| other.count[*step] > 0) {
+    /// Merges in the counts, sums and sums of squares from another shard or node, whose steps begin
+    /// at `first_step`.
+    pub(crate) fn merge(&mut self, first_step: usize, other: &Self) {
+        for from in (0..other.count.len()).filter(|from| other.count[*from] > 0) {
+            let step = first_step + from;
             self.sums
-                .add_exact_sum_at_step(step, &other.sums.exact_sum_at_step(step));
+                .add_exact_sum_at_step(step, &other.sums.exact_sum_at_step(from));
             self.squares
-                .add_exact_sum_at_step(step, &other.squares.exact_sum_at_step(step));
+                .add_exact_sum_at_step(step, &other.squares.exact_sum_at_step(from));
             if let Some(more) = &other.large_squares {
-                self.merge_squares_of_large_values(step, &more.exact_sum_at_step(step));
+                self.merge_squares_of_large_values(step, &more.exact_sum_at_step(from));
             }
-            self.count[step] = self.count[step].saturating_add(other.count[step]);
+            self.count[step] = self.count[step].saturating_add(other.count[from]);
         }
     }
 
@@ -214,7 +224,7 @@ mod tests {
         let mut moments = Moments::new(1);
         values
             .iter()
-            .for_each(|value| moments.add_series_values(&[*value]));
+            .for_each(|value| moments.add_series_values(0, &[*value]));
         moments.variance(0).unwrap()
     }
 
@@ -245,11 +255,11 @@ mod tests {
             let mut merged = Moments::new(1);
             for part in [&values[..cut.min(values.len())], &values[cut.min(values.len())..]] {
                 let mut moments = Moments::new(1);
-                part.iter().for_each(|value| moments.add_series_values(&[*value]));
+                part.iter().for_each(|value| moments.add_series_values(0, &[*value]));
                 let mut writer = Writer::default();
                 moments.encode_sums_and_squares(&mut writer);
                 let mut reader = Reader::new(&writer.bytes);
-                merged.merge(&Moments::decode_sums_and_squares(moments.value_counts_per_step().to_vec(), &mut reader).unwrap());
+                merged.merge(0, &Moments::decode_sums_and_squares(moments.value_counts_per_step().to_vec(), &mut reader).unwrap());
                 reader.ensure_no_trailing_bytes().unwrap();
             }
             prop_assert_eq!(merged.variance(0).unwrap().to_bits(), variance_of(&values).to_bits());

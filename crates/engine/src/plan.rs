@@ -13,6 +13,8 @@ pub(crate) struct Node {
     pub(crate) span: Span,
     /// Whether the node has the same value at every step and is worth evaluating only once.
     pub(crate) evaluate_once: bool,
+    /// Whether the order of the node's series is significant; see `order`.
+    pub(crate) is_ordered: bool,
     /// If this subexpression is pushed down to other cluster nodes, its index among the pushed-down
     /// subexpressions; see `distribute`.
     pub(crate) remote_part: Option<usize>,

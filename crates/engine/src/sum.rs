@@ -9,6 +9,7 @@ use model::Failure;
 
 use crate::column::is_missing_value_marker;
 use crate::encoding::{Reader, Writer};
+use crate::step_span::Growth;
 
 /// The number of 64-bit words (limbs) in the two's complement fixed-point number that holds an
 /// exact sum. Bit 0 of the first limb has the weight 2^(−1074). 2098 bits hold every float, and 64
@@ -218,23 +219,30 @@ impl ExactSums {
         }
     }
 
-    /// Returns the memory size of new sums for `steps` steps, in bytes.
-    pub(crate) fn initial_memory_bytes(steps: usize) -> u64 {
-        (steps * 2 * size_of::<f64>() + size_of::<Self>()) as u64
+    /// The memory size of the sum of one step, in bytes.
+    pub(crate) const BYTES_PER_STEP: u64 = 2 * size_of::<f64>() as u64;
+
+    /// Adds sums of zero at either end.
+    pub(crate) fn grow(&mut self, growth: Growth) {
+        growth.apply(&mut self.high, 0.0);
+        growth.apply(&mut self.low, 0.0);
+        if !self.wide.is_empty() {
+            growth.apply(&mut self.wide, None);
+        }
     }
 
-    /// Adds the values of `column`, one per step, skipping absent ones.
-    pub(crate) fn add_one_value_per_step(&mut self, column: &[f64]) {
+    /// Adds the values of `column`, one per step from `first_step` on, skipping absent ones.
+    pub(crate) fn add_one_value_per_step(&mut self, first_step: usize, column: &[f64]) {
         const BLOCK: usize = 32;
         if let [value] = column {
             if !is_missing_value_marker(*value) {
-                self.add(0, *value);
+                self.add(first_step, *value);
             }
             return;
         }
 
         for (block, values) in column.chunks(BLOCK).enumerate() {
-            let start = block * BLOCK;
+            let start = first_step + block * BLOCK;
             let high = &mut self.high[start..start + values.len()];
             let low = &mut self.low[start..start + values.len()];
             let mut sums = [0.0; BLOCK];
@@ -656,7 +664,7 @@ mod tests {
             let mut a = ExactSums::new(70);
             let mut b = ExactSums::new(70);
             for column in &columns {
-                a.add_one_value_per_step(column);
+                a.add_one_value_per_step(0, column);
                 column.iter().enumerate().for_each(|(step, v)| b.add(step, *v));
             }
             for step in 0..70 {

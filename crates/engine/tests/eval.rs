@@ -390,6 +390,74 @@ fn deeply_nested_and_long_expressions_are_evaluated() {
 }
 
 /// Queries whose range results must equal the results of instant queries at every step.
+#[test]
+fn order_of_sort_and_topk_survives_further_operations() {
+    let source = load_series(&[
+        "e{pod='a'} 1",
+        "e{pod='b'} 3",
+        "e{pod='c'} 4",
+        "e{pod='d'} 9",
+        "e{pod='e'} 2",
+    ]);
+    for (query, expected) in [
+        ("round(topk(3, e))", "dcb"),
+        ("-bottomk(2, e)", "ae"),
+        ("sort_desc(e) > 1", "dcbe"),
+        ("1024 / topk(3, e)", "dcb"),
+        ("label_replace(sort(e), 'x', 'y', '', '')", "aebcd"),
+        ("topk(3, e) * on (pod) group_left () e", "dcb"),
+        ("e * on (pod) group_right () sort_desc(e)", "dcbea"),
+        ("sort_desc(e) unless e == 4", "dbea"),
+        ("sort_desc(e) or vector(0)", "dcbea-"),
+        ("e > 3 or e", "cdabe"),
+        ("limitk(1, sort_desc(e))", "d"),
+        ("sum by (pod) (sort_desc(e))", "dcbea"),
+        ("e * 2", "abcde"),
+    ] {
+        let grid = StepGrid::for_instant_query(0);
+        let result = parse_and_evaluate_promql(&source, query, grid, &eval_context(grid, true));
+        let Ok(Value::Vector(samples)) = result else {
+            panic!("{query}: {result:?}");
+        };
+        let pods = samples.iter().map(|s| s.labels.get("pod").unwrap_or("-"));
+        assert_eq!(String::from_iter(pods), expected, "{query}");
+    }
+}
+
+#[test]
+fn memory_of_a_query_follows_its_samples_and_not_series_times_steps() {
+    const PODS: i64 = 2_000;
+    let mut source = MemorySource::new();
+    for (pod, name) in (0..PODS).flat_map(|pod| [(pod, "cpu"), (pod, "info")]) {
+        let id = pod.to_string();
+        let labels = [("__name__", name), ("pod", &id), ("app", "a")];
+        let labels = model::Labels::from_pairs(labels).unwrap();
+        source.push(&labels, pod * 300_000, 1.0);
+    }
+    let grid = StepGrid::for_range_query(0, (PODS - 1) * 300_000, 300_000);
+    let one_byte_per_cell = (PODS * PODS) as u64;
+
+    for query in [
+        "sum(cpu * on (pod) group_left () info)",
+        "sum(cpu * on (app) group_left () info)",
+        "sum(cpu and on (pod) info)",
+        "sum(cpu or info)",
+        "sum(topk(5, sum by (pod) (cpu)))",
+        "quantile(0.5, label_replace(cpu, 'x', '$1', 'pod', '(.*)'))",
+        "sum(max_over_time((cpu * on (pod) info)[5m:5m]))",
+    ] {
+        let context = eval_context(grid, false);
+        let result = parse_and_evaluate_promql(&source, query, grid, &context);
+        let Ok(Value::Matrix(series)) = result else {
+            panic!("{query}: {result:?}");
+        };
+        let ones = series[0].floats.iter().filter(|point| point.value == 1.0);
+        assert_eq!(ones.count(), PODS as usize, "{query}");
+        let peak = context.budget.peak_bytes();
+        assert!(peak < one_byte_per_cell, "{query}: {peak} bytes");
+    }
+}
+
 const QUERIES: &[&str] = &[
     "m",
     "m offset 90s",
@@ -431,6 +499,12 @@ const QUERIES: &[&str] = &[
     "m - ignoring (i) group_left () sum by (g) (m)",
     "m and on (g) (m > 3)",
     "m unless m > 3",
+    "m > 2 or on (g) m offset 2m",
+    "sum by (g) (m * on (i) group_left (g) (m offset 3m > 1))",
+    "(m > 3) / on (g) group_right () m",
+    "(m > 3) + on (g) (m < 1)",
+    "max_over_time((m * on (i) m offset 2m)[5m:1m])",
+    "label_replace(m > 3, \"i\", \"\", \"i\", \".*\")",
     "histogram_quantile(0.5, m)",
     "histogram_quantile(0.5, sum by (i, le) (label_replace(m, \"le\", \"$1\", \"g\", \"(.*)\")))",
     "clamp(m, 1, 3) + time()",

@@ -30,7 +30,7 @@ use crate::distributed::union::ShardUnion;
 use crate::error::QueryError;
 use crate::frontend::{Frontend, Options};
 use crate::memory::Account;
-use crate::select_cache::{CachingSource, SelectCache};
+use crate::select_cache::SelectCache;
 
 /// How many expressions of a slow batch run at once. All of them at once could fill the query
 /// queue, and would use up their timeouts while they wait for each other.
@@ -41,7 +41,7 @@ pub type TimedResult = (Result<Value, QueryError>, Duration);
 
 /// An expression whose shards are all local, with their snapshots and its own budget.
 type LocalExpr = (
-    (Result<Expr, QueryError>, CachingSource<ShardUnion>),
+    (Result<Expr, QueryError>, ShardUnion),
     (Arc<QueryBudget>, Arc<Account>),
 );
 
@@ -184,6 +184,7 @@ impl Frontend {
             (
                 scopes_by_expr.iter().map(find_shards).collect(),
                 Arc::new(SelectCache::for_repeated_selectors(
+                    &call.tenant,
                     scopes_by_expr.iter().flatten(),
                 )),
             )
@@ -244,7 +245,9 @@ impl Frontend {
             if failed_due_to_shard_split(reader, epoch, &snapshots) {
                 return Ok(SharedAttempt::without_results(texts.len()));
             }
-            let snapshots = snapshots?;
+            let snapshots: Vec<_> = (all_shards.iter().zip(snapshots?))
+                .map(|(shard, snapshot)| cache.wrap(*shard, snapshot))
+                .collect();
 
             let source = |(shards, overlapping): (Vec<ShardId>, bool)| {
                 let snapshot_of = |shard| {
@@ -255,13 +258,9 @@ impl Frontend {
                 };
                 let sources: Vec<Arc<dyn SeriesSource>> =
                     shards.into_iter().filter_map(snapshot_of).collect();
-                CachingSource {
-                    source: ShardUnion::new(sources, overlapping, &call.tenant),
-                    cache: Arc::clone(&cache),
-                }
+                ShardUnion::new(sources, overlapping, &call.tenant)
             };
-            let sources: Vec<CachingSource<ShardUnion>> =
-                shards_by_expr.into_iter().map(source).collect();
+            let sources: Vec<ShardUnion> = shards_by_expr.into_iter().map(source).collect();
 
             let budgets: Vec<_> = texts
                 .iter()

@@ -7,6 +7,7 @@ pub(crate) mod fan_out;
 pub(crate) mod fragment_batch;
 pub(crate) mod lookup;
 pub(crate) mod runner;
+mod shard_parts;
 pub(crate) mod snapshot;
 pub(crate) mod tenant_union;
 pub(crate) mod union;

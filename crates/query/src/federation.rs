@@ -33,7 +33,8 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use engine::distribute::Fragment;
 use model::seam::{
-    BoxFuture, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardReader,
+    BoxFuture, Projection, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource,
+    ShardReader,
 };
 use model::{
     Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId, TimeRange,
@@ -268,7 +269,11 @@ impl RawRegionSource {
 }
 
 impl SeriesSource for RawRegionSource {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+    fn select_with_projection<'a>(
+        &'a self,
+        request: &SelectRequest,
+        _: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         self.add_region_name_to_error(self.0.raw.select(request))
     }
 

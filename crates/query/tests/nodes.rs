@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use model::seam::fake::{ManualClock, MemorySource};
 use model::seam::{
-    BoxFuture, FragmentRunner, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource,
-    ShardReader,
+    BoxFuture, FragmentRunner, Projection, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter,
+    SeriesSource, ShardReader,
 };
 use model::{Epoch, Failure, Labels, MatchOp, Matcher, NodeId, ShardId, TenantId, TimeRange};
 use prometheus_client::registry::Registry;
@@ -615,7 +615,11 @@ fn shard_moved_error<T>() -> Result<T, Failure> {
 }
 
 impl SeriesSource for MovedShard {
-    fn select<'a>(&'a self, _: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+    fn select_with_projection<'a>(
+        &'a self,
+        _: &SelectRequest,
+        _: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         shard_moved_error()
     }
     fn series(&self, _: &SelectRequest, _: usize) -> Result<Vec<Labels>, Failure> {

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use model::seam::{
-    QueryBudget, QueryLimits, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
+    Projection, QueryBudget, QueryLimits, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
+    SeriesSource,
 };
 use model::{
     Code, Exemplar, Failure, Labels, LogIndex, MatchOp, Matcher, MetricKind, MetricMetadata,
@@ -194,7 +195,11 @@ async fn wait_for_cancellation(budget: &QueryBudget) -> Failure {
 }
 
 impl SeriesSource for RemoteReplica {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+    fn select_with_projection<'a>(
+        &'a self,
+        request: &SelectRequest,
+        _: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         request.budget.check_cancellation_and_limits()?;
         let call = wire::SelectRequest {
             replica: Some(self.to_wire_replica()),

@@ -12,7 +12,7 @@ use golang::{
     Budget, Functions, Kind, Limits, Markup, Mode, Param, STRING_MAP, Signature, TemplateError,
     Templates, Value, regexp,
 };
-use model::{Histogram, Labels};
+use model::Labels;
 
 use crate::sample::{Sample, SampleValue};
 
@@ -56,8 +56,6 @@ pub struct TemplateEnvironment {
     pub external_url: String,
     /// The external labels, which the server adds to outgoing alerts.
     pub external_labels: Labels,
-    /// The function that formats a native histogram.
-    pub format_histogram: Option<fn(&Histogram) -> String>,
 }
 
 impl TemplateEnvironment {
@@ -75,8 +73,7 @@ impl TemplateEnvironment {
             (
                 "String",
                 "",
-                self.format_histogram
-                    .map_or_else(|| "<histogram>".into(), |show| show(histogram).into()),
+                engine::histograms::format_histogram(histogram).into(),
             ),
         ];
         Value::new_struct(&HISTOGRAM, fields)
@@ -478,7 +475,6 @@ mod tests {
         let template_env = TemplateEnvironment {
             external_url: "http://prom.example/sub".into(),
             external_labels: Labels::from_pairs([("region", "eu")]).unwrap(),
-            format_histogram: None,
         };
         let query_results = TemplateQueryResults::from([
             (
@@ -575,14 +571,11 @@ mod tests {
 
     #[test]
     fn alert_template_exposes_count_and_sum_of_a_histogram_value() {
-        let environment = TemplateEnvironment {
-            format_histogram: Some(|_| "{shown}".into()),
-            ..Default::default()
-        };
-        let histogram = Histogram {
+        let environment = TemplateEnvironment::default();
+        let histogram = model::Histogram {
             count: 4.0,
             sum: 2500.0,
-            ..Histogram::default()
+            ..Default::default()
         };
         let data = environment.template_data(&Sample {
             labels: Labels::default(),
@@ -595,7 +588,7 @@ mod tests {
         .unwrap();
         assert_eq!(
             text.expand_for_alert(&data, &TemplateFunctions::default()),
-            "{shown} 4 2.5k"
+            "{count:4, sum:2500} 4 2.5k"
         );
     }
 

@@ -185,7 +185,7 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
     expect_query_rejection(
         client,
         "/api/v1/query_range",
-        &range("count_values(\"v\", m * time())", 600, "1"),
+        &range("count_values(\"v\", m * time())", 600, "0.1"),
         422,
         "execution",
         &memory_error,

@@ -71,6 +71,7 @@ pub(super) fn extract_join_operand_to_broadcast(node: &mut Node) -> Option<(Part
         kind: Kind::Select(select),
         span: side.span,
         evaluate_once: false,
+        is_ordered: false,
         remote_part: None,
     };
 

@@ -28,7 +28,7 @@ use super::source::TransferredSeries;
 use super::{Part, PartKind, aggregation_operator_of_plan_node};
 use crate::EvalError;
 use crate::annotations::Annotations;
-use crate::column::{Charge, Column, Columns, histogram_bytes};
+use crate::column::{ABSENT, Charge, Column, Columns, histogram_bytes};
 use crate::encoding::{Reader, Writer};
 use crate::eval::{RemoteResult, RemoteResults};
 use crate::groups::{Accumulator, Groups, State};
@@ -128,12 +128,14 @@ impl Partial {
     pub fn new_without_series(parts: &[Part], budget: &Arc<QueryBudget>) -> Self {
         let mut partial = Self::empty();
         for part in parts {
+            let no_columns = || {
+                let columns = Columns::new(part.step_grid.count, budget);
+                PartResult::Evaluated(RemoteResult::Columns(columns))
+            };
             let result =
                 match part.kind {
                     PartKind::Series => PartResult::Series(Vec::new(), Charge::new(budget)),
-                    PartKind::Columns => {
-                        PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget)))
-                    }
+                    PartKind::Columns => no_columns(),
                     PartKind::Groups => {
                         match part
                             .text
@@ -145,7 +147,7 @@ impl Partial {
                             Some(Ok(op)) => PartResult::Evaluated(RemoteResult::Groups(
                                 Groups::new(op, part.step_grid.count, budget),
                             )),
-                            _ => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
+                            _ => no_columns(),
                         }
                     }
                 };
@@ -328,7 +330,7 @@ impl Partial {
             match result {
                 PartResult::Series(series, _) => encode_raw_series(series, &mut writer),
                 PartResult::Evaluated(RemoteResult::Columns(columns)) => {
-                    encode_evaluated_series(&columns.list, &mut writer)
+                    encode_evaluated_series(columns, &mut writer)
                 }
                 PartResult::Evaluated(RemoteResult::Groups(groups)) => {
                     encode_aggregation_groups(groups, &mut writer)
@@ -436,7 +438,7 @@ impl Partial {
                             budget,
                         );
                         PartResult::Evaluated(RemoteResult::Groups(decode_aggregation_groups(
-                            reader, groups,
+                            reader, groups, budget,
                         )?))
                     }
                 };
@@ -563,12 +565,13 @@ fn decode_raw_series(
     Ok((series, charge))
 }
 
-fn encode_evaluated_series(columns: &[Column], writer: &mut Writer) {
-    let mut sorted: Vec<&Column> = columns.iter().collect();
+fn encode_evaluated_series(columns: &Columns, writer: &mut Writer) {
+    let mut sorted: Vec<&Column> = columns.list.iter().collect();
     sorted.sort_by(|a, b| {
         a.labels
             .cmp(&b.labels)
             .then_with(|| a.drop_name.cmp(&b.drop_name))
+            .then_with(|| a.first_step.cmp(&b.first_step))
             .then_with(|| {
                 let bits = |c: &Column| c.floats.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
                 bits(a).cmp(&bits(b))
@@ -582,7 +585,7 @@ fn encode_evaluated_series(columns: &[Column], writer: &mut Writer) {
         previous = column.labels.clone();
         let histogram_count = column.histograms.iter().flatten().count();
         writer.write_u8(u8::from(column.drop_name) | u8::from(histogram_count > 0) << 1);
-        writer.write_floats(&column.floats);
+        writer.write_padded_floats(columns.steps, (column.first_step, &column.floats), ABSENT);
         if histogram_count == 0 {
             continue;
         }
@@ -590,8 +593,7 @@ fn encode_evaluated_series(columns: &[Column], writer: &mut Writer) {
         writer.write_varint(histogram_count as u64);
         let mut next = 0;
         let mut previous_histogram: Option<&Arc<model::Histogram>> = None;
-        for (step, h) in column.histograms.iter().enumerate() {
-            let Some(h) = h else { continue };
+        for (step, h) in column.histograms_by_step() {
             writer.write_varint((step - next) as u64);
             next = step + 1;
             let repeats_previous = previous_histogram.is_some_and(|previous_histogram| {
@@ -611,7 +613,7 @@ fn decode_evaluated_series(
     steps: usize,
     budget: &Arc<QueryBudget>,
 ) -> Result<Columns, Failure> {
-    let mut columns = Columns::new(budget);
+    let mut columns = Columns::new(steps, budget);
     let count = reader.read_list_len(3)?;
     let mut labels = Labels::empty();
     for _ in 0..count {
@@ -622,10 +624,12 @@ fn decode_evaluated_series(
         }
 
         fail_if_over_query_memory_budget(budget, 16 * steps as u64)?;
+        let (first_step, floats) = reader.read_padded_floats(steps, ABSENT)?;
         let mut column = Column {
             labels: labels.clone(),
             drop_name: flags & 1 != 0,
-            floats: reader.read_floats(steps)?,
+            first_step,
+            floats,
             histograms: Vec::new(),
         };
 
@@ -675,7 +679,7 @@ fn encode_aggregation_groups(groups: &Groups, writer: &mut Writer) {
             .iter()
             .flatten()
             .for_each(|name| writer.write_text(name));
-        encode_aggregation_accumulator(&group.state, writer);
+        encode_aggregation_accumulator(group, groups.steps, writer);
 
         writer.write_varint(group.histograms.len() as u64);
         let mut next = 0;
@@ -690,6 +694,7 @@ fn encode_aggregation_groups(groups: &Groups, writer: &mut Writer) {
 fn decode_aggregation_groups(
     reader: &mut Reader<'_>,
     mut groups: Groups,
+    budget: &QueryBudget,
 ) -> Result<Groups, Failure> {
     let steps = groups.steps;
     let count = reader.read_list_len(3)?;
@@ -709,17 +714,18 @@ fn decode_aggregation_groups(
         };
         let names = [read_name(reader, 2)?, read_name(reader, 4)?];
 
+        fail_if_over_query_memory_budget(budget, 16 * steps as u64)?;
         let group = groups
-            .get_or_create_group_accumulator(labels.as_bytes())
+            .get_or_create_group_accumulator(labels.as_bytes(), 0..0)
             .map_err(Failure::from)?;
         group.drop_name = flags & 1 != 0;
         group.histogram_metric_names = names;
-        decode_aggregation_accumulator(&mut group.state, steps, reader)?;
+        group.first_step = decode_aggregation_accumulator(&mut group.state, steps, reader)?;
 
         let n_histograms = reader.read_list_len(3)?;
         let mut next = 0u64;
         let mut histograms = BTreeMap::new();
-        let mut bytes = 0;
+        let mut bytes = group.state.memory_bytes();
         for _ in 0..n_histograms {
             let step = next.saturating_add(reader.read_varint()?);
             if step >= steps as u64 {
@@ -736,19 +742,18 @@ fn decode_aggregation_groups(
     Ok(groups)
 }
 
-fn encode_series_counts(counts: &[u32], writer: &mut Writer) {
-    writer.write_floats(&counts.iter().map(|n| f64::from(*n)).collect::<Vec<_>>());
-}
-
-fn decode_series_counts(counts: &mut [u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
-    let values = reader.read_floats(counts.len())?;
-    for (n, value) in counts.iter_mut().zip(values) {
-        if value.fract() != 0.0 || !(0.0..=f64::from(u32::MAX)).contains(&value) {
-            return Err(reader.corruption_error("invalid count"));
-        }
-        *n = value as u32;
+/// Decodes the number of series at each step. Returns them from the first step that has any.
+fn decode_series_counts(
+    steps: usize,
+    reader: &mut Reader<'_>,
+) -> Result<(usize, Vec<u32>), Failure> {
+    let (first_step, values) = reader.read_padded_floats(steps, 0.0)?;
+    let is_count =
+        |value: &f64| value.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(value);
+    if !values.iter().all(is_count) {
+        return Err(reader.corruption_error("invalid count"));
     }
-    Ok(())
+    Ok((first_step, values.iter().map(|n| *n as u32).collect()))
 }
 
 fn encode_exact_sums(sums: &ExactSums, counts: &[u32], writer: &mut Writer) {
@@ -757,32 +762,35 @@ fn encode_exact_sums(sums: &ExactSums, counts: &[u32], writer: &mut Writer) {
         .for_each(|step| sums.exact_sum_at_step(step).write(writer));
 }
 
-fn decode_exact_sums(
-    sums: &mut ExactSums,
-    counts: &[u32],
-    reader: &mut Reader<'_>,
-) -> Result<(), Failure> {
+fn decode_exact_sums(counts: &[u32], reader: &mut Reader<'_>) -> Result<ExactSums, Failure> {
+    let mut sums = ExactSums::new(counts.len());
     for step in (0..counts.len()).filter(|step| counts[*step] > 0) {
         sums.add_exact_sum_at_step(step, &ExactSum::read(reader)?);
     }
-    Ok(())
+    Ok(sums)
 }
 
-fn encode_aggregation_accumulator(state: &State, writer: &mut Writer) {
-    match state {
+/// Encodes the state of `group` at all `steps` steps of the grid.
+fn encode_aggregation_accumulator(group: &Accumulator, steps: usize, writer: &mut Writer) {
+    let encode_counts = |counts: &[u32], writer: &mut Writer| {
+        let counts: Vec<f64> = counts.iter().map(|n| f64::from(*n)).collect();
+        writer.write_padded_floats(steps, (group.first_step, &counts), 0.0);
+    };
+    match &group.state {
         State::Sum { sums, count } => {
-            encode_series_counts(count, writer);
+            encode_counts(count, writer);
             encode_exact_sums(sums, count, writer);
         }
-        State::Extreme(best) => writer.write_floats(best),
-        State::Count(count) => encode_series_counts(count, writer),
+        State::Extreme(best) => writer.write_padded_floats(steps, (group.first_step, best), ABSENT),
+        State::Count(count) => encode_counts(count, writer),
         State::Moments(moments) => {
-            encode_series_counts(moments.value_counts_per_step(), writer);
+            encode_counts(moments.value_counts_per_step(), writer);
             moments.encode_sums_and_squares(writer);
         }
         State::Values(values) => {
-            for values in values {
-                let mut sorted = values.clone();
+            for step in 0..steps {
+                let at_step = values.get(step.wrapping_sub(group.first_step));
+                let mut sorted = at_step.cloned().unwrap_or_default();
                 sorted.sort_unstable_by(f64::total_cmp);
                 writer.write_varint(sorted.len() as u64);
                 writer.write_floats(&sorted);
@@ -791,32 +799,39 @@ fn encode_aggregation_accumulator(state: &State, writer: &mut Writer) {
     }
 }
 
+/// Replaces `state` by a decoded one of the same kind, and returns the step of its first entry.
 fn decode_aggregation_accumulator(
     state: &mut State,
     steps: usize,
     reader: &mut Reader<'_>,
-) -> Result<(), Failure> {
+) -> Result<usize, Failure> {
+    let mut first_step = 0;
     match state {
         State::Sum { sums, count } => {
-            decode_series_counts(count, reader)?;
-            decode_exact_sums(sums, count, reader)
+            (first_step, *count) = decode_series_counts(steps, reader)?;
+            *sums = decode_exact_sums(count, reader)?;
         }
-        State::Extreme(best) => {
-            *best = reader.read_floats(steps)?;
-            Ok(())
-        }
-        State::Count(count) => decode_series_counts(count, reader),
+        State::Extreme(best) => (first_step, *best) = reader.read_padded_floats(steps, ABSENT)?,
+        State::Count(count) => (first_step, *count) = decode_series_counts(steps, reader)?,
         State::Moments(moments) => {
-            let mut count = vec![0; steps];
-            decode_series_counts(&mut count, reader)?;
+            let count;
+            (first_step, count) = decode_series_counts(steps, reader)?;
             *moments = Moments::decode_sums_and_squares(count, reader)?;
-            Ok(())
         }
         State::Values(values) => {
-            for values in values {
-                *values = reader.read_float_list(crate::encoding::MAX_BUCKETS)?;
+            values.clear();
+            for step in 0..steps {
+                let at_step = reader.read_float_list(crate::encoding::MAX_BUCKETS)?;
+                if at_step.is_empty() {
+                    continue;
+                }
+                if values.is_empty() {
+                    first_step = step;
+                }
+                values.resize(step - first_step, Vec::new());
+                values.push(at_step);
             }
-            Ok(())
         }
     }
+    Ok(first_step)
 }

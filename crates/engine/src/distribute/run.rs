@@ -70,7 +70,7 @@ fn convert_external_aggregation_result(
             .map(|value| value.unwrap_or(ABSENT))
             .collect();
         groups
-            .get_or_create_group_accumulator(labels.as_bytes())?
+            .get_or_create_group_accumulator(labels.as_bytes(), 0..part.step_grid.count)?
             .state
             .add_preaggregated_values(op, &floats, &members);
     }

@@ -9,7 +9,7 @@ use super::pushdown_table::{
 use crate::plan::{AggregateNode, BinaryNode, Call, Kind, Node};
 
 /// Whether a scalar or string expression reads no series.
-pub(super) fn is_expr_independent_of_series_data(node: &Node) -> bool {
+pub(crate) fn is_expr_independent_of_series_data(node: &Node) -> bool {
     match &node.kind {
         Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => true,
         Kind::Select(_) | Kind::Matrix(..) | Kind::Subquery(_) | Kind::Aggregate(_) => false,
@@ -34,7 +34,7 @@ fn pushdown_rule_allows_per_shard_evaluation(rule: PushdownRule) -> bool {
 /// is computed from series with one placement key (the label hash that determines their shard).
 pub(crate) fn can_evaluate_expr_per_shard(node: &Node) -> bool {
     match &node.kind {
-        _ if node.remote_part.is_some() => false,
+        _ if node.remote_part.is_some() || node.is_ordered => false,
         Kind::Select(_) => pushdown_rule_allows_per_shard_evaluation(
             pushdown_rule_for_promql_construct(construct::SELECTOR),
         ),

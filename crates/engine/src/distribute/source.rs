@@ -1,6 +1,8 @@
 //! A series source over the raw series that other nodes transferred to the querying node.
 
-use model::seam::{SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource};
+use model::seam::{
+    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
+};
 use model::{Code, Failure, Labels, Matcher, MetricMetadata, TenantId, TimeRange};
 
 use super::Part;
@@ -117,7 +119,11 @@ impl SeriesIter for TransferredIter<'_> {
 }
 
 impl SeriesSource for TransferredSeries {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+    fn select_with_projection<'a>(
+        &'a self,
+        request: &SelectRequest,
+        _: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let selected = self.find_covering_selector(request)?;
         Ok(Box::new(TransferredIter {
             remaining: selected.series.iter(),

@@ -3,15 +3,13 @@
 
 use model::Labels;
 use promql::ast::{AggregateOp, Span};
-use promql::functions::Action;
 
 use super::name_removal::is_metadata_label;
-use super::{Evaluator, SelectOptions, Sink};
+use super::{Evaluator, Sink};
 use crate::EvalError;
-use crate::distribute::shardable::can_evaluate_expr_per_shard;
 use crate::groups::{AggregationSite, Groups};
 use crate::label_set::raw_label_pairs;
-use crate::plan::{AggregateNode, Kind, Node};
+use crate::plan::AggregateNode;
 
 /// The `by` or `without` clause of an aggregation.
 pub(super) struct Grouping<'g> {
@@ -94,56 +92,20 @@ impl Evaluator<'_> {
         &self,
         aggregation: &AggregateNode,
     ) -> Result<Groups, EvalError> {
-        let shardable = can_evaluate_expr_per_shard(&aggregation.inner);
-        let labels = (shardable
-            && !aggregation.without
-            && self.can_aggregate_with_only_grouping_labels(&aggregation.inner))
-        .then(|| {
-            let name_labels =
-                [model::METRIC_NAME, model::TYPE_LABEL, model::UNIT_LABEL].map(str::to_owned);
-            aggregation
-                .labels
-                .iter()
-                .cloned()
-                .chain(name_labels)
-                .collect()
-        });
+        let labels = self.labels_needed_by_aggregation(aggregation);
 
         let steps = self.num_steps();
         self.evaluate_by_shard(
             // `quantile` keeps every value, so merging per-shard results would hold them in memory
             // twice.
-            || shardable && aggregation.op != AggregateOp::Quantile,
+            Some(&aggregation.inner).filter(|_| aggregation.op != AggregateOp::Quantile),
             |ctx| Groups::new(aggregation.op, steps, &ctx.budget),
             |eval, groups| {
-                let select_options = SelectOptions {
-                    labels: labels.as_ref(),
-                    ..eval.select_options
-                };
-                Evaluator {
-                    select_options,
-                    ..*eval
-                }
-                .add_series_to_aggregation_groups(aggregation, groups)
+                eval.with_needed_labels(labels.as_ref())
+                    .add_series_to_aggregation_groups(aggregation, groups)
             },
             Groups::merge,
         )
-    }
-
-    /// Whether the expression `node` yields one result per selected series and reads no labels
-    /// other than the metric name, type and unit.
-    fn can_aggregate_with_only_grouping_labels(&self, node: &Node) -> bool {
-        let is_plain_range = |arg: &Node| {
-            matches!(arg.kind, Kind::Matrix(..)) && !self.may_collide_after_name_removal(arg)
-        };
-        match &node.kind {
-            Kind::Select(_) => true,
-            Kind::Call(call) => {
-                matches!(call.function.action, Action::Range(_))
-                    && call.args.iter().any(is_plain_range)
-            }
-            _ => false,
-        }
     }
 
     fn add_series_to_aggregation_groups(

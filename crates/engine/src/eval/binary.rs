@@ -13,9 +13,10 @@ impl Evaluator<'_> {
     pub(super) fn evaluate_binary_operation(
         &self,
         binary: &BinaryNode,
-        span: Span,
+        node: &Node,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
+        let span = node.span;
         match (binary.lhs.value_type(), binary.rhs.value_type()) {
             (ValueType::Vector, ValueType::Vector) => {
                 let default = VectorMatching {
@@ -28,8 +29,9 @@ impl Evaluator<'_> {
                 };
                 let matching = binary.matching.as_ref().unwrap_or(&default);
                 match binary.op {
-                    BinaryOp::And | BinaryOp::Or | BinaryOp::Unless => {
-                        self.evaluate_set_operation(binary, matching, sink)
+                    BinaryOp::Or => self.evaluate_or(binary, matching, node.is_ordered, sink),
+                    BinaryOp::And | BinaryOp::Unless => {
+                        self.evaluate_and_or_unless(binary, matching, sink)
                     }
                     _ => self.evaluate_vector_vector_operation(binary, matching, span, sink),
                 }
@@ -93,6 +95,7 @@ impl Evaluator<'_> {
         span: Span,
     ) {
         let op = binary.op;
+        let scalar = &scalar[column.steps()];
         let keep = if binary.return_bool {
             ComparisonMode::Bool
         } else {
@@ -109,7 +112,7 @@ impl Evaluator<'_> {
             return;
         }
 
-        for (step, value) in scalar.iter().enumerate() {
+        for (step, value) in column.steps().zip(scalar) {
             let Some(cell) = column.value_at(step) else {
                 continue;
             };
@@ -123,7 +126,7 @@ impl Evaluator<'_> {
                 None => column.remove_value(step),
                 Some(outcome) if binary.return_bool => {
                     column.remove_value(step);
-                    column.floats[step] = f64::from(u8::from(outcome.keep));
+                    column.set_float(step, f64::from(u8::from(outcome.keep)));
                 }
                 Some(outcome) if !outcome.keep => column.remove_value(step),
                 // A comparison that holds keeps the vector's value, even if the vector is the right

@@ -2,6 +2,7 @@
 //! histograms (series with `le`) and native histograms.
 
 use std::cmp::Ordering;
+use std::ops::Range;
 
 use hashbrown::HashMap;
 use model::number::{format_float_in_go_g_format, parse_float};
@@ -11,12 +12,13 @@ use promql::ast::Span;
 use super::sorting::promql_string_literal_value;
 use super::{Evaluator, Sink};
 use crate::EvalError;
-use crate::column::{Column, Columns};
+use crate::column::{Column, Columns, is_missing_value_marker};
 use crate::plan::{Call, Node};
 use crate::quantile::{
     ClassicBucket, NanEffect, classic_histogram_fraction, classic_histogram_quantile,
     native_histogram_fraction, native_histogram_quantile,
 };
+use crate::step_span::span_containing;
 
 /// The input series that form one histogram: its classic `le` buckets and any native histogram
 /// series with the same labels.
@@ -28,6 +30,16 @@ struct HistogramSeries {
     buckets: Vec<(f64, usize)>,
     /// The index of the input series that has native histograms with the same labels.
     native: Option<usize>,
+}
+
+impl HistogramSeries {
+    /// Returns a span outside which no input series has a value.
+    fn steps(&self, columns: &Columns) -> Range<usize> {
+        let inputs = self.buckets.iter().map(|(_, index)| *index);
+        (inputs.chain(self.native))
+            .map(|index| columns.list[index].steps())
+            .fold(0..0, span_containing)
+    }
 }
 
 /// The statistic to compute for each histogram.
@@ -130,15 +142,9 @@ impl Evaluator<'_> {
             let columns = self.evaluate_and_collect_vector(vector)?;
             let histograms = self.group_series_into_histograms(&columns, vector.span);
             let mut buckets = Vec::new();
-            let conflicts: Vec<Vec<bool>> = histograms
-                .iter()
-                .map(|histogram| {
-                    self.find_mixed_classic_native_steps(histogram, &columns, vector.span)
-                })
-                .collect();
 
             for (label, statistic) in statistics {
-                for (histogram, conflicts) in histograms.iter().zip(&conflicts) {
+                for histogram in &histograms {
                     self.ctx.budget.check_cancellation_and_limits()?;
                     let mut labels = histogram.labels.clone();
                     if let Some((name, value)) = label {
@@ -149,9 +155,9 @@ impl Evaluator<'_> {
                             .map_err(|e| EvalError::Execution(e.to_string()))?;
                     }
 
-                    let mut column = Column::new_empty(labels, self.num_steps());
+                    let mut column = Column::new_empty(labels, histogram.steps(&columns));
                     column.drop_name = true;
-                    for step in (0..self.num_steps()).filter(|step| !conflicts[*step]) {
+                    for step in column.steps() {
                         self.compute_quantile_or_fraction_at_step(
                             histogram,
                             &columns,
@@ -194,11 +200,7 @@ impl Evaluator<'_> {
                     index_of_series_that_sorts_later(columns, existing, column_index)
                 }));
             }
-            if column
-                .floats
-                .iter()
-                .all(|v| crate::column::is_missing_value_marker(*v))
-            {
+            if column.floats.iter().all(|v| is_missing_value_marker(*v)) {
                 continue;
             }
 
@@ -232,35 +234,6 @@ impl Evaluator<'_> {
         histograms
     }
 
-    /// Returns for each step whether the histogram has both classic buckets and a native sample.
-    /// Such steps have no result.
-    fn find_mixed_classic_native_steps(
-        &self,
-        histogram: &HistogramSeries,
-        columns: &Columns,
-        span: Span,
-    ) -> Vec<bool> {
-        let mut steps = vec![false; self.num_steps()];
-        let Some(native) = histogram.native.filter(|_| !histogram.buckets.is_empty()) else {
-            return steps;
-        };
-        for (step, conflict) in steps.iter_mut().enumerate() {
-            let classic = histogram.buckets.iter().any(|(_, index)| {
-                !crate::column::is_missing_value_marker(columns.list[*index].floats[step])
-            });
-            if classic && columns.list[native].histogram_at(step).is_some() {
-                let name = if self.is_metric_name_removal_delayed() {
-                    histogram.labels.metric_name()
-                } else {
-                    ""
-                };
-                self.with_annotations(|n| n.add_mixed_classic_native_warning(name, span));
-                *conflict = true;
-            }
-        }
-        steps
-    }
-
     #[allow(clippy::too_many_arguments, reason = "the state of the caller's loop")]
     fn compute_quantile_or_fraction_at_step(
         &self,
@@ -277,10 +250,25 @@ impl Evaluator<'_> {
         } else {
             ""
         };
+        buckets.clear();
+        for (upper, index) in &histogram.buckets {
+            let count = columns.list[*index].float_at(step);
+            if !is_missing_value_marker(count) {
+                buckets.push(ClassicBucket {
+                    upper: *upper,
+                    count,
+                });
+            }
+        }
+
         if let Some(h) = histogram
             .native
             .and_then(|index| columns.list[index].histogram_at(step))
         {
+            if !buckets.is_empty() {
+                self.with_annotations(|n| n.add_mixed_classic_native_warning(name, span));
+                return;
+            }
             let (value, nan_effect) = match statistic {
                 Statistic::Quantile(q) if q[step].to_bits() == SKIPPED_QUANTILE => return,
                 Statistic::Quantile(q) => native_histogram_quantile(q[step], h),
@@ -300,25 +288,14 @@ impl Evaluator<'_> {
                     self.with_annotations(|n| n.add_fraction_nans_info(name, span))
                 }
             }
-            out.floats[step] = value;
+            out.set_float(step, value);
             return;
-        }
-
-        buckets.clear();
-        for (upper, index) in &histogram.buckets {
-            let count = columns.list[*index].floats[step];
-            if !crate::column::is_missing_value_marker(count) {
-                buckets.push(ClassicBucket {
-                    upper: *upper,
-                    count,
-                });
-            }
         }
         if buckets.is_empty() {
             return;
         }
 
-        out.floats[step] = match statistic {
+        let value = match statistic {
             Statistic::Quantile(q) if q[step].to_bits() == SKIPPED_QUANTILE => return,
             Statistic::Quantile(q) => {
                 let (value, forced) = classic_histogram_quantile(q[step], buckets);
@@ -338,6 +315,7 @@ impl Evaluator<'_> {
                 classic_histogram_fraction(lower[step], upper[step], buckets)
             }
         };
+        out.set_float(step, value);
     }
 }
 

@@ -43,17 +43,20 @@ impl Evaluator<'_> {
             let labels = self.labels_after_name_removal(column).into_owned();
             let mut builder = LabelsBuilder::from_labels(&labels);
             let mut previous_bits: Option<u64> = None;
-            for step in 0..steps {
+            for step in column.steps() {
                 let (text, bits) = match column.histogram_at(step) {
                     Some(h) => (format_histogram(h), None),
-                    None if is_missing_value_marker(column.floats[step]) => continue,
+                    None if is_missing_value_marker(column.float_at(step)) => continue,
                     None => {
-                        let bits = column.floats[step].to_bits();
+                        let bits = column.float_at(step).to_bits();
                         if previous_bits == Some(bits) {
                             increment_aggregation_group_series_count(&mut groups, &key, step)?;
                             continue;
                         }
-                        (model::number::format_float(column.floats[step]), Some(bits))
+                        (
+                            model::number::format_float(column.float_at(step)),
+                            Some(bits),
+                        )
                     }
                 };
 
@@ -77,8 +80,9 @@ fn increment_aggregation_group_series_count(
     key: &[u8],
     step: usize,
 ) -> Result<(), EvalError> {
-    if let State::Count(counts) = &mut groups.get_or_create_group_accumulator(key)?.state {
-        counts[step] += 1;
+    let group = groups.get_or_create_group_accumulator(key, step..step + 1)?;
+    if let State::Count(counts) = &mut group.state {
+        counts[step - group.first_step] += 1;
     }
     Ok(())
 }

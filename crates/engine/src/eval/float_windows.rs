@@ -8,7 +8,7 @@ use promql::ast::Extended;
 use promql::functions::RangeFn;
 
 use super::meter::Meter;
-use super::split::SplitSamples;
+use super::split::{OmittedSamples, SplitSamples};
 use crate::kahan;
 use crate::plan::TimeShift;
 use crate::window::Extrapolation;
@@ -52,7 +52,7 @@ impl FloatWindows {
     /// without a result. Returns `false` if `func` has no fast path. Fails if the query budget
     /// stops the query.
     ///
-    /// `func`, `grid` and `slide` must be the same in every call.
+    /// `func` and `slide` must be the same in every call, and `grid` for equal timestamps.
     pub(super) fn evaluate_range_function_fast_path(
         &mut self,
         func: RangeFn,
@@ -142,9 +142,7 @@ impl FloatWindows {
         };
         let mut from = 0;
         let mut to = 0;
-        let mut entering = self.omitted.iter().peekable();
-        let mut leaving = self.omitted.iter().peekable();
-        let mut omitted = 0;
+        let mut omitted = OmittedSamples::new(&self.omitted);
 
         for step in 0..grid.count {
             let end = slide.time.evaluation_time_for_step(grid.time_at_step(step));
@@ -157,16 +155,10 @@ impl FloatWindows {
             }
             self.windows.push(from..to);
             if extrapolates {
-                while let Some((_, count)) = entering.next_if(|(time, _)| *time <= end) {
-                    omitted += count;
-                }
-                while let Some((_, count)) = leaving.next_if(|(time, _)| *time <= start) {
-                    omitted -= count;
-                }
                 self.extrapolations
                     .push(Extrapolation::from_window_timestamps(
                         &timestamps[from..to],
-                        omitted,
+                        omitted.count_in_window(start, end),
                         start,
                         end,
                         divisor,
@@ -232,6 +224,31 @@ impl FloatWindows {
 /// to NaN.
 #[inline(always)]
 fn min_or_max_value(values: &[f64], is_better: impl Fn(f64, f64) -> bool) -> f64 {
+    const LANES: usize = 8;
+    let (blocks, rest) = values.as_chunks::<LANES>();
+    if !blocks.is_empty() && !values[0].is_nan() {
+        // Independent lanes without a test for NaN, so that the compiler can vectorize the loop.
+        let better = |best: f64, value: &f64| {
+            if is_better(*value, best) {
+                *value
+            } else {
+                best
+            }
+        };
+        let mut lanes = [values[0]; LANES];
+        for block in blocks {
+            for (lane, value) in lanes.iter_mut().zip(block) {
+                *lane = better(*lane, value);
+            }
+        }
+        let best = lanes.iter().chain(rest).fold(values[0], better);
+        // Of 0 and −0, the earlier one counts.
+        return match best {
+            0.0 => values.iter().copied().find(|v| *v == 0.0).unwrap_or(best),
+            _ => best,
+        };
+    }
+
     let mut best = values[0];
     for value in values {
         if is_better(*value, best) || best.is_nan() {
@@ -249,6 +266,16 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn maximum_is_the_first_of_the_largest_numbers(
+            values in prop::collection::vec(prop::sample::select(vec![-2.0, -1.0, -0.0, 0.0, -0.0, 1.0, f64::NAN]), 1..40),
+            cap in prop::sample::select(vec![-1.0, 0.0, 1.0]),
+        ) {
+            let values: Vec<f64> = values.into_iter().map(|v| if v > cap { cap } else { v }).collect();
+            let expected = values.iter().copied().reduce(|best, v| if v > best || best.is_nan() { v } else { best });
+            prop_assert_eq!(min_or_max_value(&values, |v, best| v > best).to_bits(), expected.unwrap().to_bits());
+        }
+
         #[test]
         fn prefix_sum_differences_are_bit_identical_to_compensated_sums(
             values in prop::collection::vec(prop_oneof![

@@ -185,10 +185,7 @@ impl Evaluator<'_> {
                 let mut series_counts = vec![0u8; self.num_steps()];
                 let mut values = vec![f64::NAN; self.num_steps()];
                 self.evaluate_vector_to_sink(&call.args[0], &mut |column| {
-                    for (step, value) in column
-                        .floats
-                        .iter()
-                        .enumerate()
+                    for (step, value) in (column.steps().zip(&column.floats))
                         .filter(|(_, v)| !is_missing_value_marker(**v))
                     {
                         series_counts[step] = series_counts[step].saturating_add(1);
@@ -217,7 +214,7 @@ impl Evaluator<'_> {
             self.evaluate_vector_to_sink(input, &mut |column| {
                 column.histograms.clear();
                 column.drop_name = true;
-                for (step, value) in column.floats.iter_mut().enumerate() {
+                for (step, value) in column.steps().zip(&mut column.floats) {
                     let mapped = f(step, *value);
                     *value = if is_missing_value_marker(*value) {
                         ABSENT
@@ -242,8 +239,9 @@ impl Evaluator<'_> {
     ) -> Result<(), EvalError> {
         self.evaluate_merging_duplicate_label_sets(input, sink, |sink| {
             self.evaluate_vector_to_sink(input, &mut |column| {
-                for step in 0..column.floats.len() {
-                    column.floats[step] = column.histogram_at(step).map_or(ABSENT, |h| f(h));
+                column.floats.fill(ABSENT);
+                for (value, h) in column.floats.iter_mut().zip(&column.histograms) {
+                    *value = h.as_deref().map_or(ABSENT, f);
                 }
                 column.histograms.clear();
                 column.drop_name = true;
@@ -321,10 +319,8 @@ impl Evaluator<'_> {
     fn evaluate_absent_function(&self, arg: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let mut missing = vec![1.0; self.num_steps()];
         self.evaluate_vector_to_sink(arg, &mut |column| {
-            for (step, missing) in missing.iter_mut().enumerate() {
-                if column.has_value(step) {
-                    *missing = ABSENT;
-                }
+            for step in column.steps().filter(|step| column.has_value(*step)) {
+                missing[step] = ABSENT;
             }
             Ok(())
         })?;
@@ -368,12 +364,10 @@ impl Evaluator<'_> {
                     ),
                 _ if is_start => Ok(()),
                 _ => self.evaluate_vector_to_sink(arg, &mut |column| {
-                    for (step, time) in step_times(self.grid).enumerate() {
-                        column.floats[step] = if column.has_value(step) {
-                            time as f64 / 1000.0
-                        } else {
-                            ABSENT
-                        };
+                    for (step, time) in self.steps_with_times(column.steps()) {
+                        if column.has_value(step) {
+                            column.set_float(step, time as f64 / 1000.0);
+                        }
                     }
                     column.histograms.clear();
                     emit(column)

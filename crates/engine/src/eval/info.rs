@@ -1,23 +1,34 @@
 //! `info(v, {selector})`: adds labels of info series (by default of `target_info`) to series of the
 //! same target.
 
+use std::ops::Range;
+
 use hashbrown::HashMap;
 use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher, TimeRange};
 
 use super::name_removal::is_metadata_label;
-use super::{Evaluator, Sink, step_times};
+use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{Column, Columns};
 use crate::label_set::format_labels;
 use crate::plan::{Call, Kind, Node, ReferenceTime, TimeShift};
+use crate::step_span::{Sweep, common_steps};
 
 /// The labels that identify the target of a series.
 const IDENTIFYING_LABELS: [&str; 2] = ["instance", "job"];
 
-/// An info series: its labels, and the timestamp of its visible sample at each step.
+/// An info series: its labels, and the timestamp of its visible sample at each of `steps`.
 struct InfoSeries {
     labels: Labels,
+    steps: Range<usize>,
     sample_times: Vec<Option<i64>>,
+}
+
+impl InfoSeries {
+    /// Returns the timestamp of the sample that `step` sees. It must be one of `steps`.
+    fn sample_time_at(&self, step: usize) -> Option<i64> {
+        self.sample_times[step - self.steps.start]
+    }
 }
 
 /// The matchers in the selector argument of `info()`, excluding those on the metric name.
@@ -107,10 +118,7 @@ impl Evaluator<'_> {
         let (name_matchers, data) = split_info_matchers(call)?;
         let data_matchers = DataLabelMatchers { matchers: data };
 
-        let mut columns = self.evaluate_and_collect_vector(base)?;
-        columns
-            .list
-            .sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        let columns = self.evaluate_and_collect_in_order(base)?;
 
         // Input series that are info series themselves get no labels added.
         let is_info = |c: &Column| {
@@ -135,7 +143,7 @@ impl Evaluator<'_> {
                 .push(index);
         }
 
-        let mut out = Columns::new(&self.ctx.budget);
+        let mut out = self.new_columns();
         for column in &columns.list {
             self.ctx.budget.check_cancellation_and_limits()?;
             if is_info(column) {
@@ -194,9 +202,10 @@ impl Evaluator<'_> {
         };
         let mut infos = Vec::new();
         self.read_series(&matchers, range, &mut |data| {
-            let mut sample_times = vec![None; self.num_steps()];
+            let steps = self.steps_that_see_series(data, shift, 0);
+            let mut sample_times = vec![None; steps.len()];
             let mut next = 0;
-            for (step, time) in step_times(self.grid).enumerate() {
+            for (step, time) in self.steps_with_times(steps.clone()) {
                 let time = shift.evaluation_time_for_step(time);
                 while next < data.timestamps.len() && data.timestamps[next] <= time {
                     next += 1;
@@ -219,15 +228,13 @@ impl Evaluator<'_> {
                         )));
                     }
                 } else if !model::is_stale(data.values[index]) {
-                    sample_times[step] = Some(data.timestamps[index]);
+                    sample_times[step - steps.start] = Some(data.timestamps[index]);
                 }
             }
 
             if let Some(counts) = self.per_step_sample_counts() {
-                for (step, _) in sample_times
-                    .iter()
-                    .enumerate()
-                    .filter(|(_, timestamp)| timestamp.is_some())
+                for (step, _) in
+                    (steps.clone().zip(&sample_times)).filter(|(_, timestamp)| timestamp.is_some())
                 {
                     counts.add_samples(step, 1, 1);
                 }
@@ -235,6 +242,7 @@ impl Evaluator<'_> {
             if sample_times.iter().any(Option::is_some) {
                 infos.push(InfoSeries {
                     labels: data.labels.clone(),
+                    steps,
                     sample_times,
                 });
             }
@@ -257,35 +265,36 @@ impl Evaluator<'_> {
         out: &mut Columns,
     ) -> Result<(), EvalError> {
         let base = self.labels_after_name_removal(column).into_owned();
-        let mut variants: Vec<(Vec<usize>, Column)> = Vec::new();
-        for step in 0..self.num_steps() {
+        let shared_steps =
+            |index: &usize| common_steps(infos[*index].steps.clone(), column.steps());
+        let mut sweep = Sweep::new(candidates.iter().map(|index| (*index, shared_steps(index))));
+        let mut variants: Vec<Column> = Vec::new();
+        let mut variant_by_infos: HashMap<Vec<usize>, usize> = HashMap::new();
+        for step in column.steps() {
             let Some(cell) = column.value_at(step) else {
                 continue;
             };
-            let chosen = select_newest_info_series(candidates, infos, step)?;
+            let chosen = select_newest_info_series(sweep.series_at(step), infos, step)?;
             if chosen.is_empty() && !data_matchers.all_match_empty_value() {
                 continue;
             }
 
-            let index = match variants
-                .iter()
-                .position(|(info_indices, _)| *info_indices == chosen)
-            {
-                Some(index) => index,
+            let index = match variant_by_infos.get(&chosen) {
+                Some(index) => *index,
                 None => {
-                    let labels = merge_info_labels(&base, &chosen, infos, data_matchers)?;
-                    let empty = Column {
+                    variants.push(Column {
+                        labels: merge_info_labels(&base, &chosen, infos, data_matchers)?,
                         drop_name: column.drop_name,
-                        ..Column::new_empty(labels, self.num_steps())
-                    };
-                    variants.push((chosen, empty));
+                        ..Column::default()
+                    });
+                    variant_by_infos.insert(chosen, variants.len() - 1);
                     variants.len() - 1
                 }
             };
-            variants[index].1.set_value(step, cell);
+            variants[index].set_value(step, cell);
         }
 
-        for (_, column) in variants {
+        for column in variants {
             out.push(column)?;
         }
         Ok(())
@@ -295,33 +304,33 @@ impl Evaluator<'_> {
 /// Selects the info series that apply at `step`: for each metric name, the one with the newest
 /// sample.
 fn select_newest_info_series(
-    candidates: &[usize],
+    candidates: impl Iterator<Item = usize>,
     infos: &[InfoSeries],
     step: usize,
 ) -> Result<Vec<usize>, EvalError> {
     let mut chosen: Vec<usize> = Vec::new();
     for index in candidates {
-        let Some(time) = infos[*index].sample_times[step] else {
+        let Some(time) = infos[index].sample_time_at(step) else {
             continue;
         };
-        let name = infos[*index].labels.metric_name();
+        let name = infos[index].labels.metric_name();
         let Some(slot) = chosen
             .iter_mut()
             .find(|other| infos[**other].labels.metric_name() == name)
         else {
-            chosen.push(*index);
+            chosen.push(index);
             continue;
         };
 
-        let existing_time = infos[*slot].sample_times[step].unwrap_or(i64::MIN);
+        let existing_time = infos[*slot].sample_time_at(step).unwrap_or(i64::MIN);
         match existing_time.cmp(&time) {
             std::cmp::Ordering::Greater => {}
-            std::cmp::Ordering::Less => *slot = *index,
+            std::cmp::Ordering::Less => *slot = index,
             std::cmp::Ordering::Equal => {
                 return Err(EvalError::Execution(format!(
                     "found duplicate series for info metric: existing {} @ {existing_time}, new {} @ {time}",
                     format_labels(&infos[*slot].labels),
-                    format_labels(&infos[*index].labels),
+                    format_labels(&infos[index].labels),
                 )));
             }
         }

@@ -6,7 +6,6 @@ use super::name_removal::is_metadata_label;
 use super::sorting::promql_string_literal_value;
 use super::{Evaluator, Sink};
 use crate::EvalError;
-use crate::column::Columns;
 use crate::plan::Call;
 
 /// Returns the labels for the result of `absent`: those that the selector matches exactly once with
@@ -149,7 +148,7 @@ impl Evaluator<'_> {
         sink: &mut Sink<'_>,
         mut change: impl FnMut(&Labels) -> Option<(&'t str, String)>,
     ) -> Result<(), EvalError> {
-        let mut relabeled = Columns::new(&self.ctx.budget);
+        let mut relabeled = self.new_columns();
         self.evaluate_vector_to_sink(vector, &mut |column| {
             let labels = self.labels_after_name_removal(column).into_owned();
             let mut column = std::mem::take(column);

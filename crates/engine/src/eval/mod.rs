@@ -11,12 +11,14 @@ mod count_values;
 mod float_windows;
 mod functions;
 mod info;
+mod join;
 mod labels;
 mod matching;
 mod matrix;
 mod meter;
 mod name_removal;
 mod operators;
+mod projection;
 mod ranges;
 mod remote_results;
 mod select;
@@ -32,6 +34,7 @@ pub(crate) use remote_results::{RemoteResult, RemoteResults};
 pub(crate) use select::SelectOptions;
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 
 use model::StepGrid;
 use model::seam::SeriesSource;
@@ -39,8 +42,7 @@ use promql::ast::ValueType;
 
 use crate::annotations::Annotations;
 use crate::column::{Column, Columns};
-use crate::distribute::shardable::can_evaluate_expr_per_shard;
-use crate::plan::{Kind, Node};
+use crate::plan::{Kind, Node, TimeShift};
 use crate::value::{HistogramPoint, Point, Sample, SampleValue, Series, Value};
 use crate::{EvalContext, EvalError};
 
@@ -118,6 +120,38 @@ impl<'a> Evaluator<'a> {
 
     fn num_steps(&self) -> usize {
         self.grid.count
+    }
+
+    fn new_columns(&self) -> Columns {
+        Columns::new(self.num_steps(), &self.ctx.budget)
+    }
+
+    /// Iterates over `steps`, each with its timestamp.
+    fn steps_with_times(&self, steps: Range<usize>) -> impl Iterator<Item = (usize, i64)> + use<> {
+        let grid = self.grid;
+        steps.map(move |step| (step, grid.time_at_step(step)))
+    }
+
+    /// Returns a span outside which no step sees a sample from `first` to `last`, if a step sees
+    /// the samples from `before` ms before its evaluation time to `after` ms after it.
+    fn steps_that_see(
+        &self,
+        (first, last): (i64, i64),
+        shift: TimeShift,
+        (before, after): (i64, i64),
+    ) -> Range<usize> {
+        let count = self.num_steps();
+        if count == 1 || shift.at.is_some() {
+            return 0..count;
+        }
+        let origin = i128::from(self.grid.start) - i128::from(shift.offset);
+        let first_step_from = |time: i128| {
+            let distance = u64::try_from((time - origin).max(0)).unwrap_or(u64::MAX);
+            let step = distance.div_ceil(self.grid.step.unsigned_abs());
+            step.min(count as u64) as usize
+        };
+        let start = first_step_from(i128::from(first) - i128::from(after));
+        start..first_step_from(i128::from(last) + i128::from(before)).max(start)
     }
 
     /// Fails if the query is cancelled or timed out, or if one series with a value at every step
@@ -236,29 +270,28 @@ impl<'a> Evaluator<'a> {
             };
             if column.histograms.is_empty() {
                 series.floats.reserve_exact(column.floats.len());
-                let present = step_times(self.grid)
+                let present = (self.steps_with_times(column.steps()))
                     .zip(&column.floats)
                     .filter(|(_, v)| !crate::column::is_missing_value_marker(**v));
                 series
                     .floats
-                    .extend(present.map(|(timestamp, value)| Point {
+                    .extend(present.map(|((_, timestamp), value)| Point {
                         timestamp,
                         value: *value,
                     }));
             }
-            for (step, timestamp) in step_times(self.grid)
-                .enumerate()
-                .take(column.histograms.len())
+            for (step, timestamp) in
+                (self.steps_with_times(column.steps())).take(column.histograms.len())
             {
                 if let Some(histogram) = column.histogram_at(step) {
                     series.histograms.push(HistogramPoint {
                         timestamp,
                         histogram: histogram.clone(),
                     });
-                } else if !crate::column::is_missing_value_marker(column.floats[step]) {
+                } else if !crate::column::is_missing_value_marker(column.float_at(step)) {
                     series.floats.push(Point {
                         timestamp,
-                        value: column.floats[step],
+                        value: column.float_at(step),
                     });
                 }
             }
@@ -303,7 +336,7 @@ impl<'a> Evaluator<'a> {
             any_name_dropped = true;
         }
 
-        if self.ctx.is_instant && sorting::expression_returns_sorted_series(node) {
+        if node.is_ordered {
             return if any_name_dropped {
                 self.merge_equal_label_sets(columns)
             } else {
@@ -326,9 +359,10 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates a vector and collects all its columns.
     pub(crate) fn evaluate_and_collect_vector(&self, node: &Node) -> Result<Columns, EvalError> {
+        let steps = self.num_steps();
         self.evaluate_by_shard(
-            || can_evaluate_expr_per_shard(node),
-            |ctx| Columns::new(&ctx.budget),
+            Some(node),
+            |ctx| Columns::new(steps, &ctx.budget),
             |eval, columns| {
                 eval.evaluate_vector_to_sink(node, &mut |column| {
                     Ok(columns.push(std::mem::take(column))?)
@@ -341,6 +375,23 @@ impl<'a> Evaluator<'a> {
         )
     }
 
+    /// Evaluates a vector and collects its columns in their significant order, or else by labels.
+    fn evaluate_and_collect_in_order(&self, node: &Node) -> Result<Columns, EvalError> {
+        let mut columns = self.evaluate_and_collect_vector(node)?;
+        if !node.is_ordered {
+            self.sort_by_labels(&mut columns);
+        }
+        Ok(columns)
+    }
+
+    fn sort_by_labels(&self, columns: &mut Columns) {
+        // One node may already have removed a dropped name from its columns while another has not.
+        self.remove_dropped_names(columns);
+        columns
+            .list
+            .sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+    }
+
     /// Evaluates a vector and passes its columns to `sink` one at a time.
     pub(crate) fn evaluate_vector_to_sink(
         &self,
@@ -351,7 +402,8 @@ impl<'a> Evaluator<'a> {
         if let Some(first) = self.first_step_evaluator(node) {
             let steps = self.num_steps();
             return first.dispatch_vector_expression(node, &mut |column| {
-                let value = column.floats[0];
+                let value = column.float_at(0);
+                column.first_step = 0;
                 column.floats.clear();
                 column.floats.resize(steps, value);
                 if let Some(histogram) = column.histograms.first().cloned() {
@@ -378,7 +430,7 @@ impl<'a> Evaluator<'a> {
             Kind::Aggregate(aggregation) => {
                 self.evaluate_aggregation_to_sink(aggregation, node.span, sink)
             }
-            Kind::Binary(binary) => self.evaluate_binary_operation(binary, node.span, sink),
+            Kind::Binary(binary) => self.evaluate_binary_operation(binary, node, sink),
             Kind::Plus(inner) => self.evaluate_vector_to_sink(inner, sink),
             Kind::Negate(inner) => {
                 self.evaluate_merging_duplicate_label_sets(inner, sink, |sink| {

@@ -7,6 +7,7 @@ use hashbrown::HashMap;
 use model::{Labels, METRIC_NAME};
 use promql::functions::{Action, RangeFn};
 
+use super::operators::is_arithmetic;
 use super::{Evaluator, Sink, TypeLabels};
 use crate::EvalError;
 use crate::column::{Column, Columns};
@@ -46,6 +47,15 @@ impl Evaluator<'_> {
         }
     }
 
+    /// Removes the metric names that are marked as dropped, unless name removal is delayed.
+    pub(super) fn remove_dropped_names(&self, columns: &mut Columns) {
+        if !self.is_metric_name_removal_delayed() {
+            for column in columns.list.iter_mut().filter(|column| column.drop_name) {
+                column.labels = without_metadata_labels(&column.labels);
+            }
+        }
+    }
+
     /// Runs `produce`, which drops the metric names of the columns of `input`. Unless name removal
     /// is delayed, columns that end up with the same labels are merged before they reach `sink`.
     pub(super) fn evaluate_merging_duplicate_label_sets(
@@ -69,7 +79,7 @@ impl Evaluator<'_> {
             });
         }
 
-        let mut collected = Columns::new(&self.ctx.budget);
+        let mut collected = self.new_columns();
         produce(&mut |column| {
             column.labels = self.labels_after_name_removal(column).into_owned();
             Ok(collected.push(std::mem::take(column))?)
@@ -116,7 +126,12 @@ impl Evaluator<'_> {
                     !aggregation.without && aggregation.labels.iter().any(is_metadata_label)
                 }
             }
-            _ => true,
+            // So has arithmetic, unless `group_left` or `group_right` adds a name again.
+            Kind::Binary(binary) => {
+                let mut included = binary.matching.iter().flat_map(|m| &m.include);
+                !is_arithmetic(binary.op) || included.any(is_metadata_label)
+            }
+            Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => true,
         }
     }
 
@@ -134,7 +149,7 @@ impl Evaluator<'_> {
         }
 
         seen.clear();
-        let mut merged = Columns::new(&self.ctx.budget);
+        let mut merged = self.new_columns();
         let mut columns = columns;
         for column in columns.list.drain(..) {
             match seen.get(&column.labels) {
@@ -143,7 +158,11 @@ impl Evaluator<'_> {
                     merged.push(column)?;
                 }
                 Some(index) => {
-                    merge_non_overlapping_result_series(&mut merged.list[*index], &column)?
+                    let into = &mut merged.list[*index];
+                    let old_len = into.floats.len();
+                    merge_non_overlapping_result_series(into, &column)?;
+                    let added_steps = into.floats.len() - old_len;
+                    merged.reserve_memory((added_steps * size_of::<f64>()) as u64)?;
                 }
             }
         }
@@ -153,13 +172,11 @@ impl Evaluator<'_> {
 
 /// Copies the values of `from` into `into`. Fails if both have a value at the same step.
 fn merge_non_overlapping_result_series(into: &mut Column, from: &Column) -> Result<(), EvalError> {
-    if from
-        .first_step_with_value()
-        .is_some_and(|first| into.first_step_with_value().is_none_or(|f| first < f))
-    {
+    let begins_first = |first| into.first_step_with_value().is_none_or(|f| first < f);
+    if into.drop_name != from.drop_name && from.first_step_with_value().is_some_and(begins_first) {
         into.drop_name = from.drop_name;
     }
-    for step in 0..from.floats.len() {
+    for step in from.steps() {
         if let Some(cell) = from.value_at(step) {
             if into.has_value(step) {
                 return Err(same_labelset_error());

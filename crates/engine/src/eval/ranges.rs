@@ -1,6 +1,8 @@
 //! Range functions: windows that slide over each series in one pass, with samples from a selector
 //! or a subquery.
 
+use std::ops::Range;
+
 use model::seam::Windows;
 use model::{Labels, StepGrid, TimeRange};
 use promql::ast::{Extended, Span};
@@ -9,7 +11,7 @@ use promql::functions::RangeFn;
 use super::float_windows::{FloatWindows, WindowSlide};
 use super::meter::Meter;
 use super::select::histogram_sample_weight;
-use super::split::SplitSamples;
+use super::split::{OmittedSamples, SplitSamples};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Charge, Column};
@@ -218,6 +220,12 @@ impl Evaluator<'_> {
         (slide.extended == Extended::None).then_some(windows)
     }
 
+    /// Returns a span outside which no step's window has a sample of `series`.
+    fn steps_with_samples(&self, slide: WindowSlide, series: &SplitSamples) -> Range<usize> {
+        let reach = (slide.range.saturating_add(slide.before), slide.after);
+        (series.time_span()).map_or(0..0, |span| self.steps_that_see(span, slide.time, reach))
+    }
+
     /// Adds the number of samples in each step's window to `counts`.
     fn count_window_samples(&self, counts: &StepCounts, slide: WindowSlide, series: &SplitSamples) {
         let floats = series.timestamps.iter().map(|time| (*time, 1));
@@ -236,7 +244,7 @@ impl Evaluator<'_> {
                 .collect();
 
             let mut previous_to = 0;
-            for step in 0..self.num_steps() {
+            for step in self.steps_with_samples(slide, series) {
                 let end = slide
                     .time
                     .evaluation_time_for_step(self.grid.time_at_step(step));
@@ -277,11 +285,19 @@ impl Evaluator<'_> {
             sink,
         } = state;
 
-        let steps = self.num_steps();
+        let steps = self.steps_with_samples(*slide, samples);
+        if steps.is_empty() {
+            return Ok(());
+        }
+        let grid = StepGrid {
+            start: self.grid.time_at_step(steps.start),
+            step: self.grid.step,
+            count: steps.len(),
+        };
         if let Some(counts) = self.per_step_sample_counts() {
             self.count_window_samples(counts, *slide, samples);
         }
-        column.reset(labels.clone(), steps);
+        column.reset(labels.clone(), steps.clone());
         column.drop_name = name_dropped || !func.keeps_metric_name();
 
         // The scan for a decreasing value has no early exit, so that the compiler can vectorize it.
@@ -300,7 +316,7 @@ impl Evaluator<'_> {
             && params.is_empty()
             && float_windows.evaluate_range_function_fast_path(
                 *func,
-                (self.grid, *slide),
+                (grid, *slide),
                 samples,
                 never_decreases,
                 &mut column.floats,
@@ -335,11 +351,12 @@ impl Evaluator<'_> {
         let mut to = 0;
         let mut histograms_from = 0;
         let mut histograms_to = 0;
+        let mut omitted = OmittedSamples::new(&samples.omitted);
         let mut any_float = false;
         let mut any_value = false;
         let mut meter = Meter::new(&self.ctx.budget);
 
-        for step in 0..steps {
+        for step in steps {
             let end = slide
                 .time
                 .evaluation_time_for_step(self.grid.time_at_step(step));
@@ -379,6 +396,7 @@ impl Evaluator<'_> {
                     .histogram_starts
                     .get(histograms_from..histograms_to)
                     .unwrap_or(&[]),
+                omitted_histograms: omitted.count_in_window(start, end),
                 never_decreases,
                 extended: slide.extended,
                 extended_start: after,
@@ -392,7 +410,7 @@ impl Evaluator<'_> {
             match func.evaluate_window(&window, step_params, &mut site) {
                 None => {}
                 Some(crate::column::Cell::Float(value)) => {
-                    column.floats[step] = value;
+                    column.set_float(step, value);
                     (any_value, any_float) = (true, true);
                 }
                 Some(crate::column::Cell::Histogram(h)) => {
@@ -463,7 +481,7 @@ impl Evaluator<'_> {
             let mut timestamps: Vec<i64> = samples.timestamps.clone();
             timestamps.extend(samples.histograms.iter().map(|h| h.time));
             timestamps.sort_unstable();
-            for (step, missing) in missing.iter_mut().enumerate() {
+            for step in self.steps_with_samples(slide, samples) {
                 let end = slide
                     .time
                     .evaluation_time_for_step(self.grid.time_at_step(step));
@@ -474,7 +492,7 @@ impl Evaluator<'_> {
                     from += 1;
                 }
                 if from < to {
-                    *missing = ABSENT;
+                    missing[step] = ABSENT;
                 }
             }
         };
@@ -511,7 +529,7 @@ impl Evaluator<'_> {
             labels,
             drop_name: true,
             floats: missing,
-            histograms: Vec::new(),
+            ..Column::default()
         };
         if column.is_empty() {
             Ok(())

@@ -1,17 +1,18 @@
 //! Selectors: reading series, and the sample that an instant selector sees at each step.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use model::seam::{Projection, SelectRequest, SeriesData, Windows};
 use model::{Matcher, TimeRange, is_stale};
 use promql::ast::{Extended, Span};
 
-use super::{Evaluator, Sink, step_times};
+use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::annotations::Annotations;
 use crate::column::{Column, histogram_bytes, is_missing_value_marker};
 use crate::histogram::is_counter_reset;
-use crate::plan::Select;
+use crate::plan::{Select, TimeShift};
 use crate::steps::StepCounts;
 use crate::window::{TimedHistogram, interpolate_between_float_samples, interpolate_histograms};
 
@@ -169,7 +170,9 @@ impl Evaluator<'_> {
         let mut column = Column::default();
         let windows = Windows::new((first, last), self.grid.step, lookback).filter(|_| !smoothed);
         self.read_selector_series(select, range, (first == until, windows), &mut |data| {
-            column.reset(data.labels.clone(), self.num_steps());
+            let lookahead = if smoothed { lookback } else { 0 };
+            let steps = self.steps_that_see_series(data, select.time, lookahead);
+            column.reset(data.labels.clone(), steps);
             if smoothed {
                 self.with_annotations(|annotations| {
                     self.fill_column_with_smoothed_samples(
@@ -185,7 +188,7 @@ impl Evaluator<'_> {
             }
 
             if let Some(counts) = self.per_step_sample_counts() {
-                for step in (0..self.num_steps()).filter(|step| column.has_value(*step)) {
+                for step in column.steps().filter(|step| column.has_value(*step)) {
                     let weight = column
                         .histogram_at(step)
                         .map_or(1, |h| histogram_sample_weight(h));
@@ -198,6 +201,21 @@ impl Evaluator<'_> {
                 sink(&mut column)
             }
         })
+    }
+
+    /// Returns a span outside which an instant selector sees no sample of `data`.
+    pub(super) fn steps_that_see_series(
+        &self,
+        data: &SeriesData,
+        shift: TimeShift,
+        lookahead: i64,
+    ) -> Range<usize> {
+        match (data.timestamps.first(), data.timestamps.last()) {
+            (Some(first), Some(last)) => {
+                self.steps_that_see((*first, *last), shift, (self.ctx.lookback_ms, lookahead))
+            }
+            _ => 0..0,
+        }
     }
 
     /// Returns the per-step sample counts, if they were requested and this evaluator uses the
@@ -218,10 +236,11 @@ impl Evaluator<'_> {
     ) {
         let lookback = self.ctx.lookback_ms;
         let timestamps = data.timestamps.as_slice();
+        let steps = self.steps_with_times(column.steps());
         if data.histograms.is_empty() && property == SampleProperty::Value {
             // `ABSENT` is the staleness marker, so stale samples can be copied like any value.
             let mut next = 0;
-            for (out, time) in column.floats.iter_mut().zip(step_times(self.grid)) {
+            for (out, (_, time)) in column.floats.iter_mut().zip(steps) {
                 let time = select.time.evaluation_time_for_step(time);
                 while next < timestamps.len() && timestamps[next] <= time {
                     next += 1;
@@ -235,7 +254,7 @@ impl Evaluator<'_> {
 
         let mut next = 0;
         let mut next_histogram = 0;
-        for (step, time) in step_times(self.grid).enumerate() {
+        for (step, time) in steps {
             let time = select.time.evaluation_time_for_step(time);
             while next < timestamps.len() && timestamps[next] <= time {
                 next += 1;
@@ -263,21 +282,17 @@ impl Evaluator<'_> {
             }
 
             match (property, histogram) {
-                (SampleProperty::Value, None) => column.floats[step] = data.values[index],
+                (SampleProperty::Value, None) => column.set_float(step, data.values[index]),
                 (SampleProperty::Value, Some((_, histogram))) => {
                     column.set_histogram(step, Arc::clone(histogram))
                 }
                 (SampleProperty::Time, _) => {
-                    column.floats[step] = timestamps[index] as f64 / 1000.0
+                    column.set_float(step, timestamps[index] as f64 / 1000.0)
                 }
                 (SampleProperty::Start, _) => {
-                    column.floats[step] = data
-                        .starts
-                        .get(index)
-                        .copied()
-                        .map_or(0, model::seam::user_visible_start_timestamp)
-                        as f64
-                        / 1000.0;
+                    let start = data.starts.get(index).copied();
+                    let start = start.map_or(0, model::seam::user_visible_start_timestamp);
+                    column.set_float(step, start as f64 / 1000.0);
                 }
             }
         }
@@ -316,7 +331,7 @@ impl Evaluator<'_> {
             }
         }
 
-        for (step, time) in step_times(self.grid).enumerate() {
+        for (step, time) in self.steps_with_times(column.steps()) {
             let time = select.time.evaluation_time_for_step(time);
             let after = time.saturating_sub(lookback);
             let until = time.saturating_add(lookback);
@@ -334,12 +349,13 @@ impl Evaluator<'_> {
                         next.checked_sub(1).map(|index| near_floats[index]),
                         near_floats.get(next),
                     ) {
-                        (_, Some(exact)) if exact.0 == time => column.floats[step] = exact.1,
+                        (_, Some(exact)) if exact.0 == time => column.set_float(step, exact.1),
                         (Some(before), Some(after)) => {
-                            column.floats[step] =
+                            let value =
                                 interpolate_between_float_samples(before, *after, time, false);
+                            column.set_float(step, value);
                         }
-                        (Some(before), None) => column.floats[step] = before.1,
+                        (Some(before), None) => column.set_float(step, before.1),
                         (None, _) => {}
                     }
                 }

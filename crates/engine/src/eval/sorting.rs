@@ -3,31 +3,12 @@
 
 use std::cmp::Ordering;
 
-use promql::ast::{AggregateOp, Span};
-use promql::functions::Action;
+use promql::ast::Span;
 
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::is_missing_value_marker;
 use crate::plan::{Call, Kind, Node};
-
-/// Whether the order of the series that `node` returns is significant.
-pub(super) fn expression_returns_sorted_series(node: &Node) -> bool {
-    match &node.kind {
-        Kind::Call(call) => {
-            use Action::{Sort, SortByLabel, SortByLabelDesc, SortDesc};
-            matches!(
-                call.function.action,
-                Sort | SortDesc | SortByLabel | SortByLabelDesc
-            )
-        }
-        Kind::Aggregate(aggregation) => {
-            matches!(aggregation.op, AggregateOp::Topk | AggregateOp::Bottomk)
-        }
-        Kind::Plus(inner) | Kind::Negate(inner) => expression_returns_sorted_series(inner),
-        _ => false,
-    }
-}
 
 /// The key by which an instant vector is sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,10 +68,7 @@ impl Evaluator<'_> {
             self.with_annotations(|n| n.add_sort_in_range_query_warning(span));
         }
 
-        let mut columns = self.evaluate_and_collect_vector(&call.args[0])?;
-        columns
-            .list
-            .sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        let mut columns = self.evaluate_and_collect_in_order(&call.args[0])?;
         let by_value = key == SortKey::Value;
         if by_value {
             columns.list.iter_mut().for_each(|c| c.histograms.clear());
@@ -99,8 +77,8 @@ impl Evaluator<'_> {
 
         if self.num_steps() == 1 && by_value {
             columns.list.sort_by(|a, b| {
-                let a = a.floats[0];
-                let b = b.floats[0];
+                let a = a.float_at(0);
+                let b = b.float_at(0);
                 let order = match (a.is_nan(), b.is_nan()) {
                     (false, false) => a.partial_cmp(&b).unwrap_or(Ordering::Equal),
                     (x, y) => return x.cmp(&y),

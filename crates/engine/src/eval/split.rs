@@ -7,7 +7,6 @@ use model::StepGrid;
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
 
-use super::step_times;
 use crate::column::{Column, is_missing_value_marker};
 use crate::window::TimedHistogram;
 
@@ -19,12 +18,54 @@ pub(super) struct SplitSamples {
     pub(super) start_timestamps: Vec<i64>,
     pub(super) histograms: Vec<TimedHistogram>,
     pub(super) histogram_starts: Vec<i64>,
-    /// The runs of non-decreasing float samples that storage left out because computing an increase
+    /// The runs of samples that storage left out because computing an increase
     /// does not need them, with their lengths. See [`SeriesData::omitted`].
     pub(super) omitted: Vec<(i64, usize)>,
 }
 
+/// Counts the samples that storage left out of each of a sequence of ascending windows.
+pub(super) struct OmittedSamples<'s> {
+    not_entered: &'s [(i64, usize)],
+    not_left: &'s [(i64, usize)],
+    count: usize,
+}
+
+impl<'s> OmittedSamples<'s> {
+    pub(super) fn new(runs: &'s [(i64, usize)]) -> Self {
+        Self {
+            not_entered: runs,
+            not_left: runs,
+            count: 0,
+        }
+    }
+
+    /// Returns the number of omitted samples in the window (`start`, `end`].
+    #[inline]
+    pub(super) fn count_in_window(&mut self, start: i64, end: i64) -> usize {
+        while let [(time, count), rest @ ..] = self.not_entered
+            && *time <= end
+        {
+            (self.count, self.not_entered) = (self.count + count, rest);
+        }
+        while let [(time, count), rest @ ..] = self.not_left
+            && *time <= start
+        {
+            (self.count, self.not_left) = (self.count - count, rest);
+        }
+        self.count
+    }
+}
+
 impl SplitSamples {
+    /// Returns the timestamps of the first and last sample, or `None` if there is none.
+    pub(super) fn time_span(&self) -> Option<(i64, i64)> {
+        let floats = [self.timestamps.first(), self.timestamps.last()];
+        let histograms = [self.histograms.first(), self.histograms.last()];
+        let times = (floats.into_iter().flatten().copied())
+            .chain(histograms.into_iter().flatten().map(|h| h.time));
+        times.clone().min().zip(times.max())
+    }
+
     /// Moves the samples out of the series `data`. The vectors are swapped rather than copied, so
     /// that `data` can reuse the old allocations.
     pub(super) fn take_samples_from_series(&mut self, data: &mut SeriesData, with_starts: bool) {
@@ -33,6 +74,13 @@ impl SplitSamples {
         self.start_timestamps.clear();
         std::mem::swap(&mut self.omitted, &mut data.omitted);
 
+        // Every series that has ended has a staleness marker, and few have any but the last.
+        if data.histograms.is_empty()
+            && (data.values.pop_if(|v| is_missing_value_marker(*v))).is_some()
+        {
+            data.timestamps.pop();
+            data.starts.pop();
+        }
         if data.histograms.is_empty()
             && !data
                 .values
@@ -84,7 +132,8 @@ impl SplitSamples {
         self.timestamps.clear();
         self.values.clear();
 
-        for (step, time) in step_times(grid).enumerate() {
+        for step in column.steps() {
+            let time = grid.time_at_step(step);
             if let Some(h) = column.histogram_at(step) {
                 // A histogram's counter reset hint is relative to the preceding stored sample. The
                 // subquery may have skipped that sample, so the hint becomes unknown.
@@ -97,9 +146,9 @@ impl SplitSamples {
                     ResetHint::Unknown | ResetHint::Gauge => Arc::clone(h),
                 };
                 self.histograms.push(TimedHistogram { time, value });
-            } else if !is_missing_value_marker(column.floats[step]) {
+            } else if !is_missing_value_marker(column.float_at(step)) {
                 self.timestamps.push(time);
-                self.values.push(column.floats[step]);
+                self.values.push(column.float_at(step));
             }
         }
     }

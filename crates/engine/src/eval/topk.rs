@@ -9,11 +9,11 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::aggregate::Grouping;
 use super::meter::Meter;
-use super::name_removal::without_metadata_labels;
 use super::{Evaluator, Sink};
 use crate::EvalError;
-use crate::column::{ABSENT, Column, Columns, is_missing_value_marker};
+use crate::column::{Column, Columns, is_missing_value_marker};
 use crate::plan::AggregateNode;
+use crate::step_span::{Sweep, span_containing};
 use model::number::format_float_in_go_g_format as general;
 
 /// Maps a series to a value between 0 and 1, using Prometheus's hash of its labels.
@@ -126,16 +126,12 @@ impl Evaluator<'_> {
             retain_top_k_candidates(aggregation.op, *k as usize, &mut columns.list);
         }
 
-        // Which series the aggregation selects depends on their labels, so first remove the metric
-        // names that are marked as dropped, whether or not series with equal labels were merged.
-        if !self.is_metric_name_removal_delayed() {
-            for column in columns.list.iter_mut().filter(|column| column.drop_name) {
-                column.labels = without_metadata_labels(&column.labels);
-            }
+        // Which series the aggregation selects depends on their order and their labels.
+        if aggregation.inner.is_ordered {
+            self.remove_dropped_names(&mut columns);
+        } else {
+            self.sort_by_labels(&mut columns);
         }
-        columns
-            .list
-            .sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
 
         let groups = self.group_column_indices(aggregation, &columns.list);
         let mut kept: Vec<Option<Column>> = columns.list.iter().map(|_| None).collect();
@@ -146,8 +142,7 @@ impl Evaluator<'_> {
                 AggregateOp::LimitRatio => {
                     select_series_for_limit_ratio(members, &params, &columns.list, &mut kept)
                 }
-                AggregateOp::Limitk => select_limitk(members, &params, &columns.list, &mut kept),
-                _ => self.select_top_or_bottom_k(
+                _ => self.select_k_series_at_each_step(
                     aggregation.op,
                     members,
                     &params,
@@ -171,7 +166,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns, for each aggregation group, the indices of its series in `columns`. The groups are
-    /// ordered by their labels.
+    /// ordered by their first series if the input is ordered, and otherwise by their labels.
     fn group_column_indices(
         &self,
         aggregation: &AggregateNode,
@@ -199,12 +194,14 @@ impl Evaluator<'_> {
             groups[group_index].1.push(column_index);
         }
 
-        groups.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        if !aggregation.inner.is_ordered {
+            groups.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        }
         groups.into_iter().map(|(_, members)| members).collect()
     }
 
     #[allow(clippy::too_many_arguments, reason = "the state of the caller's loop")]
-    fn select_top_or_bottom_k(
+    fn select_k_series_at_each_step(
         &self,
         op: AggregateOp,
         members: &[usize],
@@ -214,39 +211,45 @@ impl Evaluator<'_> {
         order: &mut Vec<usize>,
         span: Span,
     ) -> Result<(), EvalError> {
-        if members
-            .iter()
-            .any(|index| columns[*index].histograms.iter().any(Option::is_some))
-        {
-            let name = if op == AggregateOp::Topk {
-                "topk"
-            } else {
-                "bottomk"
-            };
-            self.with_annotations(|n| n.add_histogram_ignored_in_aggregation_info(name, span));
+        let has_histograms = |index: &usize| columns[*index].histograms.iter().any(Option::is_some);
+        if op != AggregateOp::Limitk && members.iter().any(has_histograms) {
+            self.with_annotations(|n| {
+                n.add_histogram_ignored_in_aggregation_info(op.as_str(), span)
+            });
         }
 
-        let mut candidates: Vec<usize> = Vec::with_capacity(members.len());
+        let spans = || {
+            members
+                .iter()
+                .map(|index| (*index, columns[*index].steps()))
+        };
+        let mut sweep = Sweep::new(spans());
+        let mut candidates: Vec<(f64, usize)> = Vec::new();
         let mut meter = Meter::new(&self.ctx.budget);
-        for (step, k) in params.iter().enumerate() {
-            meter.count_samples_and_check_budget(members.len())?;
+        for step in spans().map(|(_, steps)| steps).fold(0..0, span_containing) {
+            let existing = sweep.series_at(step);
+            meter.count_samples_and_check_budget(existing.len())?;
             // The caller has checked that `k` fits into an i64.
-            let k = (*k as i64).clamp(0, members.len() as i64) as usize;
-            candidates.clear();
-            candidates.extend(
-                members
-                    .iter()
-                    .filter(|index| !is_missing_value_marker(columns[**index].floats[step])),
-            );
+            let k = (params[step] as i64).clamp(0, members.len() as i64) as usize;
             if k == 0 {
                 continue;
             }
+            if op == AggregateOp::Limitk {
+                for index in existing
+                    .filter(|index| columns[*index].has_value(step))
+                    .take(k)
+                {
+                    copy_series_value_at_step(&mut kept[index], &columns[index], step);
+                }
+                continue;
+            }
 
-            // Series with equal values are ranked by their index, which follows the order of their
-            // labels.
-            let compare = |a: &usize, b: &usize| {
-                compare_for_topk_or_bottomk(op, columns[*a].floats[step], columns[*b].floats[step])
-                    .then(a.cmp(b))
+            candidates.clear();
+            let values = existing.map(|index| (columns[index].float_at(step), index));
+            candidates.extend(values.filter(|(value, _)| !is_missing_value_marker(*value)));
+            // Series with equal values are ranked by their order in the input.
+            let compare = |a: &(f64, usize), b: &(f64, usize)| {
+                compare_for_topk_or_bottomk(op, a.0, b.0).then(a.1.cmp(&b.1))
             };
             if k < candidates.len() {
                 candidates.select_nth_unstable_by(k - 1, compare);
@@ -254,10 +257,10 @@ impl Evaluator<'_> {
             }
             if params.len() == 1 {
                 candidates.sort_unstable_by(compare);
-                order.extend_from_slice(&candidates);
+                order.extend(candidates.iter().map(|(_, index)| index));
             }
 
-            for index in &candidates {
+            for (_, index) in &candidates {
                 copy_series_value_at_step(&mut kept[*index], &columns[*index], step);
             }
         }
@@ -270,15 +273,15 @@ impl Evaluator<'_> {
 fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>) {
     let mut values: Vec<f64> = columns
         .iter()
-        .map(|c| c.floats[0])
+        .map(|c| c.float_at(0))
         .filter(|v| !is_missing_value_marker(*v))
         .collect();
     if matches!(op, AggregateOp::Topk | AggregateOp::Bottomk) && k < values.len() {
         let (_, kth, _) =
             values.select_nth_unstable_by(k - 1, |a, b| compare_for_topk_or_bottomk(op, *a, *b));
         columns.retain(|c| {
-            is_missing_value_marker(c.floats[0])
-                || compare_for_topk_or_bottomk(op, c.floats[0], *kth).is_le()
+            is_missing_value_marker(c.float_at(0))
+                || compare_for_topk_or_bottomk(op, c.float_at(0), *kth).is_le()
         });
     }
 }
@@ -286,29 +289,12 @@ fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>)
 /// Copies the value of `from` at `step` into the output column, creating it if needed.
 fn copy_series_value_at_step(kept: &mut Option<Column>, from: &Column, step: usize) {
     let column = kept.get_or_insert_with(|| Column {
+        labels: from.labels.clone(),
         drop_name: from.drop_name,
-        ..Column::new_empty(from.labels.clone(), from.floats.len())
+        ..Column::default()
     });
     if let Some(cell) = from.value_at(step) {
         column.set_value(step, cell);
-    }
-}
-
-fn select_limitk(
-    members: &[usize],
-    params: &[f64],
-    columns: &[Column],
-    kept: &mut [Option<Column>],
-) {
-    for (step, k) in params.iter().enumerate() {
-        let k = (*k as i64).clamp(0, members.len() as i64) as usize;
-        for index in members
-            .iter()
-            .filter(|index| columns[**index].has_value(step))
-            .take(k)
-        {
-            copy_series_value_at_step(&mut kept[*index], &columns[*index], step);
-        }
     }
 }
 
@@ -320,19 +306,11 @@ fn select_series_for_limit_ratio(
 ) {
     for index in members {
         let hash_ratio = label_hash_ratio(&columns[*index].labels);
-        for (step, limit) in params
-            .iter()
-            .enumerate()
-            .filter(|(step, _)| columns[*index].has_value(*step))
-        {
-            let limit = limit.clamp(-1.0, 1.0);
+        for step in (columns[*index].steps()).filter(|step| columns[*index].has_value(*step)) {
+            let limit = params[step].clamp(-1.0, 1.0);
             if (limit > 0.0 && hash_ratio < limit) || (limit < 0.0 && hash_ratio >= 1.0 + limit) {
                 copy_series_value_at_step(&mut kept[*index], &columns[*index], step);
             }
         }
     }
-    debug_assert!(
-        is_missing_value_marker(ABSENT),
-        "new columns start out absent"
-    );
 }

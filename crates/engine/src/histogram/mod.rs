@@ -22,7 +22,7 @@ pub(crate) use buckets::{
 pub(crate) use exact::ExactHistogram;
 pub(crate) use reset::{histograms_equal, is_counter_reset};
 pub(crate) use sum::{HistogramMean, HistogramSum};
-pub(crate) use text::format_histogram;
+pub use text::format_histogram;
 pub(crate) use trim::trim_histogram;
 
 use model::Histogram;

@@ -12,7 +12,7 @@ use super::buckets::{
 use model::number::format_float_in_go_g_format as general;
 
 /// Formats `h` as `{count:2, sum:3, (1,2]:2}`, omitting empty buckets.
-pub(crate) fn format_histogram(h: &Histogram) -> String {
+pub fn format_histogram(h: &Histogram) -> String {
     let mut out = format!("{{count:{}, sum:{}", general(h.count), general(h.sum));
     let negative: Vec<Bucket> = iter_negative_histogram_buckets(h)
         .filter(|b| b.count != 0.0)

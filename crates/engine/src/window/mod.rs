@@ -48,6 +48,9 @@ pub(crate) struct Window<'a> {
     /// The start timestamp of each histogram sample; empty if start timestamps are unknown or not
     /// used.
     pub(crate) histogram_starts: &'a [i64],
+    /// The number of further histograms between those in `histograms`, none of which is next to a
+    /// counter reset. Only `rate`, `increase` and `delta` let storage omit any.
+    pub(crate) omitted_histograms: usize,
     /// Whether no float in the whole series is less than its predecessor.
     pub(crate) never_decreases: bool,
     pub(crate) extended: Extended,

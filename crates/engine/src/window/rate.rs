@@ -286,7 +286,7 @@ fn extrapolated_histogram_rate(
 ) -> Option<Cell> {
     let first = w.histograms.first()?;
     let last = w.histograms.last()?;
-    let intervals = w.histograms.len() - 1;
+    let intervals = w.histograms.len() + w.omitted_histograms - 1;
     let mut result = if intervals > 0 {
         Some(histogram_difference_over_range(w, is_counter, site)?)
     } else {

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 pub use self::key_value::MemoryKeyValueStore;
 use super::{
-    BoxFuture, Clock, Counts, SampleSink, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
-    SeriesSource, WriteBatch, WriteReport,
+    BoxFuture, Clock, Counts, Projection, SampleSink, SelectRequest, SeriesData, SeriesExemplars,
+    SeriesIter, SeriesSource, WriteBatch, WriteReport,
 };
 use crate::{
     Exemplar, Failure, Histogram, Labels, LabelsBuilder, Matcher, MetricMetadata, TenantId,
@@ -143,7 +143,11 @@ impl SeriesIter for MemoryIter<'_> {
 }
 
 impl SeriesSource for MemorySource {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+    fn select_with_projection<'a>(
+        &'a self,
+        request: &SelectRequest,
+        _: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let matching: Vec<&SeriesData> = self
             .series
             .values()

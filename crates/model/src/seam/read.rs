@@ -71,6 +71,15 @@ impl Terms<'_> {
 /// whether to continue with other shards.
 pub type ShardWork<'w> = dyn Fn(&dyn SeriesSource, &dyn Fn()) -> bool + Sync + 'w;
 
+/// How the series of a [`SeriesSource`] may be divided among threads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Division {
+    /// All series with the same placement key must stay together.
+    ByPlacementKey,
+    /// In any way. Each call of the [`ShardWork`] must then make the same single select.
+    BySeries,
+}
+
 /// The samples of one series in ascending time order, without duplicate timestamps. Each timestamp
 /// has a float or a histogram; for a histogram, the float at that position is meaningless.
 #[derive(Clone, Debug, Default)]
@@ -85,10 +94,11 @@ pub struct SeriesData {
     pub histograms: Vec<(u32, Arc<Histogram>)>,
     /// The start (created) timestamps, one per timestamp, 0 = unknown; empty if none is known.
     pub starts: Vec<i64>,
-    /// The runs of float samples that the [`SeriesSource`] left out because they cannot affect the
+    /// The runs of samples that the [`SeriesSource`] left out because they cannot affect the
     /// increase of a counter, as ascending (timestamp of the preceding sample, number omitted)
-    /// pairs. Up to the next returned sample, the values do not decrease and no evaluation window
-    /// begins or ends. Set only for [`Windows::is_increase`], and never together with histograms.
+    /// pairs. Up to the next returned sample, the counter is not reset and no evaluation window
+    /// begins or ends. Set only for [`Windows::is_increase`]. In a series with histograms, only
+    /// histograms are left out.
     pub omitted: Vec<(i64, usize)>,
 }
 
@@ -156,7 +166,7 @@ impl SeriesData {
 }
 
 /// A stream of the series that a select returns.
-pub trait SeriesIter {
+pub trait SeriesIter: Send {
     /// Fills `out` (cleared first) with the next series and returns true, or returns false at the
     /// end. A series may have no samples. Fails on corrupt data, cancellation or an exhausted
     /// budget.
@@ -177,17 +187,28 @@ pub struct SeriesExemplars {
 pub trait SeriesSource: Send + Sync {
     /// Returns the series that satisfy all matchers, each exactly once (merged by labels), in no
     /// particular order.
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure>;
+    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+        self.select_with_projection(request, &Projection::default())
+    }
 
     /// Like [`SeriesSource::select`], for a caller that uses only the labels and samples that
-    /// `projection` names.
+    /// `projection` names. A source that wraps another must pass it on.
     fn select_with_projection<'a>(
         &'a self,
         request: &SelectRequest,
         projection: &Projection,
-    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let _ = projection;
-        self.select(request)
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure>;
+
+    /// Like [`SeriesSource::select_with_projection`], but divides a large selection into up to
+    /// `max_parts` parts that different threads can read.
+    fn select_in_parts<'a>(
+        &'a self,
+        request: &SelectRequest,
+        projection: &Projection,
+        max_parts: usize,
+    ) -> Result<Vec<Box<dyn SeriesIter + 'a>>, Failure> {
+        let _ = max_parts;
+        Ok(vec![self.select_with_projection(request, projection)?])
     }
 
     /// Whether a query may read these series directly on an async runtime thread
@@ -197,11 +218,11 @@ pub trait SeriesSource: Send + Sync {
         false
     }
 
-    /// Runs `work` on each shard, in any order and possibly in parallel, and returns true. Does
-    /// nothing and returns false unless `self` consists of shards that keep all samples of all
-    /// series with the same placement key together.
-    fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
-        let _ = work;
+    /// Runs `work` on each shard or part of a shard, in any order and possibly in parallel, and
+    /// returns true. Does nothing and returns false if the series cannot be divided as `division`
+    /// requires, or if that is not worthwhile.
+    fn try_for_each_shard(&self, division: Division, work: &ShardWork<'_>) -> bool {
+        let _ = (division, work);
         false
     }
 

@@ -112,7 +112,7 @@ struct TenantUnionIter<'a, R> {
     current: Option<(TenantId, Box<dyn SeriesIter + 'a>)>,
 }
 
-impl<R: Iterator<Item = SelectRequest>> SeriesIter for TenantUnionIter<'_, R> {
+impl<R: Iterator<Item = SelectRequest> + Send> SeriesIter for TenantUnionIter<'_, R> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         loop {
             if let Some((tenant, series)) = &mut self.current
@@ -137,10 +137,6 @@ impl<R: Iterator<Item = SelectRequest>> SeriesIter for TenantUnionIter<'_, R> {
 }
 
 impl SeriesSource for TenantUnionSource {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_with_projection(request, &Projection::default())
-    }
-
     fn select_with_projection<'a>(
         &'a self,
         request: &SelectRequest,

@@ -9,15 +9,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use model::seam::{
-    ChangesRequest, Projection, QueryBudget, SampleChanges, SelectRequest, SeriesData,
+    ChangesRequest, Division, Projection, QueryBudget, SampleChanges, SelectRequest, SeriesData,
     SeriesExemplars, SeriesIter, SeriesSource, ShardWork, Terms,
 };
 use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
 use parking_lot::Mutex;
 
 use super::lookup::estimate_label_sets_bytes;
+use super::shard_parts;
 use super::tenant_union::TenantUnionSource;
 use crate::federation::replicas;
+use crate::scheduler::threads;
 
 /// The minimum number of label sets for which helper threads are started. Reading that many takes
 /// several times as long as starting a thread.
@@ -88,10 +90,6 @@ impl ShardUnion {
 }
 
 impl SeriesSource for ShardUnion {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_with_projection(request, &Projection::default())
-    }
-
     fn supports_inline_reads(&self) -> bool {
         !self.overlapping
             && self
@@ -100,14 +98,21 @@ impl SeriesSource for ShardUnion {
                 .all(|shard| shard.supports_inline_reads())
     }
 
-    fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
-        let is_split = self.shards.len() > 1 && !self.overlapping;
-        if is_split {
-            crate::scheduler::threads::for_each_parallel(&self.shards, |shard, more_threads| {
+    fn try_for_each_shard(&self, division: Division, work: &ShardWork<'_>) -> bool {
+        let cores = threads::core_count();
+        let threads_per_shard = cores.div_ceil(self.shards.len().max(1));
+        match division {
+            _ if self.overlapping || self.shards.is_empty() => return false,
+            Division::BySeries if threads_per_shard > 1 => {
+                shard_parts::for_each_part(&self.shards, threads_per_shard, work)
+            }
+            // The operands of such an expression can use more cores than the whole of it.
+            _ if self.shards.len() == 1 || threads_per_shard >= 4 => return false,
+            _ => threads::for_each_parallel(&self.shards, |shard, more_threads| {
                 work(shard.as_ref(), more_threads)
-            });
+            }),
         }
-        is_split
+        true
     }
 
     fn select_with_projection<'a>(
@@ -162,7 +167,7 @@ impl SeriesSource for ShardUnion {
             Ok::<_, Failure>(series)
         };
 
-        crate::scheduler::threads::for_each_parallel(&results, |(shard, result), more_threads| {
+        threads::for_each_parallel(&results, |(shard, result), more_threads| {
             let Ok(series) = result.get_or_init(|| read(shard.as_ref())) else {
                 return false;
             };
@@ -238,7 +243,7 @@ impl SeriesSource for ShardUnion {
         // A set passes from shard to shard, because each skips what has been found.
         let idle_sets = Mutex::new(vec![std::mem::take(found)]);
         let failure = OnceLock::new();
-        crate::scheduler::threads::for_each_parallel(&self.shards, |shard, more_threads| {
+        threads::for_each_parallel(&self.shards, |shard, more_threads| {
             more_threads();
             let mut set = idle_sets.lock().pop().unwrap_or_default();
             if let Err(error) =

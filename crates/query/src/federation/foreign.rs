@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::seam::{
-    BoxFuture, QueryBudget, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource,
-    ShardReader,
+    BoxFuture, Projection, QueryBudget, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter,
+    SeriesSource, ShardReader,
 };
 use model::{Code, Failure, Labels, Matcher, MetricMetadata, ShardId, TenantId, TimeRange};
 use parking_lot::Mutex;
@@ -301,7 +301,11 @@ fn merge_sorted_distinct<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
 }
 
 impl SeriesSource for Store {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+    fn select_with_projection<'a>(
+        &'a self,
+        request: &SelectRequest,
+        _: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let replicas =
             self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
                 match self.store_kind() {

@@ -6,8 +6,8 @@ use engine::EvalContext;
 use engine::distribute::{Part, Partial, evaluate_subexpressions_with_external_aggregation};
 use model::scope::{GLOBAL, SCOPE_LABEL, has_global_rule_scope_label};
 use model::seam::{
-    ChangesRequest, Projection, SampleChanges, SelectRequest, SeriesData, SeriesExemplars,
-    SeriesIter, SeriesSource, ShardWork,
+    ChangesRequest, Division, Projection, SampleChanges, SelectRequest, SeriesData,
+    SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
 };
 use model::{Failure, Labels, MatchOp, Matcher, MetricMetadata, TenantId};
 
@@ -112,7 +112,7 @@ struct LabelledIter<'a, S> {
     series: Option<Box<dyn SeriesIter + 'a>>,
 }
 
-impl<S> SeriesIter for LabelledIter<'_, S> {
+impl<S: Sync> SeriesIter for LabelledIter<'_, S> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         let Some(series) = &mut self.series else {
             out.clear();
@@ -127,17 +127,14 @@ impl<S> SeriesIter for LabelledIter<'_, S> {
 }
 
 impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabelledSource<S> {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_with_projection(request, &Projection::default())
-    }
-
-    fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
-        self.source.try_for_each_shard(&|shard, more_threads| {
-            work(
-                &RegionLabelledSource::new(shard, self.label.clone()),
-                more_threads,
-            )
-        })
+    fn try_for_each_shard(&self, division: Division, work: &ShardWork<'_>) -> bool {
+        self.source
+            .try_for_each_shard(division, &|shard, more_threads| {
+                work(
+                    &RegionLabelledSource::new(shard, self.label.clone()),
+                    more_threads,
+                )
+            })
     }
 
     fn select_with_projection<'a>(

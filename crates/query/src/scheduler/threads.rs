@@ -178,6 +178,11 @@ fn begin_time_slice(waited: Duration) {
 static CORES: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get));
 
+/// Returns the number of cores that this process may use.
+pub(crate) fn core_count() -> usize {
+    *CORES
+}
+
 /// The number of this process's cores on which no query computes. Negative while there are more
 /// queries than cores.
 static FREE_CORES: LazyLock<AtomicIsize> = LazyLock::new(|| AtomicIsize::new(CORES.cast_signed()));

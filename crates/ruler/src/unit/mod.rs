@@ -20,7 +20,7 @@ use promql::{ParseOptions, parse_metric, parse_series_description};
 pub use file::{
     AlertTest, ExpectedSample, ExprTest, TestFile, TestGroup, parse_rule_unit_test_file,
 };
-pub use text::histogram_literal;
+use text::histogram_literal;
 
 use crate::evaluation::{AlertState, EvaluationTime, Step, evaluate_rule};
 use crate::restore::GroupState;
@@ -277,7 +277,6 @@ impl<'a> TestRunner<'a> {
             template_env: TemplateEnvironment {
                 external_url: group.external_url.clone(),
                 external_labels: group.external_labels.clone(),
-                format_histogram: Some(histogram_literal),
             },
             errors: Vec::new(),
             diff: false,

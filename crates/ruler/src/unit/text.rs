@@ -11,7 +11,7 @@ use crate::sample::{Sample, SampleValue};
 use crate::templates::format_label_set;
 
 /// Formats a histogram in the notation of input series: `{{schema:1 count:2 buckets:[2]}}`.
-pub fn histogram_literal(h: &Histogram) -> String {
+pub(super) fn histogram_literal(h: &Histogram) -> String {
     let mut parts = Vec::new();
     let mut number = |name: &str, value: f64| {
         if value != 0.0 {

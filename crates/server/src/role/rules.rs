@@ -457,7 +457,6 @@ impl Rules {
         let template_env = TemplateEnvironment {
             external_url: self.external_url.clone(),
             external_labels,
-            format_histogram: Some(ruler::unit::histogram_literal),
         };
 
         let generated = loaded

@@ -3,11 +3,13 @@
 
 use std::borrow::Cow;
 
+use hashbrown::HashMap;
 use model::labels::push_label_pair;
 use model::seam::Terms;
 use model::varint::{self, VarintError};
 use model::{Labels, Matcher};
 use roaring::RoaringBitmap;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::postings::PostingsView;
 use super::query::{self, IndexView};
@@ -132,6 +134,61 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
     /// Returns whether the index has no series.
     pub fn is_empty(&self) -> bool {
         self.all_series.is_empty()
+    }
+
+    /// Calls `visit` for each series in `within`, in ascending order, with those of its labels that
+    /// have one of `names`, and with the [`hash_label_set`] of all its labels. Each distinct label
+    /// is decoded once.
+    pub(crate) fn visit_named_labels(
+        &self,
+        within: &RoaringBitmap,
+        names: &[String],
+        mut visit: impl FnMut(Labels, u128),
+    ) -> Result<(), IndexError> {
+        type Pair = (u32, u32);
+        let numbers = names.iter().map(|name| self.find_label_name_number(name));
+        let wanted: Vec<Option<u32>> = numbers.collect::<Result<_, _>>()?;
+        let decode = |(name, value): Pair| {
+            Ok::<_, IndexError>((
+                self.label_name_text(name)?,
+                self.label_value_text(name, value)?,
+            ))
+        };
+        let mut hashes: HashMap<Pair, u128> = HashMap::new();
+        let mut label_sets: HashMap<Vec<Pair>, Labels> = HashMap::new();
+        // Adjacent series share most of their labels, which then need no lookup.
+        let mut previous: Vec<(Option<Pair>, u128, bool)> = Vec::new();
+        let mut kept = Vec::new();
+
+        self.visit_series_label_pairs(within, &mut |_, pairs| {
+            previous.resize(pairs.len(), (None, 0, false));
+            kept.clear();
+            let mut sum = 0u128;
+            for (pair, (previous_pair, hash, is_wanted)) in pairs.iter().zip(&mut previous) {
+                if previous_pair.replace(*pair) != Some(*pair) {
+                    if !hashes.contains_key(pair) {
+                        let (name, value) = decode(*pair)?;
+                        hashes.insert(*pair, hash_label(name, &value));
+                    }
+                    (*hash, *is_wanted) = (hashes[pair], wanted.contains(&Some(pair.0)));
+                }
+                sum = sum.wrapping_add(*hash);
+                kept.extend(is_wanted.then_some(*pair));
+            }
+
+            let labels = match label_sets.get(&kept) {
+                Some(labels) => labels.clone(),
+                None => {
+                    let texts = kept.iter().map(|pair| decode(*pair));
+                    let labels = Labels::from_pairs(texts.collect::<Result<Vec<_>, _>>()?)
+                        .map_err(|_| IndexError::Format("label set"))?;
+                    label_sets.insert(kept.clone(), labels.clone());
+                    labels
+                }
+            };
+            visit(labels, sum);
+            Ok(true)
+        })
     }
 
     fn serialized_bytes(&self) -> &[u8] {
@@ -532,6 +589,16 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
             .map_or(0, RoaringBitmap::serialized_size);
         self.serialized_bytes().len() + self.all_series.serialized_size() + visible + shapes
     }
+}
+
+fn hash_label(name: &str, value: &str) -> u128 {
+    xxh3_128_with_seed(value.as_bytes(), xxh3_64(name.as_bytes()))
+}
+
+/// Returns a hash that identifies `labels` and can be computed label by label. It is never stored.
+pub(crate) fn hash_label_set(labels: &Labels) -> u128 {
+    let hashes = labels.iter().map(|(name, value)| hash_label(name, value));
+    hashes.fold(0, u128::wrapping_add)
 }
 
 fn deserialize_bitmap(bytes: &[u8]) -> Result<RoaringBitmap, IndexError> {

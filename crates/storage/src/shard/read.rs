@@ -3,6 +3,7 @@
 
 mod active;
 mod cardinality;
+mod histograms;
 pub(super) mod label_queries;
 pub(super) mod page_cache;
 pub(super) mod presence;

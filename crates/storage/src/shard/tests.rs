@@ -11,6 +11,7 @@
 //! | `pages.rs` | creation of pages, pages per read, and the page cache |
 //! | `pieces.rs` | large batches in several entries |
 //! | `present.rs` | label calls, series that left memory |
+//! | `projections.rs` | queries that read only some labels or samples of day files, or read in parts |
 //! | `sealed_labels.rs` | label calls over spans of day files |
 //! | `arrivals.rs` | eviction and sealing during an import |
 //! | `day_files.rs` | sealing under faults, bytes read, transfers, corruption |
@@ -38,6 +39,7 @@ mod pages;
 mod pairs;
 mod pieces;
 mod present;
+mod projections;
 mod refs;
 mod replacement;
 mod retention;

@@ -148,6 +148,8 @@ struct DecodedBytes {
     charge: MemoryCharge,
     /// The size in bytes of the samples decoded so far for the series being read.
     current: u64,
+    /// The size in bytes of the samples that were kept of earlier days of that series.
+    kept: u64,
 }
 
 impl DecodedBytes {
@@ -362,6 +364,7 @@ impl Shard {
             decoded: DecodedBytes {
                 charge: MemoryCharge::new(&request.budget, 0)?,
                 current: 0,
+                kept: 0,
             },
             range,
             sources,
@@ -470,25 +473,113 @@ impl SampleReader<'_> {
             }
         }
 
-        self.read_samples(location, floor, None, &mut data)?;
+        self.read_samples(location, range, &mut data)?;
         Ok(has_non_stale_sample(&data))
     }
 
-    /// Reads the samples of the series at `location`, from the retention cutoff `floor` on, into
-    /// `out`, which must be empty. If the query's evaluation `windows` are given, samples outside
-    /// them may be omitted.
-    pub(super) fn read_samples(
+    /// Divides all time into ascending ranges that each overlap the day of at most one day file.
+    pub(super) fn ranges_between_day_files(&self) -> Vec<TimeRange> {
+        let ends = self
+            .files
+            .iter()
+            .map(|lazy| time_range_of_day(lazy.file.day).until);
+        let mut after = i64::MIN;
+        (ends.chain([i64::MAX]))
+            .map(|until| TimeRange {
+                after: std::mem::replace(&mut after, until),
+                until,
+            })
+            .collect()
+    }
+
+    /// Keeps the samples of `data` from `first_row` on charged during further reads.
+    pub(super) fn charge_kept_samples(
         &mut self,
-        location: SampleLocation,
-        floor: i64,
-        windows: Option<&Windows>,
+        data: &SeriesData,
+        first_row: usize,
+    ) -> Result<(), Failure> {
+        self.charge.budget.check_cancellation_and_limits()?;
+        self.decoded.current = self.decoded.kept;
+        self.decoded
+            .charge_samples_to_memory_budget(data, first_row)?;
+        self.decoded.kept = self.decoded.current;
+        Ok(())
+    }
+
+    pub(super) fn forget_kept_samples(&mut self) {
+        self.decoded.kept = 0;
+    }
+
+    /// Returns the part of `within` that is queried and has not expired for `series`.
+    fn readable_range(&self, series: &SelectedSeries, within: TimeRange) -> TimeRange {
+        TimeRange {
+            after: (self.range.after.max(within.after)).max(series.floor.saturating_sub(1)),
+            until: self.range.until.min(within.until),
+        }
+    }
+
+    /// Reads the queried samples of `series` that lie `within` a range into `out`, which must be
+    /// empty.
+    pub(super) fn read_series(
+        &mut self,
+        series: &SelectedSeries,
+        within: TimeRange,
         out: &mut SeriesData,
     ) -> Result<(), Failure> {
-        let range = TimeRange {
-            after: self.range.after.max(floor.saturating_sub(1)),
-            ..self.range
-        };
-        self.decoded.current = 0;
+        let range = self.readable_range(series, within);
+        if range.after >= range.until {
+            return Ok(());
+        }
+        if series.extra_locations.is_empty() {
+            return self.read_samples(series.location, range, out);
+        }
+        let mut parts = Vec::new();
+        for (rank, location) in (0..).zip(series.all_sample_locations()) {
+            let mut part = SeriesData::default();
+            self.read_samples(*location, range, &mut part)?;
+            parts.push((Precedence::for_in_order_samples(LogIndex(rank)), part));
+        }
+        merge_samples_by_precedence(&parts, out);
+        Ok(())
+    }
+
+    /// Reads a series with one location into `out`, which must be empty, and may leave out samples
+    /// that `windows` do not use. Gives up and returns false if the series has histograms or its
+    /// samples must be merged.
+    pub(super) fn try_read_floats_in_windows(
+        &mut self,
+        series: &SelectedSeries,
+        windows: &Windows,
+        out: &mut SeriesData,
+    ) -> Result<bool, Failure> {
+        let range = self.readable_range(series, TimeRange::ALL);
+        let is_read = self.try_read_in_order(series.location, range, Some(windows), out)?;
+        Ok(is_read && out.histograms.is_empty())
+    }
+
+    fn read_samples(
+        &mut self,
+        location: SampleLocation,
+        range: TimeRange,
+        out: &mut SeriesData,
+    ) -> Result<(), Failure> {
+        if self.try_read_in_order(location, range, None, out)? {
+            return Ok(());
+        }
+        self.decoded.current = self.decoded.kept;
+        self.merge_samples(location, range, out)
+    }
+
+    /// Appends the samples in `range` from day files, pages and memory. Returns false if they must
+    /// be merged instead, or if `windows` are given and a day file has histograms.
+    fn try_read_in_order(
+        &mut self,
+        location: SampleLocation,
+        range: TimeRange,
+        windows: Option<&Windows>,
+        out: &mut SeriesData,
+    ) -> Result<bool, Failure> {
+        self.decoded.current = self.decoded.kept;
         self.load_page_group(location)?;
         self.group
             .pages
@@ -504,55 +595,54 @@ impl SampleReader<'_> {
             });
         let inclusive_range = range.after.saturating_add(1)..=range.until;
 
-        if !has_out_of_order && !self.tombstones.contains_key(&location.reference) {
-            // The retention cutoff `floor` falls on a day boundary, so a day file is either read or
-            // skipped as a whole.
-            for file in self
-                .files
-                .iter_mut()
-                .filter(|file| file.is_needed_by_query(floor, windows))
-            {
-                let previous_len = out.timestamps.len();
-                file.get_or_open_day_file_reader(&mut self.charge)?
-                    .read_samples(
-                        location.to_source_slot_ref_tuple(),
-                        self.range,
-                        windows,
-                        out,
-                    )?;
-                self.decoded
-                    .charge_samples_to_memory_budget(out, previous_len)?;
-            }
+        if has_out_of_order || self.tombstones.contains_key(&location.reference) {
+            return Ok(false);
+        }
 
-            let mut is_in_order = true;
-            for open in &mut self.group.pages {
-                let Some(position) = open.page.series_position_of_slot(location.slot) else {
-                    continue;
-                };
-                let previous_len = out.timestamps.len();
-                read_series_from_page(self.shard, location, open, position, range, out)?;
-                is_in_order &= are_appended_samples_in_time_order(out, previous_len);
-                self.decoded
-                    .charge_samples_to_memory_budget(out, previous_len)?;
-            }
-            for open in snapshot
-                .into_iter()
-                .flat_map(SourceSnapshot::samples_of_unsealed_tiles)
-            {
-                let previous_len = out.timestamps.len();
-                open.read_series(location.slot, &inclusive_range, out);
-                is_in_order &= are_appended_samples_in_time_order(out, previous_len);
-                self.decoded
-                    .charge_samples_to_memory_budget(out, previous_len)?;
-            }
-            if is_in_order {
-                return Ok(());
+        // All reads with windows must pass the same range. A series' own range begins later only on
+        // a day boundary, so a day file is either read or skipped as a whole.
+        let file_range = if windows.is_some() { self.range } else { range };
+        let floor = range.after.saturating_add(1);
+        for file in files_in_range(&mut self.files, range)
+            .filter(|file| file.is_needed_by_query(floor, windows))
+        {
+            let previous_len = out.timestamps.len();
+            file.get_or_open_day_file_reader(&mut self.charge)?
+                .read_samples(
+                    location.to_source_slot_ref_tuple(),
+                    file_range,
+                    windows,
+                    out,
+                )?;
+            self.decoded
+                .charge_samples_to_memory_budget(out, previous_len)?;
+            if windows.is_some() && !out.histograms.is_empty() {
+                return Ok(false);
             }
         }
 
-        out.omitted.clear();
-        self.decoded.current = 0;
-        self.merge_samples(location, range, out)
+        let mut is_in_order = true;
+        for open in &mut self.group.pages {
+            let Some(position) = open.page.series_position_of_slot(location.slot) else {
+                continue;
+            };
+            let previous_len = out.timestamps.len();
+            read_series_from_page(self.shard, location, open, position, range, out)?;
+            is_in_order &= are_appended_samples_in_time_order(out, previous_len);
+            self.decoded
+                .charge_samples_to_memory_budget(out, previous_len)?;
+        }
+        for open in snapshot
+            .into_iter()
+            .flat_map(SourceSnapshot::samples_of_unsealed_tiles)
+        {
+            let previous_len = out.timestamps.len();
+            open.read_series(location.slot, &inclusive_range, out);
+            is_in_order &= are_appended_samples_in_time_order(out, previous_len);
+            self.decoded
+                .charge_samples_to_memory_budget(out, previous_len)?;
+        }
+        Ok(is_in_order)
     }
 
     /// Reads a series by merging its samples from day files, pages and memory. This is the slow
@@ -570,11 +660,7 @@ impl SampleReader<'_> {
             .get(&location.reference)
             .unwrap_or(&no_tombstones);
 
-        for file in self
-            .files
-            .iter_mut()
-            .filter(|file| file.is_needed_by_query(range.after.saturating_add(1), None))
-        {
+        for file in files_in_range(&mut self.files, range) {
             let mut part = SeriesData::default();
             file.get_or_open_day_file_reader(&mut self.charge)?
                 .read_samples(location.to_source_slot_ref_tuple(), range, None, &mut part)?;
@@ -736,6 +822,13 @@ impl SampleReader<'_> {
         self.group.loaded = Some((group_key, slots));
         Ok(())
     }
+}
+
+/// Returns those of `files`, which are sorted by day, whose day overlaps `range`.
+fn files_in_range(files: &mut [LazyFile], range: TimeRange) -> impl Iterator<Item = &mut LazyFile> {
+    let day_of = |lazy: &LazyFile| time_range_of_day(lazy.file.day);
+    let earlier = files.partition_point(|lazy| day_of(lazy).until <= range.after);
+    (files[earlier..].iter_mut()).take_while(move |lazy| day_of(lazy).after < range.until)
 }
 
 fn read_series_from_page(

@@ -18,18 +18,31 @@ use super::selection::{
 use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
-use crate::index::SeriesIndex as _;
+use crate::index::{SeriesIndex as _, hash_label_set};
 use crate::shard::Shard;
 use crate::shard::day_index::DayIndex;
 
 /// A set of selected series, deduplicated by their scrape source and their index (slot) in it.
-#[derive(Default)]
-struct SeriesUnion {
+struct SeriesUnion<'n> {
     series: Vec<SelectedSeries>,
     positions: HashMap<(u32, u32), usize>,
+    /// The only labels that are needed, or `None` for all.
+    names: Option<&'n [String]>,
 }
 
-impl SeriesUnion {
+impl<'n> SeriesUnion<'n> {
+    fn new(series: Vec<SelectedSeries>, names: Option<&'n [String]>) -> Self {
+        let positions = (0..)
+            .zip(&series)
+            .map(|(at, s)| ((s.location.source, s.location.slot), at))
+            .collect();
+        Self {
+            series,
+            positions,
+            names,
+        }
+    }
+
     /// Returns the selected series whose samples are stored at `location`, adding it if needed, and
     /// whether it was added. An added series has no labels yet.
     fn get_or_insert_series(&mut self, location: SampleLocation) -> (&mut SelectedSeries, bool) {
@@ -61,7 +74,7 @@ impl SeriesUnion {
         }
 
         let mut new_ids = RoaringBitmap::new();
-        let mut next_unlabeled = self.series.len();
+        let old_len = self.series.len();
         for (id, (source, slot, reference)) in ids.iter().zip(index.series_locations(&ids)?) {
             let (series, is_new) = self.get_or_insert_series(SampleLocation {
                 source,
@@ -73,13 +86,20 @@ impl SeriesUnion {
             new_ids.extend(is_new.then_some(id));
         }
 
-        let visited = index
-            .label_index()
-            .visit_labels(&new_ids, &mut |_, labels| {
-                self.series[next_unlabeled].labels = labels;
-                next_unlabeled += 1;
+        let mut unlabeled = self.series[old_len..].iter_mut();
+        let mut set_labels = |labels, hash| {
+            if let Some(series) = unlabeled.next() {
+                (series.labels, series.label_set_hash) = (labels, hash);
+            }
+        };
+        let index = index.label_index();
+        let visited = match self.names {
+            Some(names) => index.visit_named_labels(&new_ids, names, set_labels),
+            None => index.visit_labels(&new_ids, &mut |_, labels| {
+                set_labels(labels, 0);
                 true
-            });
+            }),
+        };
         visited.map_err(|e| corrupt_label_index_error(&e))
     }
 }
@@ -106,27 +126,27 @@ pub(super) fn encode_day_files_and_matchers(
 
 impl Shard {
     /// Extends `series`, which were selected from the head, with the series that match `request` in
-    /// the per-day label indexes of `days`. All `days` must overlap `range`.
+    /// the per-day label indexes of `days`. All `days` must overlap `range`. If `names` is set, the
+    /// added series have only those labels, and every series gets its `label_set_hash`.
     pub(super) fn add_matching_series_from_day_indexes(
         &self,
-        series: Vec<SelectedSeries>,
-        request: &SelectRequest,
+        mut series: Vec<SelectedSeries>,
+        (request, names): (&SelectRequest, Option<&[String]>),
         tenant: u32,
         (range, mut days): (TimeRange, Vec<i64>),
         tombstones: &[Tombstone],
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        let positions = (0..)
-            .zip(&series)
-            .map(|(at, s)| ((s.location.source, s.location.slot), at))
-            .collect();
-        let mut union = SeriesUnion { series, positions };
+        for series in series.iter_mut().filter(|_| names.is_some()) {
+            series.label_set_hash = hash_label_set(&series.labels);
+        }
+        let mut union = SeriesUnion::new(series, names);
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
         let files = self.complete_day_files_within_range(range);
         if !files.is_empty() {
             days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
             for cached in self
-                .matching_series_in_day_files(&files, request, tenant)?
+                .matching_series_in_day_files(&files, (request, names), tenant)?
                 .iter()
             {
                 let (series, is_new) = union.get_or_insert_series(cached.location);
@@ -134,6 +154,7 @@ impl Shard {
                     series.has_samples_for_certain || has_no_deletions(cached.location.reference);
                 if is_new {
                     series.labels = cached.labels.clone();
+                    series.label_set_hash = cached.label_set_hash;
                 }
             }
         }
@@ -161,16 +182,23 @@ impl Shard {
     fn matching_series_in_day_files(
         &self,
         files: &[Arc<DayFile>],
-        request: &SelectRequest,
+        (request, names): (&SelectRequest, Option<&[String]>),
         tenant: u32,
     ) -> Result<Arc<Vec<SelectedSeries>>, Failure> {
-        let key = encode_day_files_and_matchers(files, &request.matchers);
+        let mut key = encode_day_files_and_matchers(files, &request.matchers);
+        if let Some(names) = names {
+            // `sealed_labels` uses the tags 0 and 1.
+            key.push(2);
+            for name in names {
+                put_length_prefixed_bytes(&mut key, name.as_bytes());
+            }
+        }
         // The tenant is a separate, unhashed part of the cache key, so that a hash collision cannot
         // return another tenant's series.
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
 
         Ok(self.files.cache.blocks.get_or_load(key, || {
-            let mut union = SeriesUnion::default();
+            let mut union = SeriesUnion::new(Vec::new(), names);
             for file in files {
                 if let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? {
                     union.add_matching_series(&index, request, |_| false)?;

@@ -5,34 +5,51 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::histogram::ResetHint;
 use model::seam::{
     ChangesRequest, DataVersion, Projection, SampleChanges, SelectRequest, SeriesData,
     SeriesExemplars, SeriesIter, SeriesSource, Terms, Windows,
 };
-use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, StringSet, TenantId};
+use model::{Exemplar, Failure, Labels, MetricMetadata, StringSet, TenantId, TimeRange};
 
+use super::histograms::{read_day_by_day, set_reset_hints};
 use super::samples::{MemoryCharge, SampleReader};
 use super::selection::{SelectedSeries, clip_time_range_to_retention};
-use crate::page::{Precedence, merge_samples_by_precedence};
 use crate::shard::Shard;
 
 /// A view of a shard for queries.
 #[derive(Debug)]
 pub(in crate::shard) struct Reader(pub(in crate::shard) Arc<Shard>);
 
-impl SeriesSource for Reader {
-    fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_with_projection(request, &Projection::default())
-    }
+/// The least work for which a selection gets another part, in series times minutes: about a
+/// millisecond. Each part has its own database cursor and opens the day files again.
+const MIN_PART_SERIES_MINUTES: u64 = 50_000;
+/// The cost of reading a series at all, as minutes of its samples.
+const SERIES_COST_MINUTES: u64 = 20;
 
-    fn select_with_projection<'a>(
-        &'a self,
+impl Reader {
+    /// The caller must hold `selection_lock` for reading.
+    fn select_in_storage_order(
+        &self,
         request: &SelectRequest,
         projection: &Projection,
-    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let _selection = self.0.lock_for_series_selection(request)?;
+    ) -> Result<Vec<SelectedSeries>, Failure> {
         let mut selected = self.0.select_series(request, None, projection)?;
+        if selected.iter().any(|series| series.newest.is_none()) {
+            let budget = &request.budget;
+            budget.check_cancellation_and_limits_after_series(selected.len())?;
+            selected.sort_unstable_by_key(|series| series.location);
+            budget.check_cancellation_and_limits_after_series(selected.len())?;
+        }
+        Ok(selected)
+    }
+
+    /// The caller must have held `selection_lock` for reading since the series were selected.
+    fn open_selected_series(
+        &self,
+        selected: Vec<SelectedSeries>,
+        request: &SelectRequest,
+        projection: &Projection,
+    ) -> Result<Box<dyn SeriesIter + '_>, Failure> {
         let selected_bytes: u64 = selected
             .iter()
             .map(|p| (p.labels.as_bytes().len() + size_of::<SelectedSeries>()) as u64)
@@ -43,13 +60,6 @@ impl SeriesSource for Reader {
         // shards have no match or only need the newest samples from the head.
         let mut samples = None;
         if selected.iter().any(|series| series.newest.is_none()) {
-            request
-                .budget
-                .check_cancellation_and_limits_after_series(selected.len())?;
-            selected.sort_unstable_by_key(|series| series.location);
-            request
-                .budget
-                .check_cancellation_and_limits_after_series(selected.len())?;
             let locations = selected
                 .iter()
                 .filter(|series| series.newest.is_none())
@@ -68,8 +78,43 @@ impl SeriesSource for Reader {
             prefetched: 0,
             max_prefetch: usize::MAX,
             windows: projection.windows,
+            has_histograms: false,
             charge,
         }))
+    }
+}
+
+impl SeriesSource for Reader {
+    fn select_with_projection<'a>(
+        &'a self,
+        request: &SelectRequest,
+        projection: &Projection,
+    ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+        let _selection = self.0.lock_for_series_selection(request)?;
+        let selected = self.select_in_storage_order(request, projection)?;
+        self.open_selected_series(selected, request, projection)
+    }
+
+    fn select_in_parts<'a>(
+        &'a self,
+        request: &SelectRequest,
+        projection: &Projection,
+        max_parts: usize,
+    ) -> Result<Vec<Box<dyn SeriesIter + 'a>>, Failure> {
+        let _selection = self.0.lock_for_series_selection(request)?;
+        let mut selected = self.select_in_storage_order(request, projection)?;
+        let minutes = request.range.until.abs_diff(request.range.after) / 60_000;
+        let work = (selected.len() as u64).saturating_mul(SERIES_COST_MINUTES + minutes);
+        let worthwhile = usize::try_from(work / MIN_PART_SERIES_MINUTES).unwrap_or(usize::MAX);
+        let count = worthwhile.min(max_parts).min(selected.len());
+
+        let mut parts = Vec::new();
+        for remaining in (2..=count).rev() {
+            let part = selected.split_off(selected.len() - selected.len() / remaining);
+            parts.push(self.open_selected_series(part, request, projection)?);
+        }
+        parts.push(self.open_selected_series(selected, request, projection)?);
+        Ok(parts)
     }
 
     fn supports_inline_reads(&self) -> bool {
@@ -212,6 +257,8 @@ struct SelectedSeriesIter<'a> {
     /// The number of series that the next prefetch tries, which bounds its planning.
     max_prefetch: usize,
     windows: Option<Windows>,
+    /// Whether a series had histograms. The others are then assumed to have some too.
+    has_histograms: bool,
     /// Keeps the list of selected series charged to the query's memory budget.
     charge: MemoryCharge,
 }
@@ -220,8 +267,9 @@ impl SelectedSeriesIter<'_> {
     fn prefetch_cold_blocks(&mut self) -> Result<(), Failure> {
         let remaining = self.selected.as_slice();
         let next = &remaining[..remaining.len().min(self.max_prefetch)];
+        let windows = self.windows.filter(|_| !self.has_histograms);
         self.prefetched = match &mut self.samples {
-            Some(samples) => samples.prefetch_cold_blocks(next, self.windows.as_ref())?,
+            Some(samples) => samples.prefetch_cold_blocks(next, windows.as_ref())?,
             None => usize::MAX,
         };
         self.max_prefetch = self.prefetched.saturating_mul(2);
@@ -252,29 +300,23 @@ impl SeriesIter for SelectedSeriesIter<'_> {
             return Ok(true);
         };
 
-        let windows = self
-            .windows
-            .filter(|_| series.extra_locations.is_empty() && samples.has_day_files());
-        samples.read_samples(series.location, series.floor, windows.as_ref(), out)?;
-        if windows.is_some() && !out.histograms.is_empty() {
-            // A histogram's counter reset hint depends on the sample before it, which a read
-            // restricted to the query's windows may have skipped, so read all samples instead.
-            (self.windows, self.prefetched) = (None, 0);
-            out.clear();
-            samples.read_samples(series.location, series.floor, None, out)?;
-        }
-
-        if !series.extra_locations.is_empty() {
-            let mut parts = vec![(
-                Precedence::for_in_order_samples(LogIndex(0)),
-                std::mem::take(out),
-            )];
-            for (rank, location) in (1..).zip(&series.extra_locations) {
-                let mut part = SeriesData::default();
-                samples.read_samples(*location, series.floor, None, &mut part)?;
-                parts.push((Precedence::for_in_order_samples(LogIndex(rank)), part));
+        match self.windows.filter(|_| samples.has_day_files()) {
+            None => {
+                samples.read_series(&series, TimeRange::ALL, out)?;
+                set_reset_hints(out);
             }
-            merge_samples_by_precedence(&parts, out);
+            Some(windows) => {
+                let is_read = !self.has_histograms
+                    && series.extra_locations.is_empty()
+                    && samples.try_read_floats_in_windows(&series, &windows, out)?;
+                if !is_read {
+                    out.clear();
+                    read_day_by_day(samples, &series, &windows, out)?;
+                    if !self.has_histograms && !out.histograms.is_empty() {
+                        (self.has_histograms, self.prefetched) = (true, 0);
+                    }
+                }
+            }
         }
 
         self.charge
@@ -282,27 +324,8 @@ impl SeriesIter for SelectedSeriesIter<'_> {
             .charge_shared_thread_work(out.timestamps.len() as u64)?;
         if !out.histograms.is_empty() {
             self.charge.budget.fail_if_blocking_is_forbidden()?;
-            set_reset_hints(out);
         }
         out.labels = series.labels;
         Ok(true)
-    }
-}
-
-/// Sets the counter reset hint of each histogram from the sample before it
-/// ([`Histogram::derive_counter_reset_hint`]). The first sample has no predecessor here, so its
-/// hint relies on what was known when it was stored.
-fn set_reset_hints(out: &mut SeriesData) {
-    let mut previous: Option<(u32, Arc<Histogram>)> = None;
-    for (row, histogram) in &mut out.histograms {
-        let before = previous.take().filter(|(at, _)| at + 1 == *row);
-        let hint = match histogram.reset_hint {
-            ResetHint::NotReset if *row == 0 => ResetHint::NotReset,
-            _ => histogram.derive_counter_reset_hint(before.as_ref().map(|(_, before)| &**before)),
-        };
-        if histogram.reset_hint != hint {
-            Arc::make_mut(histogram).reset_hint = hint;
-        }
-        previous = Some((*row, Arc::clone(histogram)));
     }
 }

@@ -5,7 +5,7 @@
 //! for it even while the query's thread is descheduled. No series is removed from memory meanwhile
 //! (`Shard::selection_lock`), so ids keep referring to the same series.
 
-use hashbrown::HashSet;
+use hashbrown::{HashMap, HashSet};
 use model::seam::{Projection, SelectRequest};
 use model::{Code, Failure, Labels, MatchOp, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use parking_lot::RwLockReadGuard;
@@ -56,6 +56,8 @@ impl SampleLocation {
 #[derive(Debug)]
 pub(in crate::shard) struct SelectedSeries {
     pub(in crate::shard) labels: Labels,
+    /// If `labels` may be incomplete and duplicates must be found, the hash of all labels; else 0.
+    pub(super) label_set_hash: u128,
     pub(in crate::shard) location: SampleLocation,
     /// Further storage locations of the same label set, if the series was evicted from the head and
     /// created again.
@@ -75,6 +77,7 @@ impl SelectedSeries {
     pub(super) fn without_labels(location: SampleLocation) -> Self {
         Self {
             labels: Labels::empty(),
+            label_set_hash: 0,
             location,
             extra_locations: Vec::new(),
             has_samples_for_certain: false,
@@ -330,10 +333,8 @@ impl Shard {
         let days = self.indexed_days(range);
         let has_floors =
             floors.highest_retention_floor(&request.tenant) > range.after.saturating_add(1);
-        let names = projection
-            .labels
-            .as_deref()
-            .filter(|_| days.is_empty() && !has_floors);
+        let needed_names = projection.labels.as_deref().filter(|_| !has_floors);
+        let names = needed_names.filter(|_| days.is_empty());
 
         let mut selected = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
         let mut found = Vec::with_capacity(selected.capacity().min(SERIES_PER_LOCK));
@@ -392,6 +393,7 @@ impl Shard {
                     has_sample && !may_have_deleted_samples(&tombstones, location.reference, range);
                 SelectedSeries {
                     labels: labels_of(sid),
+                    label_set_hash: 0,
                     location,
                     extra_locations: Vec::new(),
                     has_samples_for_certain: is_certain,
@@ -405,7 +407,7 @@ impl Shard {
             let in_head = selected.len();
             selected = self.add_matching_series_from_day_indexes(
                 selected,
-                request,
+                (request, needed_names),
                 tenant,
                 (range, days),
                 &tombstones,
@@ -431,22 +433,30 @@ impl Shard {
 }
 
 /// Merges selected series that have the same labels, oldest ref first.
-fn merge_duplicate_series(mut selected: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
-    selected.sort_by(|a, b| {
-        (a.labels.as_bytes(), a.location.reference)
-            .cmp(&(b.labels.as_bytes(), b.location.reference))
-    });
-
+fn merge_duplicate_series(selected: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
+    let mut positions = HashMap::with_capacity(selected.len());
     let mut merged: Vec<SelectedSeries> = Vec::with_capacity(selected.len());
     for series in selected {
-        match merged.last_mut() {
-            Some(last) if last.labels == series.labels => {
-                last.extra_locations.push(series.location);
-                last.has_samples_for_certain |= series.has_samples_for_certain;
-                last.newest = None;
-            }
-            _ => merged.push(series),
+        let identity = match series.label_set_hash {
+            0 => (0, series.labels.clone()),
+            hash => (hash, Labels::empty()),
+        };
+        let position = *positions.entry(identity).or_insert(merged.len());
+        let Some(first) = merged.get_mut(position) else {
+            merged.push(series);
+            continue;
+        };
+        let mut location = series.location;
+        if location.reference < first.location.reference {
+            std::mem::swap(&mut location, &mut first.location);
         }
+        let extra = &mut first.extra_locations;
+        extra.insert(
+            extra.partition_point(|l| l.reference < location.reference),
+            location,
+        );
+        first.has_samples_for_certain |= series.has_samples_for_certain;
+        first.newest = None;
     }
     merged
 }
