@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|dashboard|sender|cluster|scale|split|rules|scrape|regions|stores|ha|relabel|import|history|cold|cardinality|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|workloads|dashboard|sender|cluster|scale|split|rules|scrape|regions|stores|ha|relabel|import|history|cold|cardinality|all]   (default: all)
 #   peers    Isobar beside Prometheus 3 and Debian's victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
+#   workloads  short-lived pods, long labels, native histograms, rules and the agent beside the peers; results in benchmark-workloads.json
+#            (PARTS=pods,restarts,churn,year,shard,rule,histograms,labels,rules,agent,sender; BASELINE_BIN adds another version of Isobar)
 #   dashboard  panels that refresh while samples arrive, beside victoria-metrics with its cache; results in benchmark-dashboard.json
 #            (PARTS=today,month)
 #   sender   a real Prometheus sends to one node, to three, and to victoria-metrics; results in benchmark-sender.json
@@ -25,17 +27,21 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | dashboard | sender | cluster | scale | split | rules | scrape | regions | stores | ha | relabel | import | history | cold | cardinality | all) ;; *) sed -n '2,23p' "$0" >&2; exit 2 ;; esac
+case $what in peers | workloads | dashboard | sender | cluster | scale | split | rules | scrape | regions | stores | ha | relabel | import | history | cold | cardinality | all) ;; *) sed -n '2,25p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 isobar=${ISOBAR_BIN:-$target/isobar}
 [ -n "${ISOBAR_BIN:-}" ] || cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
 size=(--series "${SERIES:-100000}" --runs "${RUNS:-2}")
-case $what in peers | sender | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/prometheus3.sh prometheus)} ;; esac
-case $what in peers | dashboard | sender | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
+case $what in peers | workloads | sender | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/prometheus3.sh prometheus)} ;; esac
+case $what in peers | workloads | dashboard | sender | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$isobar" --prometheus "$prometheus" --victoria "$victoria" \
         "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-24}"
+fi
+if [ "$what" = workloads ] || [ "$what" = all ]; then
+    "$target/workloads" --isobar "$isobar" --prometheus "$prometheus" --victoria "$victoria" --baseline "${BASELINE_BIN:-}" \
+        --vmagent "${VMAGENT_BIN:-$(scripts/peers.sh victoria-metrics vmagent)}" --parts "${PARTS:-}" --runs "${RUNS:-3}"
 fi
 if [ "$what" = dashboard ] || [ "$what" = all ]; then
     "$target/dashboard" --isobar "$isobar" --victoria "$victoria" --parts "${PARTS:-today,month}" \

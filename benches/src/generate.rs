@@ -8,8 +8,14 @@
 use testkit::Random;
 
 mod history;
+mod kubernetes;
+mod native_histograms;
+mod request_writer;
 
 pub use history::HistoryGenerator;
+pub use kubernetes::{KubernetesGenerator, SERIES_PER_POD};
+pub use native_histograms::generate_native_histograms;
+pub use request_writer::{RequestWriter, encode_labels, stale_marker};
 
 /// The parameters of a generated workload.
 #[derive(Clone, Debug)]

@@ -49,27 +49,30 @@ impl Server {
         })
     }
 
-    /// Returns the CPU seconds (user and system) that the process has used so far.
+    /// Returns the CPU seconds (user and system) that the process has used so far, to the
+    /// nanosecond.
+    #[allow(unsafe_code, reason = "rustix cannot read another process's CPU clock")]
     pub fn cpu_seconds(&self) -> Result<f64> {
-        let (user, system) = self.cpu_ticks()?;
-        Ok((user + system) as f64 / 100.0)
+        let mut clock = 0;
+        let mut time = libc::timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        // SAFETY: both functions only write to the variable that they are given.
+        let is_read = unsafe {
+            libc::clock_getcpuclockid(self.node.pid().cast_signed(), &raw mut clock) == 0
+                && libc::clock_gettime(clock, &raw mut time) == 0
+        };
+        ensure!(is_read, "{} has ended", self.command);
+        Ok(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
     }
 
     /// Returns the system CPU seconds that the process has used so far.
     pub fn system_cpu_seconds(&self) -> Result<f64> {
-        Ok(self.cpu_ticks()?.1 as f64 / 100.0)
-    }
-
-    /// Returns the user and system CPU time in hundredths of a second.
-    fn cpu_ticks(&self) -> Result<(u64, u64)> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.node.pid()))?;
-        let fields: Vec<&str> = stat
-            .rsplit(')')
-            .next()
-            .unwrap_or("")
-            .split_whitespace()
-            .collect();
-        Ok((fields[11].parse()?, fields[12].parse()?))
+        let mut fields = stat.rsplit(')').next().unwrap_or("").split_whitespace();
+        let hundredths: f64 = fields.nth(12).context("no system time in stat")?.parse()?;
+        Ok(hundredths / 100.0)
     }
 
     /// Returns the total number of context switches of the process's current threads.
@@ -126,6 +129,37 @@ impl Server {
             before = now;
         }
         Ok(())
+    }
+
+    /// Waits until Isobar has no more days to seal, and until the server is idle. After an import,
+    /// Isobar starts to seal at a restart, or after `--storage.seal-delay`.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "a benchmark waits for maintenance"
+    )]
+    pub fn wait_until_days_are_sealed(&self) -> Result<()> {
+        let unsealed_days = || -> Result<f64> {
+            let metrics = String::from_utf8(self.node.client().get("/metrics")?)?;
+            let mut lines = metrics.lines();
+            let days = lines.find_map(|line| line.strip_prefix("isobar_storage_days_in_pages "));
+            Ok(days.map_or(Ok(0.0), str::parse)?)
+        };
+        // An idle node looks for days to seal every five seconds.
+        let mut before = unsealed_days()?;
+        while before > 0.0 {
+            std::thread::sleep(Duration::from_secs(6));
+            self.wait_until_idle(1.0)?;
+            let days = unsealed_days()?;
+            if days >= before {
+                ensure!(
+                    days <= 16.0,
+                    "{days} days of the eight shards are not sealed"
+                );
+                break;
+            }
+            before = days;
+        }
+        self.wait_until_idle(2.0)
     }
 
     /// Sends SIGTERM and waits for the process to exit.

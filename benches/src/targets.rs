@@ -128,6 +128,8 @@ pub struct MockTargets {
     pub scrapes: AtomicU64,
     /// The number of remote write requests received from agents.
     pub remote_writes: AtomicU64,
+    /// The bytes in the bodies of those requests.
+    pub remote_write_bytes: AtomicU64,
 }
 
 impl MockTargets {
@@ -174,6 +176,7 @@ impl MockTargets {
             samples,
             scrapes: AtomicU64::new(0),
             remote_writes: AtomicU64::new(0),
+            remote_write_bytes: AtomicU64::new(0),
         })
     }
 }
@@ -207,7 +210,10 @@ async fn serve_mock_scrapes_and_remote_writes(
         if is_post {
             tokio::io::copy(&mut (&mut stream).take(length), &mut tokio::io::sink()).await?;
             mock.remote_writes.fetch_add(1, Ordering::Relaxed);
-            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await?;
+            mock.remote_write_bytes.fetch_add(length, Ordering::Relaxed);
+            // It offers zstd, as Isobar does.
+            let response = b"HTTP/1.1 204 No Content\r\nAccept-Encoding: snappy, zstd\r\n\r\n";
+            stream.write_all(response).await?;
         } else {
             mock.scrapes.fetch_add(1, Ordering::Relaxed);
             let (encoding_header, body) = match accepts_gzip {

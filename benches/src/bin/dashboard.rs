@@ -149,8 +149,9 @@ fn start_servers(isobar: &str, victoria: &str, dir: &Path) -> Result<[Server; 2]
             &dir.join(format!("{name}.log")),
         )
     };
+    // The short delay seals the history, as it is in production.
     let isobar_flags = "--storage.tsdb.path=DATA --web.listen-address=ADDRESS --storage.tsdb.retention.time=2y \
-                        --config.file=/dev/null --cluster.listen-address=127.0.0.1:0";
+                        --storage.seal-delay=1s --config.file=/dev/null --cluster.listen-address=127.0.0.1:0";
     let victoria_flags = "-storageDataPath=DATA -httpListenAddr=ADDRESS -retentionPeriod=2y";
     Ok([
         start(isobar, "127.0.0.1:19491", "isobar", isobar_flags)?,
@@ -211,9 +212,7 @@ fn benchmark_panels(
 ) -> Result<Value> {
     let mut generator = HistoryGenerator::new(shape);
     send_due_scrapes(&mut generator, servers)?;
-    servers
-        .iter()
-        .try_for_each(|server| server.wait_until_idle(3.0))?;
+    (servers.iter()).try_for_each(Server::wait_until_days_are_sealed)?;
 
     // By panel and server: the latency of each refresh, and that of its immediate repetition.
     let mut latencies = vec![[Vec::new(), Vec::new()]; panels.len()];

@@ -11,7 +11,7 @@
 )]
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use benches::generate::{Generator, HistoryGenerator, WorkloadShape};
@@ -167,22 +167,6 @@ fn measure_api_request_latency(client: &mut Client, path: &str) -> Result<f64> {
     Ok(latency)
 }
 
-/// Waits until Isobar has sealed all but the last two days of each of its 8 shards into day files,
-/// and until the server is idle. Other servers only have to become idle.
-fn wait_until_day_files_written(server: &Server) -> Result<()> {
-    for _ in 0..1800 {
-        let metrics = String::from_utf8(Client::new(&server.address).get("/metrics")?)?;
-        let days = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix("isobar_storage_days_in_pages "));
-        if days.map_or(Ok(0.0), str::parse)? <= 16.0 {
-            return server.wait_until_idle(2.0);
-        }
-        std::thread::sleep(Duration::from_secs(1));
-    }
-    bail!("the days were not sealed within 30 minutes")
-}
-
 fn benchmark_long_history_queries(
     specs: &[ServerSpec],
     shape: &WorkloadShape,
@@ -208,7 +192,9 @@ fn benchmark_long_history_queries(
         server.stop()?;
         loaded.push(spec.start_server()?);
     }
-    loaded.iter().try_for_each(wait_until_day_files_written)?;
+    loaded
+        .iter()
+        .try_for_each(Server::wait_until_days_are_sealed)?;
 
     let queries = build_dashboard_query_requests(days, end);
     let mut results = json!({});

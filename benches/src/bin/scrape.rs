@@ -101,10 +101,12 @@ fn measure_scrape_cost(
     let cpu = server.cpu_seconds()?;
     let scrapes = mock.scrapes.load(Ordering::Relaxed);
     let remote_writes = mock.remote_writes.load(Ordering::Relaxed);
+    let sent = mock.remote_write_bytes.load(Ordering::Relaxed);
     std::thread::sleep(Duration::from_secs(intervals * INTERVAL_S));
     let seconds = started.elapsed().as_secs_f64();
     let cpu = server.cpu_seconds()? - cpu;
     let scrapes = mock.scrapes.load(Ordering::Relaxed) - scrapes;
+    let sent = mock.remote_write_bytes.load(Ordering::Relaxed) - sent;
 
     let expected = targets as u64 * intervals;
     ensure!(
@@ -125,7 +127,7 @@ fn measure_scrape_cost(
     eprintln!("{kind}: {cpu:.2} s of CPU for {millions:.2} million samples");
     let outcome = json!({
         "server": kind, "scrapes": scrapes, "cores": cpu / seconds, "per_million": cpu / millions, "rss": server.memory_bytes("VmRSS")?,
-        "anonymous": server.memory_bytes("RssAnon")?,
+        "anonymous": server.memory_bytes("RssAnon")?, "sent_per_sample": sent as f64 / millions / 1e6,
     });
 
     server.stop()?;

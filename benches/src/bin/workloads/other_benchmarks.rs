@@ -1,0 +1,79 @@
+//! Figures from the benchmark binaries beside this one.
+
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+
+use crate::store::{Kind, MIB};
+use crate::{Programs, Row};
+
+/// Runs a benchmark once with pairs of flags and values, and returns its results.
+fn run(name: &str, flags: &[[&str; 2]]) -> Result<Value> {
+    let out = tempfile::NamedTempFile::new()?;
+    let status = Command::new(std::env::current_exe()?.with_file_name(name))
+        .args(flags.concat())
+        .args(["--runs", "1", "--out"])
+        .arg(out.path())
+        .stdout(Stdio::null())
+        .status()?;
+    ensure!(status.success(), "{name} ended with {status}");
+    Ok(serde_json::from_slice(&std::fs::read(out.path())?)?)
+}
+
+fn number(result: &Value, key: &str) -> Result<f64> {
+    (result[key].as_f64()).with_context(|| format!("no {key} in {result}"))
+}
+
+pub(crate) fn ten_thousand_rules(programs: &Programs) -> Result<Vec<Row>> {
+    let flags = [
+        ["--isobar", &programs.isobar],
+        ["--prometheus", &programs.prometheus],
+    ];
+    let results = run("rules", &flags)?;
+    let cpu = |server: usize| number(&results[0][server], "us_per_rule");
+    let other = Some((Kind::Prometheus.name(), cpu(1)?));
+    Ok(vec![Row::new(
+        "10,000 rules: CPU µs per rule",
+        cpu(0)?,
+        other,
+    )])
+}
+
+pub(crate) fn agent(programs: &Programs) -> Result<Vec<Row>> {
+    let flags = [
+        ["--isobar-agent", &programs.isobar],
+        ["--vmagent", &programs.vmagent],
+    ];
+    let results = run("scrape", &flags)?;
+    let row = |name: &str, key: &str, unit: f64| {
+        let other = Some(("vmagent", number(&results[1], key)? / unit));
+        Ok(Row::new(name, number(&results[0], key)? / unit, other))
+    };
+    Result::from_iter([
+        row("the agent: anonymous MiB", "anonymous", MIB),
+        row("the agent: bytes sent per sample", "sent_per_sample", 1.0),
+    ])
+}
+
+pub(crate) fn real_sender(programs: &Programs) -> Result<Vec<Row>> {
+    let flags = [
+        ["--only", "sender"],
+        ["--isobar", &programs.isobar],
+        ["--prometheus", &programs.prometheus],
+        ["--victoria", &programs.victoria],
+    ];
+    let results = run("cluster", &flags)?;
+    let cpu = |receiver: &str| {
+        // The first row of a receiver is for the sender's default settings.
+        let mut rows = results[0].as_array().into_iter().flatten();
+        let row = rows.find(|row| row["receiver"] == receiver);
+        let row = row.with_context(|| format!("no result for {receiver}"))?;
+        number(&row["cost"], "cpu_s_per_million")
+    };
+    let other = Some((Kind::Victoria.name(), cpu("VictoriaMetrics")?));
+    Result::from_iter(["one node", "three replicas"].map(|layout| {
+        let name = format!("a real sender, {layout}: CPU s per million samples");
+        Ok(Row::new(name, cpu(&format!("Isobar, {layout}"))?, other))
+    }))
+}

@@ -1,0 +1,68 @@
+//! The CPU time of an expression as a recording rule and as a query.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use benches::generate::KubernetesGenerator;
+use serde_json::{Value, json};
+
+use crate::store::{DAY_MS, Kind, MINUTE_MS, Store, instant_query, now_ms};
+use crate::{Programs, Row};
+
+/// The number of evaluations that are measured, one per second.
+const EVALUATIONS: u32 = 15;
+
+/// Returns the CPU time in ms per evaluation of a group that has `expression` and another rule.
+fn cpu_as_rule(store: &Store, expression: &str) -> Result<f64> {
+    let rules = json!([
+        {"record": "measured", "expr": expression},
+        {"record": "other", "expr": "vector(1)"},
+    ]);
+    let file = json!({"groups": [{"name": "measured", "interval": "1s", "rules": rules}]});
+    std::fs::write(store.path("rules.yml"), file.to_string())?;
+    let (status, _) = (store.client()).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
+    ensure!(status == 200, "the reload failed with {status}");
+    std::thread::sleep(Duration::from_secs(3));
+
+    let before = store.server.cpu_seconds()?;
+    std::thread::sleep(Duration::from_secs(EVALUATIONS.into()));
+    let seconds = store.server.cpu_seconds()? - before;
+    let groups: Value = serde_json::from_slice(&store.client().get("/api/v1/rules")?)?;
+    let mut groups = groups["data"]["groups"].as_array().into_iter().flatten();
+    let is_healthy = groups.any(|g| g["name"] == "measured" && g["rules"][0]["health"] == "ok");
+    ensure!(is_healthy, "{expression} is not evaluated");
+    Ok(seconds * 1e3 / f64::from(EVALUATIONS))
+}
+
+pub(crate) fn rule_against_query(programs: &Programs) -> Result<Vec<Row>> {
+    let store = Store::start(Kind::Isobar, programs, &["--query.lookback-delta=1h"])?;
+    let mut history = KubernetesGenerator::new(50, now_ms()? - 3 * DAY_MS, MINUTE_MS);
+    store.write(&Vec::from_iter((0..17).map(|_| history.next_requests(240))))?;
+    let store = store.settle()?;
+    let mut pods = KubernetesGenerator::new(500, now_ms()? - 5 * MINUTE_MS, 15_000);
+    store.write(&[pods.next_requests(20)])?;
+    store.server.wait_until_idle(2.0)?;
+
+    let expressions = [
+        "sum(increase(requests_total[3d]))",
+        "sum by (namespace) (request_seconds_bucket)",
+        "sum by (namespace, le) (rate(request_seconds_bucket[1h]))",
+    ];
+    let mut queries = Vec::new();
+    for expression in expressions {
+        queries.push(
+            store
+                .measure_query(&instant_query(expression, now_ms()?))?
+                .cpu,
+        );
+    }
+    // The cost of recording, and of the idle node.
+    let overhead = cpu_as_rule(&store, "vector(2)")?;
+    let mut rows = Vec::new();
+    for (expression, query) in expressions.into_iter().zip(queries) {
+        let rule = cpu_as_rule(&store, expression)? - overhead;
+        let name = format!("the rule `{expression}`: CPU ms");
+        rows.push(Row::new(name, rule, Some(("the query", query))));
+    }
+    Ok(rows)
+}
