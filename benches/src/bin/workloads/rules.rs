@@ -7,10 +7,23 @@ use benches::generate::KubernetesGenerator;
 use serde_json::{Value, json};
 
 use crate::store::{DAY_MS, Kind, MINUTE_MS, Store, instant_query, now_ms};
-use crate::{Programs, Row};
+use crate::{Programs, Row, median};
 
 /// The number of evaluations that are measured, one per second.
 const EVALUATIONS: u32 = 15;
+
+/// Returns the CPU time in ms of a second that ends with `action`. It is a median, because a flush
+/// or a compaction may run meanwhile.
+fn cpu_per_second(store: &Store, action: impl Fn() -> Result<()>) -> Result<f64> {
+    let mut used = Vec::new();
+    for _ in 0..EVALUATIONS {
+        let before = store.server.cpu_seconds()?;
+        std::thread::sleep(Duration::from_secs(1));
+        action()?;
+        used.push((store.server.cpu_seconds()? - before) * 1e3);
+    }
+    Ok(median(used))
+}
 
 /// Returns the CPU time in ms per evaluation of a group that has `expression` and another rule.
 fn cpu_as_rule(store: &Store, expression: &str) -> Result<f64> {
@@ -24,14 +37,20 @@ fn cpu_as_rule(store: &Store, expression: &str) -> Result<f64> {
     ensure!(status == 200, "the reload failed with {status}");
     std::thread::sleep(Duration::from_secs(3));
 
-    let before = store.server.cpu_seconds()?;
-    std::thread::sleep(Duration::from_secs(EVALUATIONS.into()));
-    let seconds = store.server.cpu_seconds()? - before;
+    let cpu = cpu_per_second(store, || Ok(()))?;
     let groups: Value = serde_json::from_slice(&store.client().get("/api/v1/rules")?)?;
     let mut groups = groups["data"]["groups"].as_array().into_iter().flatten();
     let is_healthy = groups.any(|g| g["name"] == "measured" && g["rules"][0]["health"] == "ok");
     ensure!(is_healthy, "{expression} is not evaluated");
-    Ok(seconds * 1e3 / f64::from(EVALUATIONS))
+    Ok(cpu)
+}
+
+/// Returns the CPU time in ms per query. They are as far apart as the evaluations, because one that
+/// follows another at once finds its data in the processor's caches.
+fn cpu_as_query(store: &Store, expression: &str) -> Result<f64> {
+    cpu_per_second(store, || {
+        store.query(&instant_query(expression, now_ms()?)).map(drop)
+    })
 }
 
 pub(crate) fn rule_against_query(programs: &Programs) -> Result<Vec<Row>> {
@@ -48,15 +67,12 @@ pub(crate) fn rule_against_query(programs: &Programs) -> Result<Vec<Row>> {
         "sum by (namespace) (request_seconds_bucket)",
         "sum by (namespace, le) (rate(request_seconds_bucket[1h]))",
     ];
+    // The cost of the idle node, and of a request or of recording.
+    let overhead = cpu_as_query(&store, "vector(2)")?;
     let mut queries = Vec::new();
     for expression in expressions {
-        queries.push(
-            store
-                .measure_query(&instant_query(expression, now_ms()?))?
-                .cpu,
-        );
+        queries.push(cpu_as_query(&store, expression)? - overhead);
     }
-    // The cost of recording, and of the idle node.
     let overhead = cpu_as_rule(&store, "vector(2)")?;
     let mut rows = Vec::new();
     for (expression, query) in expressions.into_iter().zip(queries) {
