@@ -98,10 +98,14 @@ fn check_salvaged_wal(of_meta_group: bool) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
     let writer = salvage_after_writes_that_one_node_missed(&sites, of_meta_group)?;
-    check_salvaged_node_waits_for_the_intact_one(&sites, &writer)
+    check_salvaged_node_waits_for_the_intact_one(&sites, &writer, of_meta_group)
 }
 
-fn check_salvaged_node_waits_for_the_intact_one(sites: &[NodeSite], writer: &Writer) -> Result<()> {
+fn check_salvaged_node_waits_for_the_intact_one(
+    sites: &[NodeSite],
+    writer: &Writer,
+    includes_meta_group: bool,
+) -> Result<()> {
     let (mut b, mut c) = (sites[1].spawn_node(&[])?, sites[2].spawn_node(&[])?);
     b.wait_for_some("the status says why it waits", |node| {
         Ok(fetch_status(node)?
@@ -109,7 +113,15 @@ fn check_salvaged_node_waits_for_the_intact_one(sites: &[NodeSite], writer: &Wri
             .contains("was salvaged")
             .then_some(()))
     })?;
-    ensure!(b.http_get("/-/ready")?.0 == 503);
+    if includes_meta_group {
+        ensure!(b.http_get("/-/ready")?.0 == 503);
+    } else {
+        // The node serves its other groups, but must not return what is left of this shard.
+        b.wait_until_ready()?;
+        let (status, body) =
+            b.http_get("/api/v1/query?query=count(%7Bjob!%3D%22%22%7D)&timeout=3s")?;
+        ensure!(status == 503, "{status} {body}");
+    }
 
     let mut a = sites[0].spawn_node(&[])?;
     for node in [&mut a, &mut b, &mut c] {
@@ -161,7 +173,7 @@ fn a_replica_with_a_salvaged_database_does_not_overrule_an_intact_one() -> Resul
         "{report}"
     );
 
-    check_salvaged_node_waits_for_the_intact_one(&sites, &writer)
+    check_salvaged_node_waits_for_the_intact_one(&sites, &writer, true)
 }
 
 #[test]
