@@ -52,7 +52,11 @@ pub(crate) fn round_to_scaled_decimal_integer(value: f64, exponent: u8) -> Optio
 
 /// Returns the smallest exponent of at least `min_exponent` at which `value` converts losslessly.
 fn smallest_lossless_decimal_exponent(value: f64, min_exponent: u8) -> Option<u8> {
-    if value == 0.0 || !value.is_finite() {
+    // Integers need no division.
+    if min_exponent == 0 && scale_float_to_decimal_integer(value, 1.0).1 {
+        return Some(0);
+    }
+    if is_zero_or_non_finite(value) {
         return (value.to_bits() == 0).then_some(min_exponent);
     }
     (min_exponent..=MAX_EXPONENT)
@@ -63,6 +67,11 @@ fn smallest_lossless_decimal_exponent(value: f64, min_exponent: u8) -> Option<u8
 /// against the decimal encoding if they cannot be converted.
 fn is_zero_or_non_finite(value: f64) -> bool {
     !value.is_finite() || value == 0.0
+}
+
+/// Returns eight evenly spaced values, or all if there are fewer.
+pub(crate) fn sample_eight(values: &[f64]) -> impl Iterator<Item = f64> {
+    (0..values.len().min(8)).map(|i| values[i * values.len().max(8) / 8])
 }
 
 /// Finds a power of ten that scales the floats `values` to integers, returns its exponent, and
@@ -78,8 +87,7 @@ pub(crate) fn detect_decimal_exponent(
     // none.
     let mut exponent = 0;
     let mut failures = 0;
-    for i in 0..values.len().min(8) {
-        let value = values[i * values.len() / values.len().min(8)];
+    for value in sample_eight(values) {
         match smallest_lossless_decimal_exponent(value, exponent) {
             Some(found) => exponent = found,
             None if is_zero_or_non_finite(value) => {}
@@ -137,7 +145,7 @@ pub(crate) fn detect_decimal_exponent(
     clippy::cast_possible_truncation,
     reason = "columns have at most 2^16 rows"
 )]
-fn scale_floats_to_decimal_integers(
+pub(crate) fn scale_floats_to_decimal_integers(
     values: &[f64],
     exponent: u8,
     ints: &mut Vec<i64>,

@@ -146,6 +146,28 @@ pub(crate) fn encode_float_column(encoder: &mut Encoder, values: &[f64], out: &m
     tag
 }
 
+/// Like [`encode_float_column`], but several times faster for integers that rise, at the cost of a
+/// byte or two.
+pub(crate) fn encode_counts_quickly(
+    encoder: &mut Encoder,
+    values: &[f64],
+    out: &mut Vec<u8>,
+) -> Tag {
+    let Encoder {
+        packer,
+        ints,
+        exception_rows,
+        ..
+    } = encoder;
+    if values.first() < values.last() {
+        decimal::scale_floats_to_decimal_integers(values, 0, ints, exception_rows);
+        if exception_rows.is_empty() && packer.try_encode_rising(ints, Tag::Decimal as u8, out) {
+            return Tag::Decimal;
+        }
+    }
+    encode_float_column(encoder, values, out)
+}
+
 impl Encoder {
     /// Appends `self.ints` as a packed column, with the values at `exception_rows` as exceptions.
     fn write_packed_column(
@@ -202,8 +224,7 @@ fn approximate_floats_as_decimals(
 
     let mut exponent = 0;
     let mut failures = 0;
-    for i in 0..values.len().min(8) {
-        let value = values[i * values.len() / values.len().min(8)];
+    for value in decimal::sample_eight(values) {
         let fits = |e: &u8| {
             decimal::round_to_scaled_decimal_integer(value, *e).is_some_and(|(_, decimal)| {
                 distance(value, decimal).unsigned_abs() <= MAX_DECIMAL_ULPS

@@ -23,7 +23,7 @@ use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
 use crate::bytes::{Reader, push_varint, push_zigzag_varint, reject_trailing_bytes};
-use crate::{ChunkError, Encoder, decode_float_column, decode_timestamp_column};
+use crate::{ChunkError, Encoder, Tag, decode_float_column, decode_timestamp_column};
 
 /// The limit on the total spans and buckets of all rows in the columnar encoding. Beyond it,
 /// histograms are encoded one by one, so that a small input cannot make the decoder allocate much
@@ -32,8 +32,11 @@ const MAX_CELLS: usize = 1 << 22;
 const BY_COLUMNS: u8 = 0;
 const ONE_BY_ONE: u8 = 1;
 
+type FloatEncoder = fn(&mut Encoder, &[f64], &mut Vec<u8>) -> Tag;
+
 pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(
     encoder: &mut Encoder,
+    encode_floats: FloatEncoder,
     histograms: &[H],
     out: &mut Vec<u8>,
 ) {
@@ -82,7 +85,11 @@ pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(
         write_histogram_bucket_layout(layout, out);
     }
 
-    let mut writer = PartWriter { encoder, out };
+    let mut writer = PartWriter {
+        encoder,
+        encode_floats,
+        out,
+    };
     if layouts.len() > 1 {
         writer.write_integer_column(
             layout_indices
@@ -95,25 +102,23 @@ pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(
     writer.write_float_column(borrowed.iter().map(|h| h.count));
     writer.write_float_column(borrowed.iter().map(|h| h.sum));
 
-    for (layout_index, layout) in layouts.iter().enumerate() {
-        let rows = || {
-            borrowed
-                .iter()
-                .zip(&layout_indices)
-                .filter(|(_, n)| **n == layout_index)
-                .map(|(h, _)| *h)
-        };
-        for bucket in 0..layout.positive_buckets.len() {
-            writer.write_float_column(rows().map(|h| h.positive_buckets[bucket]));
-        }
-        for bucket in 0..layout.negative_buckets.len() {
-            writer.write_float_column(rows().map(|h| h.negative_buckets[bucket]));
+    for layout_index in 0..layouts.len() {
+        let rows = borrowed.iter().zip(&layout_indices);
+        let rows = rows.filter(|(_, n)| **n == layout_index);
+        let (positive, negative): (Vec<_>, Vec<_>) = rows
+            .map(|(h, _)| (&h.positive_buckets[..], &h.negative_buckets[..]))
+            .unzip();
+        for rows in [positive, negative] {
+            for bucket in 0..rows[0].len() {
+                writer.write_float_column(rows.iter().map(|buckets| buckets[bucket]));
+            }
         }
     }
 }
 
 struct PartWriter<'a> {
     encoder: &'a mut Encoder,
+    encode_floats: FloatEncoder,
     out: &'a mut Vec<u8>,
 }
 
@@ -132,7 +137,7 @@ impl PartWriter<'_> {
         field_values.clear();
         field_values.extend(values);
         part.clear();
-        self.encoder.encode_float_column(&field_values, &mut part);
+        (self.encode_floats)(self.encoder, &field_values, &mut part);
         self.encoder.field_values = field_values;
         self.write_length_prefixed_column(part);
     }

@@ -104,7 +104,17 @@ impl Encoder {
         histograms: &[H],
         out: &mut Vec<u8>,
     ) {
-        histogram::encode_native_histograms(self, histograms, out);
+        histogram::encode_native_histograms(self, float::encode_float_column, histograms, out);
+    }
+
+    /// Like [`Self::encode_histogram_column`], but faster and slightly larger. For columns that are
+    /// encoded again later.
+    pub fn encode_histogram_column_quickly<H: Borrow<Histogram>>(
+        &mut self,
+        histograms: &[H],
+        out: &mut Vec<u8>,
+    ) {
+        histogram::encode_native_histograms(self, float::encode_counts_quickly, histograms, out);
     }
 }
 

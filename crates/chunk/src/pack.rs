@@ -108,24 +108,49 @@ fn encoded_size_of_outlier_positions(patches: u32) -> usize {
     }
 }
 
+/// For each byte, a word that is 1 in the byte whose index is that of its highest set bit.
+const BIT_LENGTH_COUNTERS: [u64; 256] = {
+    let mut table = [0; 256];
+    let mut value = 1usize;
+    while value < 256 {
+        table[value] = 1 << (8 * value.ilog2());
+        value += 1;
+    }
+    table
+};
+
+/// Returns how many of `values` have each bit length above 0, and a mask in which bit `l - 1` is set
+/// if some value has the length `l`.
+#[inline]
+fn count_bit_lengths(values: &[u64], longest: u32) -> ([u8; 65], u64) {
+    let (mut counts, mut lengths) = ([0u8; 65], 0u64);
+    if longest <= 8 {
+        // Most of these have the same length, and increments in memory would wait for each other.
+        let counters = (values.iter()).map(|value| BIT_LENGTH_COUNTERS[usize::from(*value as u8)]);
+        let counters = counters.sum::<u64>().to_le_bytes();
+        counts[1..=8].copy_from_slice(&counters);
+        lengths = (counters.iter()).rfold(0, |mask, count| mask << 1 | u64::from(*count != 0));
+    } else {
+        for &value in values {
+            let top = 63 - (value | 1).leading_zeros();
+            let is_nonzero = u64::from(value != 0);
+            counts[top as usize + is_nonzero as usize] += 1;
+            lengths |= is_nonzero << top;
+        }
+    }
+    (counts, lengths)
+}
+
 /// Returns the bit width and outlier encoding that pack a block of at most 32 `values` into the
 /// fewest bytes.
 fn choose_smallest_bit_packing_for_block(values: &[u64]) -> Plan {
-    if values.iter().fold(0, |bits, v| bits | *v) == 0 {
+    let all_bits = values.iter().fold(0, |bits, v| bits | *v);
+    if all_bits == 0 {
         return Plan::default();
     }
 
-    let mut counts = [0u8; 65];
-    // Bit `l - 1` is set if some value has a bit length of `l`.
-    let mut lengths = 0u64;
-    for &value in values {
-        let top = 63 - (value | 1).leading_zeros();
-        let is_nonzero = u64::from(value != 0);
-        counts[top as usize + is_nonzero as usize] += 1;
-        lengths |= is_nonzero << top;
-    }
-
-    let longest = 64 - lengths.leading_zeros();
+    let longest = 64 - all_bits.leading_zeros();
+    let (counts, lengths) = count_bit_lengths(values, longest);
     let bytes_at = |width: u32| bits::packed_len(values.len(), width) + 1;
     let mut best = Plan {
         bytes: bytes_at(longest) as u16,
@@ -297,12 +322,41 @@ impl Packer {
         }
 
         let kind = DELTA_KINDS[best.0];
-        let chosen = &self.candidates[best.0];
-        let base = zigzag(if kind == DeltaKind::FromMinimum {
+        let base = if kind == DeltaKind::FromMinimum {
             min
         } else {
             first
-        });
+        };
+        self.write((kind, base, divisor), (tag, exponent), exceptions, out);
+    }
+
+    /// Like [`Self::encode`], but tries only the encoding that suits counters. Returns false and
+    /// appends nothing if the values decrease.
+    pub(crate) fn try_encode_rising(&mut self, values: &[i64], tag: u8, out: &mut Vec<u8>) -> bool {
+        let deltas = || values.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]));
+        let Some(smallest @ 0..) = deltas().min() else {
+            return false;
+        };
+        let kind = DeltaKind::DeltaAboveMinimum;
+        let candidate = &mut self.candidates[kind as usize];
+        candidate.parameter = smallest;
+        candidate.residuals.clear();
+        (candidate.residuals).extend(deltas().map(|delta| (delta - smallest).cast_unsigned()));
+        candidate.choose_bit_packing_for_each_block();
+        self.write((kind, values[0], 1), (tag, 0), &[], out);
+        true
+    }
+
+    /// Appends the header and the candidate of `kind`, whose blocks have been planned.
+    fn write(
+        &self,
+        (kind, base, divisor): (DeltaKind, i64, u64),
+        (tag, exponent): (u8, u8),
+        exceptions: &[u8],
+        out: &mut Vec<u8>,
+    ) {
+        let chosen = &self.candidates[kind as usize];
+        let base = zigzag(base);
         let base_len = (64 - base.leading_zeros()).div_ceil(8) as u8;
 
         let flags = u8::from(divisor > 1) << 6 | u8::from(!exceptions.is_empty()) << 7;
@@ -382,6 +436,9 @@ impl Packer {
         let mut divisor = 0u64;
         for &value in &self.scaled {
             let value = (value >> shift).cast_unsigned();
+            if value.is_power_of_two() {
+                return 1;
+            }
             if value == 0 || divisor != 0 && value.is_multiple_of(divisor) {
                 continue;
             }

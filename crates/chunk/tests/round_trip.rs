@@ -260,11 +260,15 @@ fn arbitrary_histogram() -> impl Strategy<Value = Histogram> {
 fn assert_histograms_round_trip(histograms: &[Histogram]) -> usize {
     let mut bytes = Vec::new();
     Encoder::new().encode_histogram_column(histograms, &mut bytes);
-    let mut out = Vec::new();
-    decode_histogram_column(&bytes, histograms.len(), &mut out).expect("a column decodes");
-    assert_eq!(out.len(), histograms.len());
-    for (a, b) in out.iter().zip(histograms) {
-        assert!(a.is_bitwise_equal(b), "{a:?} is not {b:?}");
+    let mut quick = Vec::new();
+    Encoder::new().encode_histogram_column_quickly(histograms, &mut quick);
+    for bytes in [&bytes, &quick] {
+        let mut out = Vec::new();
+        decode_histogram_column(bytes, histograms.len(), &mut out).expect("a column decodes");
+        assert_eq!(out.len(), histograms.len());
+        for (a, b) in out.iter().zip(histograms) {
+            assert!(a.is_bitwise_equal(b), "{a:?} is not {b:?}");
+        }
     }
     bytes.len()
 }

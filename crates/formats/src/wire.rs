@@ -55,6 +55,10 @@ impl<'a> WireReader<'a> {
         self.position >= self.end
     }
 
+    pub(crate) fn remaining_len(&self) -> usize {
+        self.end - self.position
+    }
+
     #[cold]
     pub(crate) fn error_at_position(&self, problem: &'static str) -> DecodeError {
         DecodeError::Wire {

@@ -34,6 +34,15 @@ pub(crate) fn put_length_prefixed_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
+/// Iterates over the positions of the set bits in ascending order.
+pub(crate) fn positions_of_set_bits(mut mask: u64) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let position = (mask != 0).then(|| mask.trailing_zeros() as usize);
+        mask &= mask.wrapping_sub(1);
+        position
+    })
+}
+
 /// Decodes the output of the `put_*` functions. Every length is checked against the remaining
 /// input.
 #[derive(Clone, Debug)]

@@ -149,6 +149,11 @@ impl Buckets {
         wire: &mut WireReader<'_>,
         kind: Kind,
     ) -> Result<(), DecodeError> {
+        // Senders put the spans first. Each bucket takes at least a byte, which bounds a wrong span.
+        if self.integers.is_empty() {
+            let announced: usize = self.spans.iter().map(|span| span.length as usize).sum();
+            (self.integers).reserve_exact(announced.min(wire.remaining_len()).min(MAX_BUCKETS));
+        }
         wire.try_read_varints(kind, |delta| {
             fail_if_over_decode_limit(BUCKET_LIMIT_NAME, self.integers.len() + 1, MAX_BUCKETS)?;
             self.last_count = self.last_count.saturating_add(decode_zigzag(delta));

@@ -115,7 +115,8 @@ pub fn find_histogram_validation_error(histogram: &Histogram) -> Option<&'static
         if let Some(error) = find_histogram_spans_error(spans, buckets.len()) {
             return Some(error);
         }
-        if buckets.iter().any(|count| count.is_nan() || *count < 0.0) {
+        // Without an early exit, the loop is vectorised.
+        if !(buckets.iter()).fold(true, |is_valid, count| is_valid & (*count >= 0.0)) {
             return Some("has a bucket with a negative count");
         }
         sum += buckets.iter().sum::<f64>();

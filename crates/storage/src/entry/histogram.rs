@@ -26,15 +26,12 @@ struct Scratch {
     values: ValueScratch,
 }
 
-impl Scratch {
-    /// Starts a histogram of `count` values.
-    fn set_bases(&mut self, base: Option<&Histogram>, count: usize) {
-        self.numbers.clear();
-        self.bases.clear();
-        match base {
-            Some(base) => self.bases.extend(histogram_value_bits(base)),
-            None => self.bases.resize(count, 0),
-        }
+/// Collects the values that change between samples: zero count, count, sum and buckets.
+fn set_to_value_bits(bits: &mut Vec<u64>, histogram: &Histogram) {
+    bits.clear();
+    bits.extend([histogram.zero_count, histogram.count, histogram.sum].map(f64::to_bits));
+    for buckets in [&histogram.positive_buckets, &histogram.negative_buckets] {
+        bits.extend(buckets.iter().map(|count| count.to_bits()));
     }
 }
 
@@ -51,10 +48,19 @@ pub(crate) fn encode_histogram(base: Option<&Histogram>, histogram: &Histogram, 
         chunk::encode_histogram_bucket_layout(histogram, out);
     }
     SCRATCH.with_borrow_mut(|scratch| {
-        let count = 3 + histogram.positive_buckets.len() + histogram.negative_buckets.len();
-        scratch.set_bases(base, count);
-        scratch.numbers.extend(histogram_value_bits(histogram));
-        values::encode_floats_as_deltas(&scratch.bases, &scratch.numbers, &mut scratch.values, out);
+        let Scratch {
+            bases,
+            numbers,
+            values,
+        } = scratch;
+        set_to_value_bits(numbers, histogram);
+        match base {
+            Some(base) => {
+                set_to_value_bits(bases, base);
+                values::encode_floats_as_deltas(bases, numbers, values, out);
+            }
+            None => values::encode_floats_without_bases(numbers, values, out),
+        }
     });
 }
 
@@ -64,9 +70,10 @@ pub(crate) fn decode_histogram(
     base: Option<&Histogram>,
 ) -> Result<Histogram, DecodeError> {
     let flags = reader.read_u8()?;
-    let (mut histogram, base) = if flags & SAME_LAYOUT != 0 {
+    // Either way, the histogram starts with the bases of its values.
+    let mut histogram = if flags & SAME_LAYOUT != 0 {
         let base = base.ok_or_else(|| reader.invalid_field("base of a histogram"))?;
-        (base.clone(), Some(base))
+        base.clone()
     } else {
         let rest = reader.remaining_bytes();
         let (histogram, layout_len) = chunk::decode_histogram_bucket_layout(
@@ -75,7 +82,7 @@ pub(crate) fn decode_histogram(
         )
         .map_err(|_| reader.invalid_field("layout of a histogram"))?;
         reader.take_bytes(layout_len)?;
-        (histogram, None)
+        histogram
     };
 
     histogram.reset_hint = match flags & !SAME_LAYOUT {
@@ -88,7 +95,8 @@ pub(crate) fn decode_histogram(
 
     SCRATCH.with_borrow_mut(|scratch| {
         let positive = histogram.positive_buckets.len();
-        scratch.set_bases(base, 3 + positive + histogram.negative_buckets.len());
+        set_to_value_bits(&mut scratch.bases, &histogram);
+        scratch.numbers.clear();
         values::decode_floats_from_deltas(reader, &scratch.bases, &mut scratch.numbers)?;
 
         let (totals, buckets) = scratch.numbers.split_at(3);
@@ -104,15 +112,6 @@ pub(crate) fn decode_histogram(
         }
         Ok(histogram)
     })
-}
-
-/// Returns the bits of the values that change between samples: zero count, count, sum and buckets.
-pub(crate) fn histogram_value_bits(histogram: &Histogram) -> impl Iterator<Item = u64> + '_ {
-    [histogram.zero_count, histogram.count, histogram.sum]
-        .into_iter()
-        .chain(histogram.positive_buckets.iter().copied())
-        .chain(histogram.negative_buckets.iter().copied())
-        .map(f64::to_bits)
 }
 
 #[cfg(test)]

@@ -658,6 +658,11 @@ impl<'a> WriteReader<'a> {
         self.records.next_histogram(&mut self.reader, applied)
     }
 
+    /// Must be called with each histogram before the next is decoded.
+    pub(crate) fn finish_histogram(&mut self, record: HistogramRecord) {
+        self.records.finish_histogram(record);
+    }
+
     /// Reads the number of exemplars, which end the batch. Must be called after its histograms are
     /// read.
     pub(crate) fn read_exemplar_count(&mut self) -> Result<usize, DecodeError> {

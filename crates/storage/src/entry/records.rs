@@ -242,7 +242,8 @@ impl RecordReader {
     }
 
     /// Decodes the next histogram of a log entry. It may be delta-encoded against the newest stored
-    /// histogram of its series, which `applied` returns.
+    /// histogram of its series, which `applied` returns. Pass the record to
+    /// [`Self::finish_histogram`] before the next call.
     pub(super) fn next_histogram(
         &mut self,
         reader: &mut Reader<'_>,
@@ -269,9 +270,6 @@ impl RecordReader {
             _ => return Err(reader.invalid_field("base of a histogram")),
         };
         let histogram = Arc::new(decode_histogram(reader, base.as_deref())?);
-        self.previous_histograms
-            .insert(slot, Arc::clone(&histogram));
-
         let record = HistogramRecord {
             slot,
             timestamp,
@@ -281,6 +279,12 @@ impl RecordReader {
         self.histogram_checksum =
             mix_number_into_hash(self.histogram_checksum, hash_histogram_record(&record));
         Ok(record)
+    }
+
+    /// Keeps a histogram as the base of the next one of its series. Until then it is not shared, so
+    /// its reset hint can be changed without a copy.
+    pub(super) fn finish_histogram(&mut self, record: HistogramRecord) {
+        (self.previous_histograms).insert(record.slot, record.histogram);
     }
 
     pub(super) fn next_exemplar(
@@ -348,7 +352,7 @@ pub(super) fn read_start_timestamps(
 
 /// Hashes all fields of a histogram record.
 fn hash_histogram_record(record: &HistogramRecord) -> u64 {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(record.histogram.memory_bytes());
     encode_histogram(None, &record.histogram, &mut bytes);
     let packed_slot = u64::from(record.slot.0) << 32 | u64::from(record.slot.1);
     mix_number_into_hash(
@@ -418,7 +422,8 @@ mod tests {
                     prop_assert_eq!(&found, expected);
                 }
                 for _ in 0..reader.read_count(1).unwrap() {
-                    records.next_histogram(&mut reader, |slot| (slot.1 == 1).then(|| Arc::clone(&applied))).map(|_| ()).unwrap();
+                    let record = records.next_histogram(&mut reader, |slot| (slot.1 == 1).then(|| Arc::clone(&applied))).unwrap();
+                    records.finish_histogram(record);
                 }
                 prop_assert_eq!(reader.read_varint().unwrap(), exemplars.len() as u64);
                 for (timestamp, bits, _) in exemplars {

@@ -12,7 +12,7 @@
 
 use model::varint::push_le_uint;
 
-use crate::codec::{DecodeError, Reader, unzigzag, zigzag};
+use crate::codec::{DecodeError, Reader, positions_of_set_bits, unzigzag, zigzag};
 
 const PAYLOAD_LENGTHS: [u8; 16] = [1, 2, 3, 4, 7, 1, 2, 4, 3, 5, 6, 7, 8, 2, 4, 6];
 const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
@@ -24,6 +24,48 @@ pub(crate) struct ValueScratch {
     payload: Vec<u8>,
 }
 
+impl ValueScratch {
+    fn start(&mut self, max_count: usize) -> DeltaWriter<'_> {
+        if self.codes.len() <= max_count {
+            self.codes.resize(max_count + 1, 0);
+            self.payload.resize(8 * max_count, 0);
+        }
+        DeltaWriter {
+            codes: &mut self.codes,
+            payload: &mut self.payload,
+            count: 0,
+            payload_len: 0,
+        }
+    }
+}
+
+/// Collects the codes and bytes of the changed values.
+struct DeltaWriter<'a> {
+    codes: &'a mut [u8],
+    payload: &'a mut [u8],
+    count: usize,
+    payload_len: usize,
+}
+
+impl DeltaWriter<'_> {
+    #[inline]
+    fn push(&mut self, (code, bytes): (u8, u64)) {
+        self.codes[self.count] = code;
+        self.count += 1;
+        // The next value overwrites the excess of the word.
+        self.payload[self.payload_len..self.payload_len + 8].copy_from_slice(&bytes.to_le_bytes());
+        self.payload_len += payload_length(code);
+    }
+
+    #[inline]
+    fn append_to(self, out: &mut Vec<u8>) {
+        self.codes[self.count] = 0;
+        let pairs = self.codes[..self.count.next_multiple_of(2)].as_chunks().0;
+        out.extend(pairs.iter().map(|[low, high]| low | high << 4));
+        out.extend_from_slice(&self.payload[..self.payload_len]);
+    }
+}
+
 /// Appends `values` (float bits), encoded relative to `bases`. Both slices have the same length.
 pub(crate) fn encode_floats_as_deltas(
     bases: &[u64],
@@ -31,28 +73,44 @@ pub(crate) fn encode_floats_as_deltas(
     scratch: &mut ValueScratch,
     out: &mut Vec<u8>,
 ) {
-    scratch.codes.clear();
-    scratch.payload.clear();
-    let bitmap_at = out.len();
-    out.resize(bitmap_at + values.len().div_ceil(8), 0);
-
-    for (i, (&base, &value)) in bases.iter().zip(values).enumerate() {
-        if base != value {
-            out[bitmap_at + i / 8] |= 1 << (i % 8);
-            let (code, bytes) = encode_float_delta(base, value);
-            scratch.codes.push(code);
-            push_le_uint(
-                &mut scratch.payload,
-                bytes,
-                usize::from(PAYLOAD_LENGTHS[usize::from(code)]),
-            );
+    let mut deltas = scratch.start(values.len());
+    // Which values have changed is unpredictable, so a mask replaces a branch for each.
+    for (bases, values) in bases.chunks(64).zip(values.chunks(64)) {
+        let pairs = bases.iter().zip(values).rev();
+        let changed = pairs.fold(0, |mask, (base, value)| {
+            mask << 1 | u64::from(base != value)
+        });
+        push_le_uint(out, changed, values.len().div_ceil(8));
+        for at in positions_of_set_bits(changed) {
+            deltas.push(encode_float_delta(bases[at], values[at]));
         }
     }
+    deltas.append_to(out);
+}
 
-    for pair in scratch.codes.chunks(2) {
-        out.push(pair[0] | pair.get(1).map_or(0, |c| c << 4));
+/// The same as [`encode_floats_as_deltas`] with bases of 0, and twice as fast for counts.
+pub(crate) fn encode_floats_without_bases(
+    values: &[u64],
+    scratch: &mut ValueScratch,
+    out: &mut Vec<u8>,
+) {
+    let mut deltas = scratch.start(values.len());
+    for values in values.chunks(64) {
+        let mut changed = u64::MAX >> (64 - values.len());
+        for (at, &value) in values.iter().enumerate() {
+            // A positive integer has as many bits as its exponent says, and none after them.
+            let (length, digits) = ((value >> 52).wrapping_sub(1022), value << 11 | 1 << 63);
+            if (1..32).contains(&length) && digits << length == 0 {
+                deltas.push(((length / 8) as u8, digits >> (63 - length)));
+            } else if value == 0 {
+                changed ^= 1 << at;
+            } else {
+                deltas.push(encode_float_delta(0, value));
+            }
+        }
+        push_le_uint(out, changed, values.len().div_ceil(8));
     }
-    out.extend_from_slice(&scratch.payload);
+    deltas.append_to(out);
 }
 
 /// Decodes `bases.len()` values that were encoded relative to `bases`, and appends their bits to
@@ -66,43 +124,35 @@ pub(crate) fn decode_floats_from_deltas(
     let changed: usize = bitmap.iter().map(|b| b.count_ones() as usize).sum();
     let codes = reader.take_bytes(changed.div_ceil(2))?;
 
+    let first = out.len();
+    out.extend_from_slice(bases);
     let mut n_decoded = 0;
-    for (i, &base) in bases.iter().enumerate() {
-        if bitmap[i / 8] >> (i % 8) & 1 == 0 {
-            out.push(base);
-            continue;
+    for (mask, values) in bitmap.chunks(8).zip(out[first..].chunks_mut(64)) {
+        let mask = (mask.iter()).rfold(0, |word, byte| word << 8 | u64::from(*byte));
+        for at in positions_of_set_bits(mask) {
+            let Some(value) = values.get_mut(at) else {
+                return Err(reader.invalid_field("changed bit"));
+            };
+            let code = codes[n_decoded / 2] >> (4 * (n_decoded % 2)) & 15;
+            n_decoded += 1;
+            *value = decode_float_delta(*value, code, reader.read_uint_le(payload_length(code))?);
         }
-        let Some(pair) = codes.get(n_decoded / 2) else {
-            return Err(reader.invalid_field("changed bit"));
-        };
-        let code = pair >> (4 * (n_decoded % 2)) & 15;
-        n_decoded += 1;
-        out.push(decode_float_delta(
-            base,
-            code,
-            reader.read_uint_le(usize::from(PAYLOAD_LENGTHS[usize::from(code)]))?,
-        ));
-    }
-
-    if n_decoded != changed {
-        return Err(reader.invalid_field("changed bit"));
     }
     Ok(())
 }
 
+fn payload_length(code: u8) -> usize {
+    usize::from(PAYLOAD_LENGTHS[usize::from(code & 15)])
+}
+
+#[inline]
 fn encode_float_delta(base: u64, value: u64) -> (u8, u64) {
     let base_float = f64::from_bits(base);
     let value_float = f64::from_bits(value);
     if let (Some(from), Some(to)) = (as_exact_integer(base_float), as_exact_integer(value_float)) {
         let delta = zigzag(to - from);
-        match significant_byte_count(delta) {
-            0..=1 => return (0, delta),
-            2 => return (1, delta),
-            3 => return (2, delta),
-            4 => return (3, delta),
-            5..=7 => return (4, delta),
-            _ => {}
-        }
+        // Both integers are below 2^53, so seven bytes always suffice.
+        return (((delta | 1).ilog2() / 8).min(4) as u8, delta);
     } else {
         if let (Some(from), Some(to)) = (
             as_scaled_integer(base_float, 1e3),
@@ -148,7 +198,7 @@ fn decode_float_delta(base: u64, code: u8, payload: u64) -> u64 {
         (from.unwrap_or(0).wrapping_add(unzigzag(payload)) as f64 / scale).to_bits()
     };
     match code {
-        0..=4 => add_delta(as_exact_integer(base_float), 1.0),
+        0..=4 => ((base_float as i64).wrapping_add(unzigzag(payload)) as f64).to_bits(),
         5..=7 => add_delta(as_scaled_integer(base_float, 1e3), 1e3),
         8..=9 => add_delta(as_scaled_integer(base_float, 1e6), 1e6),
         13 => base ^ payload << 48,
@@ -190,7 +240,24 @@ mod tests {
         decode_floats_from_deltas(&mut reader, bases, &mut decoded).unwrap();
         assert!(reader.is_empty());
         assert_eq!(decoded, values);
+
+        let (mut general, mut special) = (Vec::new(), Vec::new());
+        let scratch = &mut ValueScratch::default();
+        encode_floats_as_deltas(&vec![0; values.len()], values, scratch, &mut general);
+        encode_floats_without_bases(values, scratch, &mut special);
+        assert_eq!(special, general);
         out.len()
+    }
+
+    #[test]
+    fn integers_take_the_fewest_bytes_on_both_sides_of_each_boundary() {
+        for (bits, below, above) in [(7, 1, 2), (15, 2, 3), (23, 3, 4), (31, 4, 7)] {
+            let boundary = (1u64 << bits) as f64;
+            for (value, bytes) in [(boundary - 1.0, below), (boundary, above)] {
+                let len = assert_float_deltas_round_trip(&[0; 70], &[value.to_bits(); 70]);
+                assert_eq!(len, 9 + 35 + 70 * bytes, "{value}");
+            }
+        }
     }
 
     #[test]

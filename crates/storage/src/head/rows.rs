@@ -148,7 +148,7 @@ fn start_timestamp_for_series_slot(slot: u32, slots: &[u32], starts: &[i64]) -> 
 pub(crate) fn append_histogram_to_head(
     source: &mut Source,
     (slot, timestamp): (u32, i64),
-    mut histogram: Arc<Histogram>,
+    histogram: &mut Arc<Histogram>,
     start: i64,
     (index, clock): (u64, i64),
 ) -> Result<bool, RejectReason> {
@@ -177,18 +177,18 @@ pub(crate) fn append_histogram_to_head(
         if hint != histogram.reset_hint
             && (hint, histogram.reset_hint) != (ResetHint::Unknown, ResetHint::Reset)
         {
-            Arc::make_mut(&mut histogram).reset_hint = hint;
+            Arc::make_mut(histogram).reset_hint = hint;
         }
-        extras.append_histogram(slot, timestamp, histogram, start);
+        extras.append_histogram(slot, timestamp, Arc::clone(histogram), start);
         return Ok(false);
     }
 
     match source.find_recent_sample(slot, timestamp) {
-        Some(old) if old.equals_histogram(&histogram) => Ok(false),
+        Some(old) if old.equals_histogram(histogram) => Ok(false),
         Some(_) => Err(RejectReason::DuplicateTimestamp),
         None => {
             let extras = Some(Arc::new(OutOfOrderExtras {
-                histogram: Some(histogram),
+                histogram: Some(Arc::clone(histogram)),
                 start,
             }));
             source.push_out_of_order_sample(OutOfOrderSample {

@@ -19,13 +19,6 @@ pub(crate) fn set_bit(bits: &mut Vec<u64>, slot: u32) {
 /// Returns the series indexes (slots) in the bitmap `bits`, ascending.
 pub(crate) fn iter_set_bits(bits: &[u64]) -> impl Iterator<Item = u32> + '_ {
     (0u32..).zip(bits).flat_map(|(word, bits)| {
-        let mut rest = *bits;
-        std::iter::from_fn(move || {
-            (rest != 0).then(|| {
-                let bit = rest.trailing_zeros();
-                rest &= rest - 1;
-                word * 64 + bit
-            })
-        })
+        crate::codec::positions_of_set_bits(*bits).map(move |bit| word * 64 + bit as u32)
     })
 }

@@ -233,7 +233,7 @@ impl PageBuilder {
                 encoder.encode_timestamp_column(&positions, part)
             });
             self.append_length_prefixed(|encoder, part| {
-                encoder.encode_histogram_column(&histograms, part)
+                encoder.encode_histogram_column_quickly(&histograms, part)
             });
         }
         if flags & STARTS != 0 {

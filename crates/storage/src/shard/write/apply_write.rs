@@ -245,12 +245,13 @@ impl WriteApplier<'_> {
                     .newest_histogram(slot)
                     .cloned()
             };
+            let mut record = write.next_histogram(newest)?;
             let HistogramRecord {
                 slot: (id, slot),
                 timestamp,
                 start,
-                histogram,
-            } = write.next_histogram(newest)?;
+                ..
+            } = record;
             check_series_slot_exists(self.head, id, slot)?;
 
             self.applied.days.insert(day_number_of_timestamp(timestamp));
@@ -269,7 +270,7 @@ impl WriteApplier<'_> {
             match append_histogram_to_head(
                 source,
                 (slot, timestamp),
-                histogram,
+                &mut record.histogram,
                 start,
                 self.index_and_clock,
             ) {
@@ -280,6 +281,7 @@ impl WriteApplier<'_> {
                 }
                 Err(reason) => outcome.rejected.push(((id, slot), timestamp, reason)),
             }
+            write.finish_histogram(record);
 
             if let Some(seen) = &mut seen {
                 set_bit(seen.entry(id).or_default(), slot);
