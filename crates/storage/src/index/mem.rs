@@ -322,6 +322,26 @@ impl MemIndex {
         }
     }
 
+    /// Returns a function that computes the hash of all labels of an existing series, as
+    /// [`super::SealedIndex::visit_named_labels`] does.
+    pub(crate) fn label_set_hash_fn(&self) -> impl FnMut(u32) -> u128 + '_ {
+        // Adjacent series share most of their labels, whose hashes are then reused.
+        let mut previous: Vec<(u32, u128)> = Vec::new();
+        move |ordinal| {
+            let mut sum = 0u128;
+            for (at, pair) in self.forward.label_pair_numbers(ordinal).enumerate() {
+                if previous.get(at).is_none_or(|(hashed, _)| *hashed != pair) {
+                    let (name, value) = self.label_name_and_value(&self.pairs[pair]);
+                    let hashed = (pair, super::sealed::hash_label(name, value));
+                    previous.resize(previous.len().max(at + 1), hashed);
+                    previous[at] = hashed;
+                }
+                sum = sum.wrapping_add(previous[at].1);
+            }
+            sum
+        }
+    }
+
     /// Prefetches the label pairs of the series with the ids `ordinals` into the CPU cache, so that
     /// the memory accesses run in parallel rather than one by one.
     pub(crate) fn prefetch_label_pairs(&self, ordinals: impl Iterator<Item = u32>) {

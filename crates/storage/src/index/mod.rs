@@ -35,7 +35,6 @@ mod values;
 
 pub use mem::MemIndex;
 pub use sealed::SealedIndex;
-pub(crate) use sealed::hash_label_set;
 pub(crate) use shared::SharedIndex;
 pub use table::{LabelTable, TableLabel};
 

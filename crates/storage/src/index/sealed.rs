@@ -137,7 +137,7 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
     }
 
     /// Calls `visit` for each series in `within`, in ascending order, with those of its labels that
-    /// have one of `names`, and with the [`hash_label_set`] of all its labels. Each distinct label
+    /// have one of `names`, and with the sum of [`hash_label`] over all its labels. Each distinct label
     /// is decoded once.
     pub(crate) fn visit_named_labels(
         &self,
@@ -591,14 +591,9 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
     }
 }
 
-fn hash_label(name: &str, value: &str) -> u128 {
+/// The sum of these hashes identifies a label set. It is never stored.
+pub(super) fn hash_label(name: &str, value: &str) -> u128 {
     xxh3_128_with_seed(value.as_bytes(), xxh3_64(name.as_bytes()))
-}
-
-/// Returns a hash that identifies `labels` and can be computed label by label. It is never stored.
-pub(crate) fn hash_label_set(labels: &Labels) -> u128 {
-    let hashes = labels.iter().map(|(name, value)| hash_label(name, value));
-    hashes.fold(0, u128::wrapping_add)
 }
 
 fn deserialize_bitmap(bytes: &[u8]) -> Result<RoaringBitmap, IndexError> {

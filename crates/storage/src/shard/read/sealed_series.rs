@@ -18,7 +18,7 @@ use super::selection::{
 use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
-use crate::index::{SeriesIndex as _, hash_label_set};
+use crate::index::SeriesIndex as _;
 use crate::shard::Shard;
 use crate::shard::day_index::DayIndex;
 
@@ -127,34 +127,33 @@ pub(super) fn encode_day_files_and_matchers(
 impl Shard {
     /// Extends `series`, which were selected from the head, with the series that match `request` in
     /// the per-day label indexes of `days`. All `days` must overlap `range`. If `names` is set, the
-    /// added series have only those labels, and every series gets its `label_set_hash`.
+    /// added series have only those labels, and their `label_set_hash`.
     pub(super) fn add_matching_series_from_day_indexes(
         &self,
-        mut series: Vec<SelectedSeries>,
+        series: Vec<SelectedSeries>,
         (request, names): (&SelectRequest, Option<&[String]>),
         tenant: u32,
         (range, mut days): (TimeRange, Vec<i64>),
         tombstones: &[Tombstone],
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        for series in series.iter_mut().filter(|_| names.is_some()) {
-            series.label_set_hash = hash_label_set(&series.labels);
-        }
         let mut union = SeriesUnion::new(series, names);
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
-        let files = self.complete_day_files_within_range(range);
-        if !files.is_empty() {
-            days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
-            for cached in self
-                .matching_series_in_day_files(&files, (request, names), tenant)?
-                .iter()
-            {
+        let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
+        files.retain(|file| days_with_pages.binary_search(&file.day).is_err());
+        days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
+        // The days at the ends are cached separately, because the range covers them only in part.
+        let is_covered = |file: &Arc<DayFile>| is_day_within_range(file.day, range);
+        for files in files.chunk_by(|a, b| is_covered(a) && is_covered(b)) {
+            let is_covered = is_covered(&files[0]);
+            let cached = self.matching_series_in_day_files(files, (request, names), tenant)?;
+            for cached in cached.iter() {
                 let (series, is_new) = union.get_or_insert_series(cached.location);
-                series.has_samples_for_certain =
-                    series.has_samples_for_certain || has_no_deletions(cached.location.reference);
+                series.has_samples_for_certain = series.has_samples_for_certain
+                    || is_covered && has_no_deletions(cached.location.reference);
+                series.label_set_hash = cached.label_set_hash;
                 if is_new {
                     series.labels = cached.labels.clone();
-                    series.label_set_hash = cached.label_set_hash;
                 }
             }
         }

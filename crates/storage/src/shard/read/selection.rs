@@ -333,11 +333,11 @@ impl Shard {
         let days = self.indexed_days(range);
         let has_floors =
             floors.highest_retention_floor(&request.tenant) > range.after.saturating_add(1);
-        let needed_names = projection.labels.as_deref().filter(|_| !has_floors);
-        let names = needed_names.filter(|_| days.is_empty());
+        let names = projection.labels.as_deref().filter(|_| !has_floors);
 
         let mut selected = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
         let mut found = Vec::with_capacity(selected.capacity().min(SERIES_PER_LOCK));
+        let mut selected_ids = Vec::with_capacity(selected.capacity());
         let mut may_have_duplicates = false;
         for chunk in split_series_ids_into_batches(&ids) {
             request
@@ -373,18 +373,7 @@ impl Shard {
                 }
             }
 
-            if may_have_duplicates && names.is_some() {
-                // The full labels are needed to recognize locations that belong to the same series.
-                return self.select_series(
-                    request,
-                    refs,
-                    &Projection {
-                        labels: None,
-                        ..*projection
-                    },
-                );
-            }
-
+            selected_ids.extend(found.iter().map(|(sid, ..)| *sid));
             let index = index.read_lock_index_with_query_budget(&request.budget)?;
             index.prefetch_label_pairs(found.iter().map(|(sid, ..)| *sid));
             let mut labels_of = index.series_labels_lookup_fn(names);
@@ -404,17 +393,30 @@ impl Shard {
         }
 
         if !days.is_empty() {
-            let in_head = selected.len();
             selected = self.add_matching_series_from_day_indexes(
                 selected,
-                (request, needed_names),
+                (request, names),
                 tenant,
                 (range, days),
                 &tombstones,
             )?;
-            may_have_duplicates |= selected.len() > in_head;
-            selected
-                .retain(|series| refs.is_none_or(|refs| refs.contains(&series.location.reference)));
+            may_have_duplicates |= selected.len() > selected_ids.len();
+        }
+        if may_have_duplicates && names.is_some() {
+            // Some labels are missing, so only a hash of all shows which series are the same.
+            let ids = selected_ids.chunks(SERIES_PER_LOCK);
+            for (ids, selected) in ids.zip(selected.chunks_mut(SERIES_PER_LOCK)) {
+                let index = index.read_lock_index_with_query_budget(&request.budget)?;
+                let mut hash_of = index.label_set_hash_fn();
+                for (sid, series) in ids.iter().zip(selected) {
+                    if series.label_set_hash == 0 {
+                        series.label_set_hash = hash_of(*sid);
+                    }
+                }
+            }
+        }
+        if let Some(refs) = refs {
+            selected.retain(|series| refs.contains(&series.location.reference));
         }
         if has_floors {
             selected.retain_mut(|series| {
