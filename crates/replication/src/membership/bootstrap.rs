@@ -21,6 +21,9 @@ use crate::meta::{self, BootstrapSpec};
 use crate::raft::group::InitialMembers;
 use crate::raft::types::Peer;
 
+/// The number of shards per founding node above which the bootstrap logs a warning.
+const MANY_SHARDS_PER_NODE: usize = 8;
+
 /// Discovers peers until this node has agreed to bootstrap with them or has joined a cluster.
 pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
     let mut adopted_format = None;
@@ -224,6 +227,13 @@ pub(super) async fn bootstrap_cluster(
         .entry("retention".to_owned())
         .or_insert_with(|| "15d".to_owned());
     values.insert("replication-factor".to_owned(), factor.to_string());
+    if context.config.shards as usize > MANY_SHARDS_PER_NODE * sites.len().max(2) {
+        tracing::warn!(
+            shards = context.config.shards,
+            nodes = sites.len(),
+            "so many shards make writes more expensive, and cannot be merged; two or three per node are enough"
+        );
+    }
     let shards = match context.config.splits_automatically {
         true => "auto".to_owned(),
         false => context.config.shards.to_string(),

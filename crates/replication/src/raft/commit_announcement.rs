@@ -11,29 +11,22 @@ use futures::stream::Fuse;
 use futures::{Stream, StreamExt};
 use model::LogIndex;
 use openraft::raft::AppendEntriesRequest;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::raft::types::{RaftLogId, Types};
 
-/// How long an announcement waits for the next entries if the batch timer does not delay them.
+/// How long an announcement waits for the next entries.
 const COMMIT_WAIT: Duration = Duration::from_millis(20);
 
 /// Decides how long the commit announcements of one group wait.
 #[derive(Debug, Default)]
 pub(crate) struct CommitAnnouncements {
-    entry_delay: Mutex<Duration>,
     /// The highest read index that the leader has returned.
     read_index: watch::Sender<u64>,
 }
 
 impl CommitAnnouncements {
-    /// Sets by how much the node's load delays the group's next entry.
-    pub(crate) fn set_entry_delay(&self, delay: Duration) {
-        *self.entry_delay.lock() = delay;
-    }
-
     /// Ends the wait for all followers to which the commit of `index` has not been announced.
     pub(super) fn announce_without_delay(&self, index: LogIndex) {
         self.read_index.send_if_modified(|highest| {
@@ -56,7 +49,7 @@ impl CommitAnnouncements {
         // arrives with entries.
         let next = |(this, mut input, mut announced): (Arc<Self>, Fuse<S>, u64)| async move {
             let mut request = input.next().await?;
-            let deadline = Instant::now() + COMMIT_WAIT + *this.entry_delay.lock() * 3 / 2;
+            let deadline = Instant::now() + COMMIT_WAIT;
             while request.entries.is_empty() {
                 tokio::select! {
                     biased;
@@ -177,9 +170,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn announcement_waits_for_delayed_entries_unless_a_read_needs_it() {
+    async fn announcement_waits_for_the_next_entries_unless_a_read_needs_it() {
         let announcements = Arc::new(CommitAnnouncements::default());
-        announcements.set_entry_delay(Duration::from_millis(155));
         let (sender, input) = unbounded();
         let mut output = Arc::clone(&announcements).drop_superseded_announcements(input);
         let mut poll = || {
@@ -190,7 +182,7 @@ mod tests {
 
         send(new_append_entries_request(7, 0, 7));
         assert_eq!(poll(), None);
-        tokio::time::sleep(Duration::from_millis(160)).await;
+        tokio::time::sleep(Duration::from_millis(15)).await;
         assert_eq!(poll(), None);
         send(new_append_entries_request(7, 1, 7));
         assert_eq!(poll(), Some((7, 1, 7)));

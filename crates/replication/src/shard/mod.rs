@@ -121,7 +121,7 @@ pub(crate) struct LocalShards {
     /// Limits how many shards replay their logs concurrently.
     replay_permits: Semaphore,
     pub(crate) pending_bytes: Arc<PendingBytes>,
-    batch_timer: Arc<BatchTimer>,
+    batch_timer: BatchTimer,
     term_checks: Arc<TermChecks>,
     pub(crate) router: Router,
     pub(crate) lagging: LaggingReplicas,
@@ -156,7 +156,7 @@ impl LocalShards {
                 MIN_CONCURRENT_REPLAYS.max(2 * context.config.apply_threads),
             ),
             pending_bytes: PendingBytes::new(context.config.max_waiting_bytes, Arc::clone(metrics)),
-            batch_timer: Arc::new(BatchTimer::new(context.config.linger, &*context.clock)),
+            batch_timer: BatchTimer::new(context.config.linger, &*context.clock),
             term_checks: TermChecks::new(&context.raft),
             router: Router::default(),
             lagging: LaggingReplicas::default(),

@@ -16,7 +16,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{
     BoxFuture, Clock, MAX_ENTRY_BYTES, RejectReason, SeriesSource, ShardBatch, ShardReport,
-    ShardSeries, ShardWriteError, WriteOrigin,
+    ShardSeries, ShardWriteError,
 };
 use model::{Code, Failure, ShardId};
 use rpc::ReadRequirement;
@@ -33,9 +33,6 @@ use crate::shard::batch_timer::BatchTimer;
 
 /// The maximum number of queued batches per shard, regardless of their size.
 const QUEUE_CAPACITY: usize = 4096;
-/// The size of a shard's waiting batches from which the fixed cost of an entry hardly matters. They
-/// then wait only for the shortest tick of the batch timer.
-const EFFICIENT_ENTRY_BYTES: usize = 32 << 10;
 
 /// How long a maintenance entry may take to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -158,7 +155,7 @@ impl ShardHandle {
             clock: Arc::clone(&local.context.clock),
             metrics: Arc::clone(&pending_bytes.metrics),
             entry_bytes: config.entry_bytes,
-            timer: Arc::clone(&local.batch_timer),
+            timer: local.batch_timer,
             leader_wait: config.leader_wait,
             term: None,
         };
@@ -270,21 +267,12 @@ struct ProposalOutcome {
 struct NextEntry {
     batches: Vec<QueuedBatch>,
     bytes: usize,
-    /// Whether the entry waits only for the shortest tick of the batch timer, whatever the load.
-    is_urgent: bool,
     propose_at: Option<Instant>,
 }
 
 impl NextEntry {
     fn push_batch(&mut self, queued: QueuedBatch) {
         self.bytes += queued.reservation.bytes;
-        // The next rule of a group may wait for the output of this one.
-        let is_urgent =
-            queued.batch.origin == WriteOrigin::Rule || self.bytes >= EFFICIENT_ENTRY_BYTES;
-        if is_urgent && !self.is_urgent {
-            self.is_urgent = true;
-            self.propose_at = None;
-        }
         self.batches.push(queued);
     }
 }
@@ -296,7 +284,7 @@ struct Proposer {
     clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
     entry_bytes: usize,
-    timer: Arc<BatchTimer>,
+    timer: BatchTimer,
     leader_wait: Duration,
     /// The Raft term for which `shard` currently builds log entries. `None` if `Shard::begin_term`
     /// must first discard the entries that were built but not applied.
@@ -380,13 +368,7 @@ impl Proposer {
                 continue;
             }
 
-            let now = Instant::now();
-            self.timer
-                .record_proposal(last_proposal, next.batches.len(), now);
-            last_proposal = Some(now);
-            let delay =
-                self.timer.ticks_for_load(now).interval - self.timer.shortest_ticks().interval;
-            self.group.commit_announcements.set_entry_delay(delay);
+            last_proposal = Some(Instant::now());
             self.propose_batches(next.batches, term, &mut in_flight);
         }
     }
@@ -395,19 +377,15 @@ impl Proposer {
     /// previous proposal.
     fn choose_proposal_time(&self, next: &NextEntry, last: Option<Instant>) -> Instant {
         let now = Instant::now();
-        let ticks = if next.is_urgent {
-            self.timer.shortest_ticks()
-        } else {
-            self.timer.ticks_for_load(now)
-        };
         if next
             .batches
             .iter()
             .all(|queued| queued.batch.scrape.is_some())
         {
-            ticks.next_scrape_proposal_time(now)
+            self.timer.next_scrape_proposal_time(now)
         } else {
-            ticks.next_proposal_time(last, next.batches[0].queued_at, now)
+            self.timer
+                .next_proposal_time(last, next.batches[0].queued_at, now)
         }
     }
 
