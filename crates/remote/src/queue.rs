@@ -8,6 +8,7 @@
 mod send_loop;
 
 use std::collections::{HashMap, VecDeque};
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
@@ -43,21 +44,29 @@ const MAX_FAMILIES: usize = 100_000;
 /// The state that the send queue of one remote write endpoint keeps for a series.
 #[derive(Debug)]
 struct EndpointSeries {
-    /// The hash of the labels in the queue, before external labels and relabelling.
-    source_hash: u128,
-    /// Labels with the metric name in the queue, which selects the metadata. Empty for remote write
-    /// 1.0, which needs none.
-    source_labels: Labels,
-    /// The series with external labels and relabelling applied, or `None` if relabelling drops it.
-    outgoing: Option<Labels>,
-    /// The hash of the relabelled series, which selects its shard of the send queue.
-    hash: u64,
-    /// The cached metadata of the series' metric family, with the value of the queue's metadata
-    /// change counter at which it was looked up.
-    metadata: (u64, Option<Arc<MetricMetadata>>),
+    /// The hash of the labels in the queue, before external labels and relabelling. As bytes, it
+    /// needs no padding.
+    source_hash: [u8; 16],
+    /// The series with external labels and relabelling applied. Empty if relabelling drops it.
+    outgoing: Labels,
+    /// The hash of the relabelled series, which selects its shard of the send queue. It is
+    /// never 0, so that an `Option` of this struct is no larger.
+    hash: NonZeroU32,
+    /// Only for remote write 2.0.
+    metadata: Option<Box<SeriesMetadata>>,
     /// The classic series that are sent instead of the series' native histograms.
     classic: Option<Box<ClassicSeries>>,
     lanes: SeriesLanes,
+}
+
+/// The cached metadata of a series' metric family.
+#[derive(Debug)]
+struct SeriesMetadata {
+    /// Labels with the metric name in the queue, which selects the metadata.
+    source_labels: Labels,
+    /// The value of the queue's metadata change counter at which it was looked up.
+    version: u64,
+    found: Option<Arc<MetricMetadata>>,
 }
 
 /// A request that is being filled.
@@ -262,7 +271,7 @@ impl Queue {
         let Some(Some(state)) = self.series.get(series as usize) else {
             return Ok(());
         };
-        let shard_index = (state.hash % self.shards.len() as u64) as usize;
+        let shard_index = state.hash.get() as usize % self.shards.len();
         // Endpoints skip an exemplar that they reject.
         let is_sample = kind != 2;
         let lane = match is_sample {
@@ -277,7 +286,7 @@ impl Queue {
         let Some(Some(state)) = self.series.get_mut(series as usize) else {
             return Ok(());
         };
-        let Some(outgoing) = &state.outgoing else {
+        let Some(outgoing) = Some(&state.outgoing).filter(|labels| !labels.is_empty()) else {
             self.sender
                 .metrics
                 .record_dropped_items(kind, DROPPED_BY_RELABELING, 1);
@@ -306,16 +315,16 @@ impl Queue {
             return Ok(());
         }
 
-        if settings.version == Version::V2 && state.metadata.0 != self.metadata_version {
-            let found = find_metric_family_metadata(&state.source_labels, |family| {
-                self.metadata.get(family).map(|metadata| &**metadata)
-            });
-            state.metadata = (
-                self.metadata_version,
-                found.map(|metadata| Arc::clone(&self.metadata[&metadata.family])),
-            );
-        }
-        let metadata = state.metadata.1.as_deref();
+        let metadata = state.metadata.as_mut().and_then(|cached| {
+            if cached.version != self.metadata_version {
+                let found = find_metric_family_metadata(&cached.source_labels, |family| {
+                    self.metadata.get(family).map(|metadata| &**metadata)
+                });
+                cached.found = found.map(|metadata| Arc::clone(&self.metadata[&metadata.family]));
+                cached.version = self.metadata_version;
+            }
+            cached.found.as_deref()
+        });
 
         let shard = &mut self.shards[shard_index];
         if shard.pending_request.is_none() {
@@ -371,7 +380,7 @@ impl Queue {
         }
 
         let slot = &mut self.series[number];
-        let source_hash = xxh3_128(labels);
+        let source_hash = xxh3_128(labels).to_le_bytes();
         // Each segment file of the on-disk queue defines its series again, so the labels for this
         // series number are often unchanged and need no processing.
         if slot
@@ -390,23 +399,23 @@ impl Queue {
                 }
             }
 
-            let relabeled = apply_relabel_rules(&settings.relabel, &mut builder)
+            let outgoing = apply_relabel_rules(&settings.relabel, &mut builder)
                 .then(|| builder.build().ok())
-                .flatten();
-            let relabeled = relabeled.filter(|labels| !labels.is_empty());
-            let hash = relabeled
-                .as_ref()
-                .map_or(0, |labels| labels.hash128() as u64);
+                .flatten()
+                .unwrap_or_default();
+            let metadata = (settings.version == Version::V2).then(|| SeriesMetadata {
+                source_labels: match outgoing.metric_name() == labels.metric_name() {
+                    true => outgoing.clone(),
+                    false => labels.filter_labels_by_name(|name| name == METRIC_NAME),
+                },
+                version: u64::MAX,
+                found: None,
+            });
             EndpointSeries {
                 source_hash,
-                source_labels: match (settings.version, &relabeled) {
-                    (Version::V1, _) | (_, None) => Labels::empty(),
-                    (_, Some(same)) if same.metric_name() == labels.metric_name() => same.clone(),
-                    _ => labels.filter_labels_by_name(|name| name == METRIC_NAME),
-                },
-                outgoing: relabeled,
-                hash,
-                metadata: (u64::MAX, None),
+                hash: NonZeroU32::new(outgoing.hash128() as u32).unwrap_or(NonZeroU32::MIN),
+                outgoing,
+                metadata: metadata.map(Box::new),
                 classic: None,
                 lanes: SeriesLanes::new(),
             }

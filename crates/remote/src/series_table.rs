@@ -42,10 +42,6 @@ impl Hasher for IdentityHasher {
             .first_chunk()
             .map_or(0, |first| u64::from_le_bytes(*first));
     }
-
-    fn write_u128(&mut self, key: u128) {
-        self.0 = key as u64;
-    }
 }
 
 #[derive(Debug)]
@@ -74,7 +70,8 @@ struct Target {
 #[derive(Debug)]
 pub(crate) struct SeriesTable {
     seed: u64,
-    numbers: HashMap<u128, u32, BuildHasherDefault<IdentityHasher>>,
+    /// The keys are hashes of the labels. As bytes, they need no padding.
+    numbers: HashMap<[u8; 16], u32, BuildHasherDefault<IdentityHasher>>,
     series: Vec<Option<SeriesDefinition>>,
     free_numbers: Vec<u32>,
     targets: HashMap<u64, Target>,
@@ -130,7 +127,7 @@ impl SeriesTable {
         // labels in another encoding, or after other relabelling, so both are mixed into the hash
         // seed.
         let seed = self.seed ^ batch.decode_labels as usize as u64 ^ batch.relabeling_hash();
-        let key = xxh3_128_with_seed(batch.raw_label_bytes(series), seed);
+        let key = xxh3_128_with_seed(batch.raw_label_bytes(series), seed).to_le_bytes();
         let entry = match self.numbers.entry(key) {
             Entry::Occupied(existing) => {
                 return Ok(Some(*existing.get()).filter(|number| *number != DROPPED));
