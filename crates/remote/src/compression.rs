@@ -78,9 +78,13 @@ impl Negotiation {
         match response.status {
             415 => true,
             // Behind a load balancer, only some servers may have zstd.
-            400 => !(self.is_offered && self.has_succeeded),
+            400 | 422 => !(self.is_offered && self.has_succeeded),
             _ => false,
         }
+    }
+
+    pub(crate) fn has_zstd_succeeded(&self) -> bool {
+        self.has_succeeded
     }
 
     /// Records that a request succeeded with snappy after it had failed with zstd.

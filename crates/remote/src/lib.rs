@@ -37,6 +37,7 @@ mod record;
 mod segment;
 mod sender;
 mod series_table;
+mod split;
 mod tap;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,8 @@
 //! Sends requests one at a time, and retries each until it gets a final response.
 //!
 //! A request is retried with a backoff after no response, a 5xx or, if configured, a 429. Every
-//! other rejection is final, unless it may be due to zstd: the samples are counted and logged.
+//! other rejection is final, unless it may be due to zstd or to a few of the samples: the samples
+//! are counted and logged.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::config::{Destination, EndpointResponse, Request};
 use crate::cursor::PendingRequest;
 use crate::metrics::{CountsByKind, EndpointMetrics};
 use crate::order::UnconfirmedRecords;
+use crate::split;
 
 /// The `reason` label for samples of a series that relabelling dropped.
 pub(crate) const DROPPED_BY_RELABELING: &str = "dropped_series";
@@ -85,6 +87,16 @@ enum AttemptOutcome {
     },
 }
 
+/// How the sending of a request has ended.
+enum SendOutcome {
+    Finished {
+        is_accepted: bool,
+    },
+    /// The endpoint has stored nothing, and may accept one of these halves.
+    Halved(Vec<OutgoingRequest>),
+    Stopped,
+}
+
 impl Sender {
     /// Sends requests until the channel closes, or until the stop signal interrupts a retry
     /// backoff.
@@ -93,7 +105,7 @@ impl Sender {
         mut requests: mpsc::Receiver<OutgoingRequest>,
     ) {
         while let Some(request) = requests.recv().await {
-            let is_done = self.send_with_retries(&request).await;
+            let is_done = self.send_whole_or_in_parts(&request).await;
             self.metrics.adjust_pending_data_gauges(request.counts, -1);
             match (is_done, request.pending_request) {
                 (true, Some(pending_request)) => self
@@ -121,14 +133,38 @@ impl Sender {
         }
     }
 
-    /// Sends a request, retrying until it gets a final response or becomes too old. Returns `false`
-    /// if the sender was stopped first.
-    async fn send_with_retries(&self, request: &OutgoingRequest) -> bool {
+    /// Sends a request, and its parts in order if the endpoint rolls it back. Returns `false` if
+    /// the sender was stopped first.
+    async fn send_whole_or_in_parts(&self, request: &OutgoingRequest) -> bool {
+        let mut outcome = self.send_with_retries(request, true).await;
+        let (mut remaining, mut parts, mut rejections) = (Vec::new(), 0, 0);
+        loop {
+            match outcome {
+                SendOutcome::Stopped => return false,
+                SendOutcome::Finished { is_accepted: true } => rejections = 0,
+                SendOutcome::Finished { is_accepted: false } => rejections += 1,
+                SendOutcome::Halved(halves) => {
+                    remaining.extend(halves.into_iter().rev());
+                    (parts, rejections) = (parts + 2, rejections + 1);
+                }
+            }
+            let Some(part) = remaining.pop() else {
+                return true;
+            };
+            let may_halve =
+                parts < split::MAX_PARTS && rejections < split::MAX_CONSECUTIVE_REJECTIONS;
+            outcome = self.send_with_retries(&part, may_halve).await;
+        }
+    }
+
+    /// Sends a request, retrying until it gets a final response or becomes too old.
+    async fn send_with_retries(&self, request: &OutgoingRequest, may_halve: bool) -> SendOutcome {
+        const DROPPED: SendOutcome = SendOutcome::Finished { is_accepted: false };
         let settings = &self.destination.settings;
         let mut backoff = Backoff::new(settings.backoff.0, settings.backoff.1);
         for attempt in 0.. {
             if attempt > 0 && self.drop_request_if_samples_too_old(request) {
-                return true;
+                return DROPPED;
             }
 
             let started_at = self.clock.monotonic_time();
@@ -138,20 +174,27 @@ impl Sender {
                     tracing::error!(remote = %settings.name, url = %settings.url, %error, "failed to compress a request; dropping it");
                     self.metrics
                         .record_finished_request(request.counts, request.counts, 0, 0);
-                    return true;
+                    return DROPPED;
                 }
             };
             let seconds = (self.clock.monotonic_time() - started_at).as_secs_f64();
             self.metrics.observe_attempt_duration(seconds);
 
             let has_response = result.is_ok();
+            let may_halve = may_halve
+                && settings.version == Version::V1
+                && result.as_ref().is_ok_and(split::is_rollback);
             let outcome = self.classify_response(result, request.counts);
             self.outstanding.record_send_attempt(
                 has_response,
                 matches!(outcome, AttemptOutcome::Final { .. }),
             );
+            if may_halve && let Some(halves) = split::halve(request) {
+                return SendOutcome::Halved(halves.into());
+            }
             let (reason, after) = match outcome {
                 AttemptOutcome::Final { failed, reason } => {
+                    let is_accepted = reason.is_none();
                     if let Some(reason) = reason {
                         self.log_failed_request(request, &reason);
                         let [samples, histograms, exemplars, metadata] = failed;
@@ -166,7 +209,7 @@ impl Sender {
                     let mut send_stats = self.send_stats.lock();
                     send_stats.samples += request.counts[..3].iter().sum::<u64>();
                     send_stats.seconds += seconds;
-                    return true;
+                    return SendOutcome::Finished { is_accepted };
                 }
                 AttemptOutcome::Retry { reason, after } => (reason, after),
             };
@@ -182,10 +225,10 @@ impl Sender {
 
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = self.stop.cancelled() => return false,
+                () = self.stop.cancelled() => break,
             }
         }
-        false
+        SendOutcome::Stopped
     }
 
     /// Makes one attempt to send `body`, and repeats it with snappy if the endpoint may not support
@@ -213,10 +256,15 @@ impl Sender {
             };
             let bytes = request.body.len();
             let result = transport.send_request(request).await;
+            let mut negotiation = self.negotiation.lock();
             let Ok(response) = &result else {
+                // Some proxies close the connection at an encoding that they do not know.
+                if compression == Compression::Zstd && !negotiation.has_zstd_succeeded() {
+                    compression = Compression::Snappy;
+                    continue;
+                }
                 return Ok((result, bytes));
             };
-            let mut negotiation = self.negotiation.lock();
             if negotiation.record_response(compression, response) {
                 compression = Compression::Snappy;
                 continue;

@@ -46,7 +46,7 @@ impl Transport for MockEndpoint {
             .or_else(|| self.next_statuses.lock().pop_front())
             .unwrap_or(204);
 
-        let mut written = [0; 3];
+        let (mut written, mut text) = ([0; 3], String::new());
         if status == 204 {
             let body = match is_zstd {
                 true => native_zstd::decompress(&request.body, 1 << 20).unwrap(),
@@ -83,6 +83,7 @@ impl Transport for MockEndpoint {
             };
             if let Some(before) = before.filter(|_| !accepted.values().all(is_valid)) {
                 (*accepted, status, written) = (before, 400, [0; 3]);
+                text += "out of order sample\n";
             }
         }
 
@@ -94,7 +95,7 @@ impl Transport for MockEndpoint {
                     written: Some(written),
                     retry_after: self.retry_after.clone(),
                     accept_encoding: self.accept_encoding.clone(),
-                    ..EndpointResponse::default()
+                    text,
                 }),
             }
         })

@@ -48,6 +48,34 @@ async fn only_samples_that_storage_accepted_are_forwarded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sample_behind_that_of_another_node_does_not_cost_the_others() {
+    let strict = MockEndpoint {
+        is_strict: true,
+        ..MockEndpoint::default()
+    };
+    let (other_node, endpoint) = node_with_one_shard(strict, None).await;
+    other_node.write_samples(&["late"], 20).await;
+    endpoint.wait_for_samples(1).await;
+
+    let node = TestNode::new(LARGE_QUEUE_BYTES);
+    let settings = Settings {
+        max_shards: 1,
+        min_shards: 1,
+        ..remote_write_endpoint_settings("one")
+    };
+    node.configure_endpoints(&[(&endpoint, settings)]).await;
+    let names = ["a", "b", "late", "c", "d"];
+    node.write_samples(&names, 10).await;
+    endpoint.wait_for_samples(5).await;
+
+    let accepted = names.map(|name| endpoint.accepted_timestamps(name));
+    assert_eq!(accepted, [[10], [10], [20], [10], [10]]);
+    node.assert_metrics_contain_line(
+        r#"samples_failed_total{remote_name="one",url="http://receiver/"} 1"#,
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn old_and_unordered_samples_do_not_cost_the_others() {
     let strict = MockEndpoint {
         is_strict: true,
