@@ -549,11 +549,15 @@ impl<'a> Planner<'a> {
         part.batch
             .histogram_starts
             .extend_from_slice(item.histogram_starts);
-        part.batch.exemplars.extend(
+        // Senders may order a histogram's exemplars by bucket, which must not make them late.
+        let exemplars = &mut part.batch.exemplars;
+        let first = exemplars.len();
+        exemplars.extend(
             item.exemplars
                 .iter()
                 .map(|exemplar| (index, exemplar.clone())),
         );
+        exemplars[first..].sort_by_key(|(_, exemplar)| exemplar.timestamp);
         part.batch.ends.push((
             part.batch.samples.len() as u32,
             part.batch.histograms.len() as u32,
