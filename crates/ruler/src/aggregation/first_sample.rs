@@ -36,6 +36,8 @@ pub(super) type KnownSeries = (i64, Arc<HashSet<u64>>);
 pub(super) enum InitialIncrease {
     /// The increase since an earlier sample of the same counter.
     Continued(i64, SampleValue),
+    /// The same, but the earlier sample belongs to a target that only seems to be this one.
+    TakenOver(i64, SampleValue),
     /// The counter started at zero, so the whole value is an increase.
     Zero(i64, SampleValue),
     /// The counter's start is unknown, so the value contributes no increase.
@@ -55,6 +57,8 @@ pub(super) struct FirstSample {
     pub(super) previous: Option<Point>,
     /// Whether `previous` is a sample of a series with other labels.
     pub(super) is_renamed: bool,
+    /// Whether `previous` is a sample of another target, which may have been another process.
+    pub(super) continues_other_target: bool,
     /// The earliest time at which the first value counts, because its evidence is complete.
     pub(super) counts_from: i64,
     /// Whether the counter is known to be old, although no earlier sample of it is stored.
@@ -84,6 +88,7 @@ impl FirstSample {
             next_time: series.timestamps.get(row + 1).copied(),
             previous: None,
             is_renamed: false,
+            continues_other_target: false,
             counts_from: sample.0,
         }
     }
@@ -190,6 +195,9 @@ impl FirstSample {
         let zero_from = self.time_of_evidence_for_zero(max_initial_value);
         let (time, value) = self.sample;
         match (&self.previous, zero_from) {
+            (Some((_, previous)), _) if self.continues_other_target => {
+                InitialIncrease::TakenOver(self.counts_from, value.increase_since(previous))
+            }
             (Some((_, previous)), _) => {
                 InitialIncrease::Continued(self.counts_from, value.increase_since(previous))
             }

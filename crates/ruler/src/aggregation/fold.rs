@@ -592,6 +592,11 @@ impl AggregatedRange {
         for (labels, origin) in increases {
             let (time, increase, is_from_zero) = match origin {
                 InitialIncrease::Continued(time, increase) => (time, increase, false),
+                InitialIncrease::TakenOver(time, increase) => {
+                    let is_own = part.contains(time) && self.groups.contains_key(&labels);
+                    self.skipped_first_values += u64::from(is_own);
+                    (time, increase, false)
+                }
                 InitialIncrease::Zero(time, value) => (time, value, true),
                 InitialIncrease::Unknown(time) => {
                     let is_own = part.contains(time) && self.groups.contains_key(&labels);

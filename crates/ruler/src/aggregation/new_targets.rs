@@ -31,6 +31,15 @@ fn target_of(labels: &Labels) -> Labels {
     labels.filter_labels_by_name(is_target_name)
 }
 
+/// Whether new labels could have turned one target into the other: they leave its job, its instance
+/// or its pod.
+fn may_be_same_process(a: &Labels, b: &Labels) -> bool {
+    (["job", "instance", "pod"].iter()).any(|name| match (a.get(name), b.get(name)) {
+        (None, None) => *name == "job",
+        (a, b) => a == b,
+    })
+}
+
 /// The counters that first appeared in one scrape of a target.
 #[derive(Default)]
 struct Scrape {
@@ -67,6 +76,8 @@ pub(super) struct NewTargets {
     first_samples: Vec<FirstSample>,
     scrapes: HashMap<Labels, Vec<Scrape>>,
     predecessors: Vec<Predecessors>,
+    /// For each start time of a process, when any target first exposed it. Both are in ms.
+    first_exposed: HashMap<i64, i64>,
     /// The counters whose predecessors are looked for.
     searched: HashMap<String, Vec<RenameCandidates>>,
 }
@@ -97,6 +108,7 @@ impl NewTargets {
             predecessors: vec![Predecessors::default(); first_samples.len()],
             first_samples,
             scrapes,
+            first_exposed: HashMap::new(),
             searched: HashMap::new(),
         }
     }
@@ -126,16 +138,29 @@ impl NewTargets {
     fn target_selectors(&self) -> Vec<Vec<Matcher>> {
         let mut series = BTreeSet::new();
         for (target, scrapes) in &self.scrapes {
-            series.extend([UP, PROCESS_START].map(|name| target.with_label(METRIC_NAME, name)));
+            series.insert(target.with_label(METRIC_NAME, UP));
             let counters = scrapes.iter().flat_map(|scrape| &scrape.counters);
             series.extend(
                 counters.map(|at| metric_and_target_labels(&self.first_samples[*at].labels)),
             );
         }
-        selectors_for_series(&mut Vec::from_iter(series))
+        let mut selectors = selectors_for_series(&mut Vec::from_iter(series));
+        selectors.push(vec![Matcher::equal(METRIC_NAME, PROCESS_START)]);
+        selectors
     }
 
     fn add_own_series(&mut self, series: &SeriesData) {
+        if series.labels.metric_name() == PROCESS_START {
+            let mut previous = None;
+            for (time, start) in samples_without_nan_or_infinity(series, 0..series.timestamps.len())
+            {
+                let start = (start.value_or_count() * 1000.0) as i64;
+                if previous.replace(start) != Some(start) {
+                    let first = self.first_exposed.entry(start).or_insert(time);
+                    *first = time.min(*first);
+                }
+            }
+        }
         for scrape in (self.scrapes.get_mut(&target_of(&series.labels)).into_iter()).flatten() {
             let from = (series.timestamps).partition_point(|at| *at <= scrape.time - HISTORY);
             let mut samples =
@@ -155,8 +180,18 @@ impl NewTargets {
     /// Chooses the counters whose age is still unknown, and returns selectors for the series of any
     /// target that have the same value or none for each of their labels.
     fn begin_search(&mut self) -> Vec<Vec<Matcher>> {
+        // A young process whose start time was exposed before may have run under other labels.
+        let is_age_unknown = |scrape: &Scrape| {
+            scrape.process_start.is_none_or(|start| {
+                scrape.time - start <= MAX_EVIDENCE_DISTANCE
+                    && self
+                        .first_exposed
+                        .get(&start)
+                        .is_some_and(|at| *at < scrape.time)
+            })
+        };
         let positions: Vec<usize> = (self.scrapes.values().flatten())
-            .filter(|scrape| scrape.is_first_of_target() && scrape.process_start.is_none())
+            .filter(|scrape| scrape.is_first_of_target() && is_age_unknown(scrape))
             .flat_map(|scrape| scrape.counters.iter().copied())
             .filter(|at| self.first_samples[*at].previous.is_none())
             .filter(|at| !self.first_samples[*at].has_recent_start())
@@ -206,25 +241,20 @@ impl NewTargets {
 
             // The time from which the target is known to be new, or `None` if it is old.
             let new_from = match scrape.process_start {
-                Some(start) => {
-                    (scrape.time - start <= MAX_EVIDENCE_DISTANCE).then_some(scrape.time)
-                }
-                None if is_successor || firsts().any(|first| first.is_renamed) => None,
-                None => firsts()
+                Some(start) if scrape.time - start > MAX_EVIDENCE_DISTANCE => None,
+                _ if is_successor => None,
+                None if firsts().any(|first| first.is_renamed) => None,
+                start => firsts()
                     .zip(found())
-                    .try_fold(scrape.time, |from, (first, found)| {
+                    .try_fold(scrape.time, |mut from, (first, found)| {
                         // Whether a suspect has ended shows only at the counter's next sample.
-                        let decided = if found.has_suspect {
-                            first.next_time?
-                        } else {
-                            from
-                        };
-                        Some(
-                            first
-                                .time_of_evidence_for_zero(max_initial_value)?
-                                .max(decided)
-                                .max(from),
-                        )
+                        if found.has_suspect {
+                            from = from.max(first.next_time?);
+                        }
+                        if start.is_none() {
+                            from = from.max(first.time_of_evidence_for_zero(max_initial_value)?);
+                        }
+                        Some(from)
                     }),
             };
 
@@ -240,6 +270,7 @@ impl NewTargets {
                     is_successor,
                 ) {
                     (first.previous, first.counts_from) = (Some(last.clone()), next_time);
+                    first.continues_other_target = true;
                 }
             }
         }
@@ -256,6 +287,7 @@ impl Predecessors {
         if value <= 0.0
             || first.sample.0 - last.0 > MAX_GAP_INTERVALS * interval
             || target_of(&other.labels) == target_of(&first.labels)
+            || !may_be_same_process(&other.labels, &first.labels)
         {
             return;
         }

@@ -111,10 +111,15 @@ impl SampleValue {
     }
 
     /// Returns a total after an `increase`. The total restarts, as after a counter reset, if it has
-    /// another type or if its old buckets would blur those of the increase.
+    /// another type or if its old buckets would blur those of the increase. PromQL sees a reset
+    /// between custom buckets only if a count falls, so that restart waits until one does.
     pub(super) fn total_after(&self, increase: &Self) -> Self {
+        let total = self.value_or_count();
+        let would_hide_reset = matches!(self, Histogram(it) if it.has_custom_buckets())
+            && total > 0.0
+            && total <= increase.value_or_count();
         let sum = self.checked_add(increase);
-        sum.filter(|sum| sum.has_same_layout(increase))
+        sum.filter(|sum| would_hide_reset || sum.has_same_layout(increase))
             .unwrap_or_else(|| increase.clone())
     }
 

@@ -634,7 +634,10 @@ async fn new_labels_of_a_target_add_nothing_to_a_total() {
     let renamed: Target = &[("instance", "name"), ("pod", "a")];
     let other_pod: Target = &[("instance", "name"), ("pod", "b")];
     let (old_host, new_host): (Target, Target) = (&[("instance", "x")], &[("instance", "y")]);
+    let other_job: Target = &[("instance", "y"), ("job", "other")];
     for (old, new, requests, process_age, rise) in [
+        // Both targets expose this start time.
+        (old, renamed, None, Some(4 * MINUTE), 0.0),
         (old, renamed, None, None, 0.0),
         (old_host, new_host, None, None, 0.0),
         (old_host, new_host, Some((50.0, 51.0)), None, 0.0),
@@ -642,12 +645,13 @@ async fn new_labels_of_a_target_add_nothing_to_a_total() {
         (old, other_pod, None, Some(DAY), 0.0),
         // These are new processes.
         (old, other_pod, None, None, 7.0),
+        (old_host, other_job, None, None, 7.0),
         (old_host, new_host, Some((50.0, 9.0)), None, 7.0),
         (old_host, new_host, Some((1e6, 1e6)), Some(MINUTE), 7.0),
     ] {
         let spec = clone_aggregation_with_edit(
             &aggregation_dropping_pod_label(&["m", "requests"], &[Total]),
-            |spec| spec.without = vec!["instance".into(), "pod".into()],
+            |spec| spec.without = vec!["instance".into(), "job".into(), "pod".into()],
         );
         let labels = |target: Target, name| {
             let labels = Labels::from_pairs(target.iter().copied()).unwrap();
@@ -666,12 +670,19 @@ async fn new_labels_of_a_target_add_nothing_to_a_total() {
             }
             if let Some(age) = process_age {
                 let start = Float((change - age) as f64 / 1000.0);
-                world.insert_sample(&labels(new, "process_start_time_seconds"), after, start);
+                world.insert_sample(
+                    &labels(new, "process_start_time_seconds"),
+                    after,
+                    start.clone(),
+                );
+                if new == renamed {
+                    world.insert_sample(&labels(old, "process_start_time_seconds"), before, start);
+                }
             }
         }
 
         world.evaluate_aggregation_each_minute(&spec, 1..5).await;
-        let total = Labels::empty().with_label(METRIC_NAME, "m:1m_without_instance_pod_total");
+        let total = Labels::empty().with_label(METRIC_NAME, "m:1m_without_instance_job_pod_total");
         let totals = world.stored_non_stale_samples_of_series(&total);
         let at_minute = |minute| {
             totals
@@ -683,7 +694,28 @@ async fn new_labels_of_a_target_add_nothing_to_a_total() {
             rise,
             "{new:?} {requests:?} {process_age:?}"
         );
+        assert!(rise > 0.0 || world.skipped_first_values > 0, "{new:?}");
     }
+}
+
+#[test]
+fn total_between_alternating_custom_buckets_restarts_only_with_a_visible_reset() {
+    let increase = |bounds: &[f64]| {
+        let Histogram(mut histogram) = histogram_with_count(10.0) else {
+            unreachable!()
+        };
+        let layout = Arc::make_mut(&mut histogram);
+        layout.schema = model::histogram::CUSTOM_BUCKETS_SCHEMA;
+        layout.custom_values = Some(bounds.into());
+        Histogram(histogram)
+    };
+    let layouts = [increase(&[0.1, 1.0, 10.0]), increase(&[0.1, 0.5, 10.0])];
+    let mut total = layouts[1].clone();
+    let counts = [0, 1, 0, 1].map(|layout| {
+        total = total.total_after(&layouts[layout]);
+        total.value_or_count()
+    });
+    assert_eq!(counts, [20.0, 10.0, 20.0, 10.0]);
 }
 
 #[tokio::test]
