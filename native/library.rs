@@ -1,4 +1,4 @@
-//! What the build scripts of this folder share: the folder of the libraries that `scripts/native.sh` compiles.
+//! What the build scripts of this directory share: the directory of the libraries that `scripts/native.sh` compiles.
 
 use std::path::Path;
 use std::process::Command;

@@ -113,7 +113,7 @@ compile_jemalloc() {
     cp "$jemalloc/configure/configure" "$work/jemalloc"
     cd "$work/jemalloc"
     sh configure --with-version="${jemalloc_version#*+}" --disable-cxx --enable-doc=no --enable-shared=no --enable-stats \
-        --with-jemalloc-prefix=_rjem_ "${flags[@]}" >configure.log 2>&1 || { tail -n 20 configure.log >&2; return 1; }
+        --enable-prof --with-jemalloc-prefix=_rjem_ "${flags[@]}" >configure.log 2>&1 || { tail -n 20 configure.log >&2; return 1; }
     # Joined, its own names need no prefix: only those of its interface are visible outside.
     touch include/jemalloc/internal/private_namespace.h
     # All but what is Apple's.

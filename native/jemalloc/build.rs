@@ -4,7 +4,7 @@
 mod library;
 
 fn main() {
-    let without = ["DEBUG", "DISABLE_CACHE_OBLIVIOUS", "DISABLE_INITIAL_EXEC_TLS", "PROFILING", "UNPREFIXED_MALLOC_ON_SUPPORTED_PLATFORMS"];
+    let without = ["DEBUG", "DISABLE_CACHE_OBLIVIOUS", "DISABLE_INITIAL_EXEC_TLS", "UNPREFIXED_MALLOC_ON_SUPPORTED_PLATFORMS"];
     library::refuse("jemalloc", &without);
     library::compiled();
     println!("cargo::rustc-link-lib=static=jemalloc");

@@ -1,4 +1,4 @@
-//! Links RocksDB and the codecs it uses: from the folder that `ROCKSDB_LIB_DIR` names, else those that `scripts/native.sh`
+//! Links RocksDB and the codecs it uses: from the directory that `ROCKSDB_LIB_DIR` names, else those that `scripts/native.sh`
 //! compiles once and keeps for all clones.
 
 #[path = "../library.rs"]

@@ -1,4 +1,4 @@
-//! Links Zstandard from the same folder as RocksDB.
+//! Links Zstandard from the same directory as RocksDB.
 
 #[allow(dead_code, reason = "shared by the build scripts")]
 #[path = "../library.rs"]

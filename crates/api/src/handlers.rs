@@ -16,6 +16,7 @@ pub(crate) mod limits;
 pub(crate) mod management;
 pub(crate) mod notifications;
 pub(crate) mod otlp;
+pub(crate) mod profiles;
 pub(crate) mod query;
 pub(crate) mod region;
 mod region_matchers;

@@ -71,6 +71,7 @@ pub use router::{all_http_endpoints, build_router};
 pub use state::{
     AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource,
     DashboardFile, DashboardStore, DashboardSummary, ImportSpaceCheck, Namespaces,
-    NotReadyReasonFn, PoolConfigFn, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn,
-    RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, UiSource, WritePermits,
+    NotReadyReasonFn, PoolConfigFn, ProfileFn, ProfileKind, Readiness, ReadyState, RecoverFn,
+    RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, UiSource,
+    WritePermits,
 };

@@ -23,8 +23,8 @@ use crate::endpoints::{
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
     admin, backfill, backup, cardinality, cluster, explain, features, federate, import, management,
-    notifications, otlp, query, region, remote_read, remote_write, rule_files, rules, search,
-    status, targets, ui, unimplemented,
+    notifications, otlp, profiles, query, region, remote_read, remote_write, rule_files, rules,
+    search, status, targets, ui, unimplemented,
 };
 use crate::http::access::AccessScope;
 use crate::http::audit::AccessLog;
@@ -824,8 +824,8 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             PROFILE,
             ResponseMedia::Protobuf,
-            "Profiles: not collected yet, pprof profiles are empty",
-            get(unimplemented::serve_empty_pprof_profile),
+            "CPU and heap profiles for pprof, for administrators",
+            get(profiles::serve_profile),
         )
         .with_access_scope(AccessScope::TenantRead)
         .add_route(

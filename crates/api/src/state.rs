@@ -52,6 +52,22 @@ pub type NotReadyReasonFn = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 /// Reloads the configuration. An error is returned to the client that requested the reload.
 pub type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
+/// What a profile measures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProfileKind {
+    /// CPU time.
+    Cpu,
+    /// Allocated memory that is in use.
+    Heap,
+}
+
+/// Samples this process for the given time, and returns a profile in pprof's format.
+pub type ProfileFn = Arc<
+    dyn Fn(ProfileKind, Duration) -> BoxFuture<'static, Result<Vec<u8>, model::Failure>>
+        + Send
+        + Sync,
+>;
+
 /// A request to recover from the permanent loss of nodes.
 #[derive(Clone, Debug)]
 pub struct RecoverRequest {
@@ -149,6 +165,8 @@ pub struct ApiState {
     pub not_ready_reason: NotReadyReasonFn,
     /// Reloads the configuration.
     pub reload: ReloadFn,
+    /// Collects a profile.
+    pub profile: ProfileFn,
     /// Begins an orderly shutdown.
     pub quit: Arc<dyn Fn() + Send + Sync>,
 }

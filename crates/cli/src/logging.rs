@@ -19,7 +19,7 @@ pub(crate) fn init_logging(level: &str, format: &str) {
     let library_level = if level == "debug" { "info" } else { "error" };
     // The audit log, whose component is `api::http::access`, is written at every level.
     let filter = format!(
-        "{level},api::http::access=info,openraft={library_level},hyper={library_level},h2={library_level},tower={library_level}"
+        "{level},api::http::access=info,openraft={library_level},hyper={library_level},h2={library_level},tower={library_level},pprof={library_level}"
     );
     let filter = tracing_subscriber::EnvFilter::new(filter);
 

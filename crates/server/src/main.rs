@@ -9,7 +9,8 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Makes jemalloc return freed pages to the system within one second instead of ten. Under load,
-/// such pages were a quarter of a node's memory.
+/// such pages were a quarter of a node's memory. Its profiler can be activated only if it is enabled
+/// here.
 #[allow(
     unsafe_code,
     reason = "jemalloc reads its settings from this symbol before `main`"
@@ -17,9 +18,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 // SAFETY: jemalloc declares this symbol, weakly, as a pointer to a C string, and this value is one.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]
-static ALLOCATOR_SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
+static ALLOCATOR_SETTINGS: &[u8; 48] = b"dirty_decay_ms:1000,prof:true,prof_active:false\0";
 
-fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     cli::run_command_line(
         &std::env::args().collect::<Vec<_>>(),
         server::role::REVISION,

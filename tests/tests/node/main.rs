@@ -18,6 +18,7 @@ mod mixins;
 mod operator;
 mod otlp;
 mod probes;
+mod profiles;
 mod prometheus_directory;
 mod promql_limits;
 mod promqltest;

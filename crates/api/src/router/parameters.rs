@@ -157,7 +157,10 @@ pub(super) const BACKFILL: &[Parameter] = &[
 ];
 pub(super) const ID: &[Parameter] = &[path_param("id", "1")];
 pub(super) const FEDERATE: &[Parameter] = &[required_query_param("match[]", "up")];
-pub(super) const PROFILE: &[Parameter] = &[path_param("path", "pprof/heap")];
+pub(super) const PROFILE: &[Parameter] = &[
+    path_param("path", "pprof/heap"),
+    optional_query_param("seconds", "1"),
+];
 pub(super) const SETTINGS: &[Parameter] = &[optional_query_param("replication-factor", "3")];
 pub(super) const TRANSFER: &[Parameter] = &[
     required_query_param("shard", "1"),

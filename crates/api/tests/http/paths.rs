@@ -87,15 +87,23 @@ async fn unimplemented_mutating_endpoints_return_501() {
         );
     }
     assert_eq!(server.get("/debug/pprof/trace?seconds=1").await.status, 501);
-    let profile = server.get("/debug/pprof/profile?seconds=30").await;
-    assert_eq!(profile.status, 200);
-    assert!(
-        profile
-            .body_text()
-            .contains("does not collect profiles yet"),
-        "{}",
-        profile.body_text()
-    );
+}
+
+#[tokio::test]
+async fn profiles_take_their_duration_from_the_request() {
+    let server = build_test_server_with_defaults();
+    for (path, status, body) in [
+        ("profile", 200, "Cpu 30s"),
+        ("profile?seconds=5", 200, "Cpu 5s"),
+        ("heap", 200, "Heap 5s"),
+        ("heap?seconds=0", 400, "from 1 to 3600"),
+        ("profile?seconds=1m", 400, "from 1 to 3600"),
+        ("goroutine", 200, "only in Go programs"),
+    ] {
+        let response = server.get(&format!("/debug/pprof/{path}")).await;
+        assert_eq!(response.status, status, "{path}");
+        assert!(response.body_text().contains(body), "{path}");
+    }
 }
 
 #[tokio::test]

@@ -670,6 +670,9 @@ pub(crate) fn build_test_server_with_settings(settings: Settings, config: query:
             let outcome = next_reload.lock().pop().unwrap_or(Ok(()));
             Box::pin(async move { outcome })
         }),
+        profile: Arc::new(|kind, duration| {
+            Box::pin(async move { Ok(format!("{kind:?} {duration:?}").into_bytes()) })
+        }),
         quit: Arc::new(move || quit.store(true, Ordering::Relaxed)),
     };
 

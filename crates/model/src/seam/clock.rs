@@ -1,5 +1,6 @@
 //! The [`Clock`] trait, through which components read the time, and its system implementation.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// A source of time, passed to every component that needs it.
@@ -12,6 +13,9 @@ pub trait Clock: Send + Sync {
     fn monotonic_time(&self) -> Duration;
 }
 
+/// The rate of all system clocks, and the time in ms at which they are correct.
+static ACCELERATION: OnceLock<(u32, i64)> = OnceLock::new();
+
 /// A [`Clock`] that reads the machine's wall clock and monotonic clock.
 #[derive(Debug)]
 pub struct SystemClock {
@@ -19,6 +23,13 @@ pub struct SystemClock {
 }
 
 impl SystemClock {
+    /// Makes all system clocks of this process run `rate` times as fast from `start_ms` on, so that
+    /// a soak test passes days in minutes. Timers are not affected. The `isobar` binary never calls
+    /// this.
+    pub fn accelerate(rate: u32, start_ms: i64) {
+        ACCELERATION.get_or_init(|| (rate, start_ms));
+    }
+
     /// Creates a clock whose monotonic time starts now.
     #[allow(
         clippy::disallowed_methods,
@@ -44,10 +55,12 @@ impl Clock for SystemClock {
     )]
     fn now_ms(&self) -> i64 {
         let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        since_epoch.map_or(0, |d| i64::try_from(d.as_millis()).unwrap_or(i64::MAX))
+        let now = since_epoch.map_or(0, |d| i64::try_from(d.as_millis()).unwrap_or(i64::MAX));
+        let (rate, start) = ACCELERATION.get().copied().unwrap_or((1, 0));
+        start + (now - start) * i64::from(rate)
     }
 
     fn monotonic_time(&self) -> Duration {
-        self.origin.elapsed()
+        self.origin.elapsed() * ACCELERATION.get().map_or(1, |(rate, _)| *rate)
     }
 }

@@ -12,6 +12,7 @@ mod no_store;
 mod node;
 mod peering;
 mod process;
+mod profiling;
 mod records;
 mod relabeling;
 mod remote_write;

@@ -275,6 +275,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
                 Box::pin(async move { running.reload_config().await })
             })
         },
+        profile: super::profiling::profile_callback(),
         quit: {
             let stop = stop.clone();
             Arc::new(move || stop.cancel())

@@ -195,6 +195,7 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
                 Box::pin(async move { node.reload_config().await })
             })
         },
+        profile: crate::role::profiling::profile_callback(),
         quit: Arc::new(move || stop.cancel()),
     }
 }
