@@ -66,7 +66,7 @@ test-kubernetes: image ## the chart and the release image on a one-node Kubernet
 	@scripts/deps.sh kubernetes
 	@python3 -B tests/kubernetes/run.py $(SUITES)
 
-soak: deps ## long fault runs (MINUTES=30 SEED=N) and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production or failover selects one
+soak: deps ## long fault runs and a week of churn (MINUTES=30 SEED=N), and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production, failover or churn selects one
 	@scripts/deps.sh test-slow
 	@scripts/soak.sh $(what)
 

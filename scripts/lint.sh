@@ -86,7 +86,7 @@ if [ "$mode" != rust ]; then
     stage "licences, bans and sources" lint_dependencies
 fi
 if [ "$mode" != other ]; then
-    stage "clippy" cargo_with_clippy check --all-targets
+    stage "clippy" cargo_with_clippy check --all-targets --features isobar/accelerated
 fi
 if [ "$mode" = all ]; then
     export RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links"

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Long runs of the fault scenarios, with the binary as released.
-# Usage: scripts/soak.sh [faults|production|failover|all]   (default: all)
-#   MINUTES=N  duration of the random faults, and of each stage of the production scenario (default 30)
+# Usage: scripts/soak.sh [faults|production|failover|churn|all]   (default: all)
+#   MINUTES=N  duration of the random faults, of each stage of the production scenario, and of the week of churn (default 30)
 #   SEED=N     which faults, targets and moments (default: the time; it is printed)
-#   ISOBAR_BIN=FILE  another binary than the one built here
+#   ISOBAR_BIN=FILE  another binary than the one built here; not for churn, which needs accelerated clocks
 #   ACTIONS=A,B  only these actions of the production scenario
 #   KILLS=N    leaders to kill for the results of failover (default 50)
 #   BUSY=N     minutes with all cores kept busy in which no leadership may change (default 10)
@@ -13,8 +13,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in faults | production | failover | all) ;; *) sed -n '2,11p' "$0" >&2; exit 2 ;; esac
-if [ -z "${ISOBAR_BIN:-}" ]; then
+case $what in faults | production | failover | churn | all) ;; *) sed -n '2,11p' "$0" >&2; exit 2 ;; esac
+if [ -z "${ISOBAR_BIN:-}" ] && [ "$what" != churn ]; then
     OPT_LEVEL=3 scripts/native.sh
     cargo build --release --locked -p isobar
     ISOBAR_BIN=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)/release/isobar
@@ -36,4 +36,11 @@ fi
 if selected failover; then
     export ISOBAR_FAILOVER_KILLS=${KILLS:-50} ISOBAR_BUSY_MINUTES=${BUSY:-10}
     cargo test --locked -p tests --test faults -- failover:: --nocapture --test-threads=1
+fi
+if selected churn; then
+    OPT_LEVEL=3 scripts/native.sh
+    cargo build --release --locked -p isobar --features accelerated --bin isobar-accelerated
+    echo "seven days of churn in $ISOBAR_SOAK_MINUTES minutes"
+    cargo run --release --locked -p benches --bin churn-soak -- \
+        "${CARGO_TARGET_DIR:-target}/release/isobar-accelerated" "$ISOBAR_SOAK_MINUTES"
 fi

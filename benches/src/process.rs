@@ -98,6 +98,11 @@ impl Server {
         Ok(self.node.memory_kb(field)? * 1024)
     }
 
+    /// Returns the number of open file descriptors.
+    pub fn open_files(&self) -> Result<usize> {
+        Ok(std::fs::read_dir(format!("/proc/{}/fd", self.node.pid()))?.count())
+    }
+
     /// Returns the number of bytes that the process has read from disk so far.
     pub fn disk_bytes_read(&self) -> Result<u64> {
         let io = std::fs::read_to_string(format!("/proc/{}/io", self.node.pid()))?;
