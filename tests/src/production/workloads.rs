@@ -8,6 +8,7 @@ mod dashboard;
 mod deltas;
 mod ha_pair;
 pub(super) mod history;
+mod pods;
 mod prometheus;
 mod samples;
 mod saved_dashboards;
@@ -80,6 +81,7 @@ pub(super) fn create_production_test_workloads(
         Box::new(start_zeros::StartZeros::new()?),
         Box::new(ha_pair::HaPair::default()),
         Box::new(deltas::Deltas::default()),
+        Box::new(pods::Pods::default()),
         Box::new(aggregation::Aggregation::default()),
         Box::new(alerting::Alerting::new()?),
         Box::new(saved_dashboards::SavedDashboards::default()),
