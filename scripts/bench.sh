@@ -7,7 +7,7 @@
 #            (PARTS=today,month)
 #   sender   a real Prometheus sends to one node, to three, and to victoria-metrics; results in benchmark-sender.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
-#   scale    writes, small queries and rules on 3 to 12 nodes with 8 to 128 shards; results in benchmark-scale.json
+#   scale    writes, small queries and rules on 3 to 12 nodes with 8 or 32 shards; results in benchmark-scale.json
 #   split    the write pause of a shard split at a million series, and query CPU before trimming; results in benchmark-split.json
 #   rules    10,000 rules, then 10,000 alerts, beside Prometheus 3; results in benchmark-rules.json (RULES=N)
 #   scrape   1,000 targets by stores and agents of all three; results in benchmark-scrape.json (TARGETS=N)

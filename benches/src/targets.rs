@@ -15,10 +15,13 @@ use tokio::net::{TcpListener, TcpStream};
 pub const ADDRESS: &str = "127.0.0.2:19196";
 /// The number of distinct response bodies that a target cycles through.
 const BODY_VARIANTS: usize = 8;
+/// The number of targets with values of their own. It is more than fit into one remote write
+/// request, which would otherwise compress unrealistically well.
+const DISTINCT_TARGETS: usize = 64;
 
-/// Generates a node-exporter-like exposition for `step`, with gauges and counters of which only
+/// Generates a node-exporter-like exposition of `target` for `step`, with gauges and counters of which only
 /// some change. Returns the text and its number of samples.
-fn generate_node_exporter_exposition(step: usize) -> (String, u64) {
+fn generate_node_exporter_exposition(target: usize, step: usize) -> (String, u64) {
     let mut out = String::new();
     let mut samples = 0;
     let mut write_family = |name: &str, kind: &str, labels: &[String], change_every: usize| {
@@ -29,7 +32,14 @@ fn generate_node_exporter_exposition(step: usize) -> (String, u64) {
         );
         for (i, labels) in labels.iter().enumerate() {
             let progress = if i % change_every == 0 { step } else { 0 };
-            let value = (i + 1) as f64 * 1037.25 + progress as f64 * (i + 3) as f64 * 0.37;
+            // As in node_exporter, many values are the same on all machines.
+            let own = if samples % 2 == 0 {
+                target as u64 * samples * 7919
+            } else {
+                0
+            };
+            let value =
+                own as f64 + (i + 1) as f64 * 1037.25 + progress as f64 * (i + 3) as f64 * 0.37;
             let _ = writeln!(out, "{name}{labels} {value}");
             samples += 1;
         }
@@ -161,8 +171,9 @@ impl MockTargets {
         let mut plain = Vec::new();
         let mut gzipped = Vec::new();
         let mut samples = 0;
-        for step in 0..BODY_VARIANTS {
-            let (text, count) = generate_node_exporter_exposition(step);
+        for body in 0..DISTINCT_TARGETS * BODY_VARIANTS {
+            let (text, count) =
+                generate_node_exporter_exposition(body / BODY_VARIANTS, body % BODY_VARIANTS);
             let mut encoder =
                 flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
             encoder.write_all(text.as_bytes())?;
@@ -192,6 +203,8 @@ async fn serve_mock_scrapes_and_remote_writes(
 
     while stream.read_line(&mut line).await? > 0 {
         let is_post = line.starts_with("POST");
+        let path = line.split([' ', '/']).nth(2);
+        let target = path.and_then(|path| path.parse().ok()).unwrap_or(0) % DISTINCT_TARGETS;
         let mut accepts_gzip = false;
         let mut length = 0;
         loop {
@@ -216,12 +229,13 @@ async fn serve_mock_scrapes_and_remote_writes(
             stream.write_all(response).await?;
         } else {
             mock.scrapes.fetch_add(1, Ordering::Relaxed);
+            let variant = target * BODY_VARIANTS + step % BODY_VARIANTS;
             let (encoding_header, body) = match accepts_gzip {
                 true => (
                     "Content-Encoding: gzip\r\n",
-                    mock.gzipped[step % BODY_VARIANTS].as_slice(),
+                    mock.gzipped[variant].as_slice(),
                 ),
-                false => ("", mock.plain[step % BODY_VARIANTS].as_bytes()),
+                false => ("", mock.plain[variant].as_bytes()),
             };
             step += 1;
 

@@ -5,7 +5,7 @@
 //!
 //! Prints Markdown tables and writes all results of every run as JSON to `--out`. `--only writes`
 //! skips the catch-up and scale-out measurements. `--only scale` instead compares clusters of 3 to
-//! 12 nodes and 8 to 128 shards ([`scale`]), `--only split` splits a shard ([`split`]), and
+//! 12 nodes and 8 or 32 shards ([`scale`]), `--only split` splits a shard ([`split`]), and
 //! `--only sender` receives from a real Prometheus ([`sender`]).
 //!
 //! Usage: `cluster --isobar BIN [--only PART] [--series N] [--steps N] [--runs N] [--out FILE]`.

@@ -15,7 +15,7 @@ use testkit::http::{Client, percent_encode};
 use crate::{Testbed, format_cell, remove_dir, sleep, sum_metric_across_nodes, total_cpu_seconds};
 
 /// The numbers of nodes and of shards that are measured.
-const LAYOUTS: [(usize, u32); 6] = [(3, 8), (3, 32), (3, 128), (6, 32), (12, 32), (12, 128)];
+const LAYOUTS: [(usize, u32); 4] = [(3, 8), (3, 32), (6, 32), (12, 32)];
 /// The smallest series cache. A router misses it for every series of the default workload.
 const SMALLEST_CACHE: &str = "--ingest.series-cache-size=1MiB";
 /// The number of the sender's queues, each with its own connection.

@@ -40,20 +40,26 @@ pub(crate) fn ten_thousand_rules(programs: &Programs) -> Result<Vec<Row>> {
     )])
 }
 
+/// Measures two sizes, because the agent's memory grows faster with the series than vmagent's.
 pub(crate) fn agent(programs: &Programs) -> Result<Vec<Row>> {
-    let flags = [
-        ["--isobar-agent", &programs.isobar],
-        ["--vmagent", &programs.vmagent],
-    ];
-    let results = run("scrape", &flags)?;
-    let row = |name: &str, key: &str, unit: f64| {
-        let other = Some(("vmagent", number(&results[1], key)? / unit));
-        Ok(Row::new(name, number(&results[0], key)? / unit, other))
-    };
-    Result::from_iter([
-        row("the agent: anonymous MiB", "anonymous", MIB),
-        row("the agent: bytes sent per sample", "sent_per_sample", 1.0),
-    ])
+    let mut rows = Vec::new();
+    for (targets, series) in [("293", "100,000"), ("1000", "342,000")] {
+        let flags = [
+            ["--isobar-agent", &programs.isobar],
+            ["--vmagent", &programs.vmagent],
+            ["--targets", targets],
+        ];
+        let results = run("scrape", &flags)?;
+        for (name, key, unit) in [
+            ("anonymous MiB", "anonymous", MIB),
+            ("bytes sent per sample", "sent_per_sample", 1.0),
+        ] {
+            let name = format!("the agent with {series} series: {name}");
+            let other = Some(("vmagent", number(&results[1], key)? / unit));
+            rows.push(Row::new(name, number(&results[0], key)? / unit, other));
+        }
+    }
+    Ok(rows)
 }
 
 pub(crate) fn real_sender(programs: &Programs) -> Result<Vec<Row>> {

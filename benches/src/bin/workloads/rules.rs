@@ -25,18 +25,27 @@ fn cpu_per_second(store: &Store, action: impl Fn() -> Result<()>) -> Result<f64>
     Ok(median(used))
 }
 
+fn load_rule_groups(store: &Store, groups: &Value) -> Result<()> {
+    std::fs::write(
+        store.path("rules.yml"),
+        json!({"groups": groups}).to_string(),
+    )?;
+    let (status, _) = (store.client()).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
+    ensure!(status == 200, "the reload failed with {status}");
+    std::thread::sleep(Duration::from_secs(3));
+    Ok(())
+}
+
 /// Returns the CPU time in ms per evaluation of a group that has `expression` and another rule.
 fn cpu_as_rule(store: &Store, expression: &str) -> Result<f64> {
     let rules = json!([
         {"record": "measured", "expr": expression},
         {"record": "other", "expr": "vector(1)"},
     ]);
-    let file = json!({"groups": [{"name": "measured", "interval": "1s", "rules": rules}]});
-    std::fs::write(store.path("rules.yml"), file.to_string())?;
-    let (status, _) = (store.client()).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
-    ensure!(status == 200, "the reload failed with {status}");
-    std::thread::sleep(Duration::from_secs(3));
-
+    load_rule_groups(
+        store,
+        &json!([{"name": "measured", "interval": "1s", "rules": rules}]),
+    )?;
     let cpu = cpu_per_second(store, || Ok(()))?;
     let groups: Value = serde_json::from_slice(&store.client().get("/api/v1/rules")?)?;
     let mut groups = groups["data"]["groups"].as_array().into_iter().flatten();
@@ -48,6 +57,7 @@ fn cpu_as_rule(store: &Store, expression: &str) -> Result<f64> {
 /// Returns the CPU time in ms per query. They are as far apart as the evaluations, because one that
 /// follows another at once finds its data in the processor's caches.
 fn cpu_as_query(store: &Store, expression: &str) -> Result<f64> {
+    load_rule_groups(store, &json!([]))?;
     cpu_per_second(store, || {
         store.query(&instant_query(expression, now_ms()?)).map(drop)
     })
@@ -57,10 +67,10 @@ pub(crate) fn rule_against_query(programs: &Programs) -> Result<Vec<Row>> {
     let store = Store::start(Kind::Isobar, programs, &["--query.lookback-delta=1h"])?;
     let mut history = KubernetesGenerator::new(50, now_ms()? - 3 * DAY_MS, MINUTE_MS);
     store.write(&Vec::from_iter((0..17).map(|_| history.next_requests(240))))?;
-    let store = store.settle()?;
     let mut pods = KubernetesGenerator::new(500, now_ms()? - 5 * MINUTE_MS, 15_000);
     store.write(&[pods.next_requests(20)])?;
-    store.server.wait_until_idle(2.0)?;
+    // A flush between two measurements would change what they read.
+    let store = store.settle()?;
 
     let expressions = [
         "sum(increase(requests_total[3d]))",
@@ -68,15 +78,12 @@ pub(crate) fn rule_against_query(programs: &Programs) -> Result<Vec<Row>> {
         "sum by (namespace, le) (rate(request_seconds_bucket[1h]))",
     ];
     // The cost of the idle node, and of a request or of recording.
-    let overhead = cpu_as_query(&store, "vector(2)")?;
-    let mut queries = Vec::new();
-    for expression in expressions {
-        queries.push(cpu_as_query(&store, expression)? - overhead);
-    }
-    let overhead = cpu_as_rule(&store, "vector(2)")?;
+    let rule_overhead = cpu_as_rule(&store, "vector(2)")?;
+    let query_overhead = cpu_as_query(&store, "vector(2)")?;
     let mut rows = Vec::new();
-    for (expression, query) in expressions.into_iter().zip(queries) {
-        let rule = cpu_as_rule(&store, expression)? - overhead;
+    for expression in expressions {
+        let query = cpu_as_query(&store, expression)? - query_overhead;
+        let rule = cpu_as_rule(&store, expression)? - rule_overhead;
         let name = format!("the rule `{expression}`: CPU ms");
         rows.push(Row::new(name, rule, Some(("the query", query))));
     }
