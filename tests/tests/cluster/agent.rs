@@ -51,6 +51,8 @@ fn sequence_numbers_of_forwarded_scrapes(sink: &Sink, path: &str) -> Vec<i64> {
     let samples = sink.accepted_samples(METRIC, &[("job", path), ("site", "north")]);
     samples
         .iter()
+        // A scrape that a busy machine delays beyond its interval leaves a staleness marker.
+        .filter(|(_, value)| !model::is_stale(*value))
         .map(|(_, value)| *value as i64)
         .filter(|number| seen.insert(*number))
         .collect()
