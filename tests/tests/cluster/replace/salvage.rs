@@ -101,6 +101,13 @@ fn check_salvaged_wal(of_meta_group: bool) -> Result<()> {
     check_salvaged_node_waits_for_the_intact_one(&sites, &writer, of_meta_group)
 }
 
+/// An earlier wait may have consumed the log line that `wait_until_ready` needs.
+fn poll_until_ready(node: &mut testkit::node::Node) -> Result<()> {
+    node.wait_for_some("the node is ready", |node| {
+        Ok((node.http_get("/-/ready")?.0 == 200).then_some(()))
+    })
+}
+
 fn check_salvaged_node_waits_for_the_intact_one(
     sites: &[NodeSite],
     writer: &Writer,
@@ -117,7 +124,7 @@ fn check_salvaged_node_waits_for_the_intact_one(
         ensure!(b.http_get("/-/ready")?.0 == 503);
     } else {
         // The node serves its other groups, but must not return what is left of this shard.
-        b.wait_until_ready()?;
+        poll_until_ready(&mut b)?;
         let (status, body) =
             b.http_get("/api/v1/query?query=count(%7Bjob!%3D%22%22%7D)&timeout=3s")?;
         ensure!(status == 503, "{status} {body}");
@@ -125,7 +132,7 @@ fn check_salvaged_node_waits_for_the_intact_one(
 
     let mut a = sites[0].spawn_node(&[])?;
     for node in [&mut a, &mut b, &mut c] {
-        node.wait_until_ready()?;
+        poll_until_ready(node)?;
     }
     a.wait_for_some("the cluster is healthy again", poll_healthy)?;
     [&a, &b, &c]
