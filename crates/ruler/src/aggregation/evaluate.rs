@@ -617,6 +617,7 @@ impl Evaluation<'_> {
             }
 
             is_incomplete |= fold.has_unusable_samples;
+            self.report.skipped_first_values += fold.skipped_first_values;
             let written = self
                 .write_aggregated_series(fold, WritePurpose::Revise)
                 .await?;

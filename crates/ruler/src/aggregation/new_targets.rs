@@ -31,13 +31,15 @@ fn target_of(labels: &Labels) -> Labels {
     labels.filter_labels_by_name(is_target_name)
 }
 
-/// Whether new labels could have turned one target into the other: they leave its job, its instance
-/// or its pod.
+/// Whether a label's value names a pod, as `pod` and `kubernetes_pod_name` do. New labels leave it.
+fn identifies_pod(name: &str) -> bool {
+    name.contains("pod")
+}
+
+/// Whether new labels could have turned one target into the other. A pod that has nothing in common
+/// with a target outside Kubernetes is another process.
 fn may_be_same_process(a: &Labels, b: &Labels) -> bool {
-    (["job", "instance", "pod"].iter()).any(|name| match (a.get(name), b.get(name)) {
-        (None, None) => *name == "job",
-        (a, b) => a == b,
-    })
+    (["job", "instance", "pod"].iter()).any(|name| a.get(name) == b.get(name))
 }
 
 /// The counters that first appeared in one scrape of a target.
@@ -48,15 +50,23 @@ struct Scrape {
     counters: Vec<usize>,
     /// Whether a series with the same `job` and `instance` has an earlier sample.
     has_earlier_samples: bool,
-    /// Whether a series `up` begins with this scrape, as after any change of the target's labels.
-    begins_up: bool,
+    /// The series `up` that begins with this scrape, as after any change of the target's labels.
+    new_up: Option<Labels>,
     /// When the target's process started, in ms.
     process_start: Option<i64>,
 }
 
 impl Scrape {
     fn is_first_of_target(&self) -> bool {
-        self.begins_up || !self.has_earlier_samples
+        self.new_up.is_some() || !self.has_earlier_samples
+    }
+
+    /// Returns the labels of a counter that would be the same under other labels of its target.
+    fn lasting_labels(&self, counter: &Labels) -> Labels {
+        counter.filter_labels_by_name(|name| {
+            let is_of_target = (self.new_up.as_ref()).is_some_and(|up| up.get(name).is_some());
+            name == METRIC_NAME || identifies_pod(name) || !(is_of_target || is_target_name(name))
+        })
     }
 }
 
@@ -167,7 +177,9 @@ impl NewTargets {
                 samples_without_nan_or_infinity(series, from..series.timestamps.len());
             match (samples.next(), series.labels.metric_name()) {
                 (Some((time, _)), _) if time < scrape.time => scrape.has_earlier_samples = true,
-                (Some((time, _)), UP) if time == scrape.time => scrape.begins_up = true,
+                (Some((time, _)), UP) if time == scrape.time => {
+                    scrape.new_up = Some(series.labels.clone());
+                }
                 (Some((time, start)), PROCESS_START) if time == scrape.time => {
                     let start = (start.value_or_count() * 1000.0) as i64;
                     scrape.process_start = scrape.process_start.max(Some(start));
@@ -178,7 +190,7 @@ impl NewTargets {
     }
 
     /// Chooses the counters whose age is still unknown, and returns selectors for the series of any
-    /// target that have the same value or none for each of their labels.
+    /// target that have the same value or none for each of their lasting labels.
     fn begin_search(&mut self) -> Vec<Vec<Matcher>> {
         // A young process whose start time was exposed before may have run under other labels.
         let is_age_unknown = |scrape: &Scrape| {
@@ -190,18 +202,16 @@ impl NewTargets {
                         .is_some_and(|at| *at < scrape.time)
             })
         };
-        let positions: Vec<usize> = (self.scrapes.values().flatten())
+        let counters: Vec<(usize, Labels)> = (self.scrapes.values().flatten())
             .filter(|scrape| scrape.is_first_of_target() && is_age_unknown(scrape))
-            .flat_map(|scrape| scrape.counters.iter().copied())
-            .filter(|at| self.first_samples[*at].previous.is_none())
-            .filter(|at| !self.first_samples[*at].has_recent_start())
+            .flat_map(|scrape| scrape.counters.iter().map(move |at| (*at, scrape)))
+            .map(|(at, scrape)| (at, scrape, &self.first_samples[at]))
+            .filter(|(.., first)| first.previous.is_none() && !first.has_recent_start())
+            .map(|(at, scrape, first)| (at, scrape.lasting_labels(&first.labels)))
             .collect();
-        self.searched = candidates_by_metric(&self.first_samples, positions.iter().copied());
+        self.searched = candidates_by_metric(counters.iter().map(|(at, labels)| (*at, labels)));
 
-        let other_labels = |at: &usize| {
-            (self.first_samples[*at].labels).filter_labels_by_name(|name| !is_target_name(name))
-        };
-        let series: BTreeSet<Labels> = positions.iter().map(other_labels).collect();
+        let series: BTreeSet<Labels> = counters.into_iter().map(|(_, labels)| labels).collect();
         let or_absent = |matcher: Matcher| match matcher.match_op() {
             _ if matcher.name() == METRIC_NAME => Some(matcher),
             MatchOp::Equal => {
@@ -224,7 +234,7 @@ impl NewTargets {
         let labels = &series.labels;
         for candidates in (self.searched.get_mut(labels.metric_name()).into_iter()).flatten() {
             let mut common = label_names(labels);
-            common.retain(|name| !is_target_name(name) && candidates.shape.contains(name));
+            common.retain(|name| candidates.shape.contains(name));
             for at in candidates.find_all_matching_labels(&self.first_samples, labels, common) {
                 self.predecessors[*at].add(&self.first_samples[*at], series);
             }
@@ -286,7 +296,6 @@ impl Predecessors {
         let value = last.1.value_or_count();
         if value <= 0.0
             || first.sample.0 - last.0 > MAX_GAP_INTERVALS * interval
-            || target_of(&other.labels) == target_of(&first.labels)
             || !may_be_same_process(&other.labels, &first.labels)
         {
             return;

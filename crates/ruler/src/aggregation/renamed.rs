@@ -43,14 +43,13 @@ pub(super) struct RenameCandidates {
     indexes: HashMap<LabelNames, HashMap<Labels, Vec<usize>>>,
 }
 
-/// Groups the first samples at `positions` by metric name and set of label names.
-pub(super) fn candidates_by_metric(
-    first_samples: &[FirstSample],
-    positions: impl Iterator<Item = usize>,
+/// Groups first samples, given as their positions and the labels to compare, by metric name and set
+/// of label names.
+pub(super) fn candidates_by_metric<'a>(
+    first_samples: impl Iterator<Item = (usize, &'a Labels)>,
 ) -> HashMap<String, Vec<RenameCandidates>> {
     let mut by_metric: HashMap<String, Vec<RenameCandidates>> = HashMap::new();
-    for position in positions {
-        let labels = &first_samples[position].labels;
+    for (position, labels) in first_samples {
         let shapes = by_metric
             .entry(labels.metric_name().to_owned())
             .or_default();
@@ -124,9 +123,9 @@ pub(super) struct RenamedSeries {
 
 impl RenamedSeries {
     pub(super) fn new(first_samples: Vec<FirstSample>) -> Self {
-        let positions = (0..first_samples.len())
-            .filter(|position| first_samples[*position].may_continue_renamed_series());
-        let by_metric = candidates_by_metric(&first_samples, positions);
+        let candidates = (first_samples.iter().enumerate())
+            .filter(|(_, first)| first.may_continue_renamed_series());
+        let by_metric = candidates_by_metric(candidates.map(|(at, first)| (at, &first.labels)));
         Self {
             first_samples,
             by_metric,

@@ -635,23 +635,32 @@ async fn new_labels_of_a_target_add_nothing_to_a_total() {
     let other_pod: Target = &[("instance", "name"), ("pod", "b")];
     let (old_host, new_host): (Target, Target) = (&[("instance", "x")], &[("instance", "y")]);
     let other_job: Target = &[("instance", "y"), ("job", "other")];
+    let pod_of_other_job: Target = &[("instance", "y"), ("job", "other"), ("pod", "a")];
+    let staging: Target = &[("env", "staging"), ("instance", "x"), ("team", "a")];
+    let test: Target = &[("env", "test"), ("instance", "x"), ("team", "b")];
+    let test_host: Target = &[("env", "test"), ("instance", "y"), ("team", "a")];
     for (old, new, requests, process_age, rise) in [
         // Both targets expose this start time.
         (old, renamed, None, Some(4 * MINUTE), 0.0),
         (old, renamed, None, None, 0.0),
         (old_host, new_host, None, None, 0.0),
+        (old_host, other_job, None, None, 0.0),
+        (staging, test, None, None, 0.0),
+        (staging, test_host, None, None, 0.0),
         (old_host, new_host, Some((50.0, 51.0)), None, 0.0),
         (old, other_pod, Some((1e6, 1e6)), None, 0.0),
         (old, other_pod, None, Some(DAY), 0.0),
         // These are new processes.
         (old, other_pod, None, None, 7.0),
-        (old_host, other_job, None, None, 7.0),
+        (old_host, pod_of_other_job, None, None, 7.0),
         (old_host, new_host, Some((50.0, 9.0)), None, 7.0),
         (old_host, new_host, Some((1e6, 1e6)), Some(MINUTE), 7.0),
     ] {
         let spec = clone_aggregation_with_edit(
             &aggregation_dropping_pod_label(&["m", "requests"], &[Total]),
-            |spec| spec.without = vec!["instance".into(), "job".into(), "pod".into()],
+            |spec| {
+                spec.without = Vec::from(["env", "instance", "job", "pod", "team"].map(Into::into))
+            },
         );
         let labels = |target: Target, name| {
             let labels = Labels::from_pairs(target.iter().copied()).unwrap();
@@ -664,6 +673,9 @@ async fn new_labels_of_a_target_add_nothing_to_a_total() {
             let (before, after) = (change - 10_000 - scrape * 15_000, change + scrape * 15_000);
             world.insert_sample(&labels(old, "m"), before, Float(7.0));
             world.insert_sample(&labels(new, "m"), after, Float(7.0));
+            if old == staging {
+                world.insert_sample(&labels(new, "up"), after, Float(1.0));
+            }
             if let Some((old_value, new_value)) = requests {
                 world.insert_sample(&labels(old, "requests"), before, Float(old_value));
                 world.insert_sample(&labels(new, "requests"), after, Float(new_value));
@@ -682,7 +694,8 @@ async fn new_labels_of_a_target_add_nothing_to_a_total() {
         }
 
         world.evaluate_aggregation_each_minute(&spec, 1..5).await;
-        let total = Labels::empty().with_label(METRIC_NAME, "m:1m_without_instance_job_pod_total");
+        let total =
+            Labels::empty().with_label(METRIC_NAME, "m:1m_without_env_instance_job_pod_team_total");
         let totals = world.stored_non_stale_samples_of_series(&total);
         let at_minute = |minute| {
             totals
