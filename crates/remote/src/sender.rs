@@ -137,6 +137,10 @@ impl Sender {
     /// the sender was stopped first.
     async fn send_whole_or_in_parts(&self, request: &OutgoingRequest) -> bool {
         let mut outcome = self.send_with_retries(request, true).await;
+        if matches!(outcome, SendOutcome::Halved(_)) {
+            let settings = &self.destination.settings;
+            tracing::warn!(remote = %settings.name, url = %settings.url, "the endpoint rejected a whole request for a sample that is out of order or a duplicate; sending it in parts");
+        }
         let (mut remaining, mut parts, mut rejections) = (Vec::new(), 0, 0);
         loop {
             match outcome {
@@ -190,6 +194,7 @@ impl Sender {
                 matches!(outcome, AttemptOutcome::Final { .. }),
             );
             if may_halve && let Some(halves) = split::halve(request) {
+                self.metrics.record_retried_items(request.counts);
                 return SendOutcome::Halved(halves.into());
             }
             let (reason, after) = match outcome {
@@ -271,7 +276,7 @@ impl Sender {
             }
             if compression != preferred && response.status / 100 == 2 {
                 negotiation.record_rejection_of_zstd();
-                tracing::warn!(remote = %settings.name, url = %settings.url, "the endpoint rejected zstd; using snappy");
+                tracing::warn!(remote = %settings.name, url = %settings.url, "a request failed with zstd and succeeded with snappy; using snappy for ten minutes");
             }
             return Ok((result, bytes));
         }

@@ -73,6 +73,10 @@ async fn a_sample_behind_that_of_another_node_does_not_cost_the_others() {
     node.assert_metrics_contain_line(
         r#"samples_failed_total{remote_name="one",url="http://receiver/"} 1"#,
     );
+    // Requests with five and three samples were halved.
+    node.assert_metrics_contain_line(
+        r#"samples_retried_total{remote_name="one",url="http://receiver/"} 8"#,
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,6 +114,9 @@ async fn zstd_is_sent_if_offered_or_configured_and_falls_back_without_loss() {
         ("zstd", Some(Snappy), None, &[Snappy, Snappy, Snappy]),
         ("", Some(Zstd), None, &[Zstd, Zstd, Zstd]),
         ("", Some(Zstd), Some(415), &[Zstd, Snappy, Snappy, Snappy]),
+        ("", Some(Zstd), Some(422), &[Zstd, Snappy, Snappy, Snappy]),
+        // The connection is closed.
+        ("", Some(Zstd), Some(0), &[Zstd, Snappy, Snappy, Snappy]),
         ("zstd", None, Some(400), &[Snappy, Zstd, Snappy, Snappy]),
     ] {
         let endpoint = MockEndpoint {
