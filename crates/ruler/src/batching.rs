@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use model::{METRIC_NAME, MatchOp, Matcher};
 use promql::{Expr, ExprKind};
 
+use crate::fixed_labels::{self, FixedLabels};
 use crate::rule::{Rule, RuleKind};
 
 /// A batch: the indexes of the rules of a group that may be evaluated concurrently, once all
@@ -19,29 +20,34 @@ pub(crate) type Batch = Vec<usize>;
 /// The metric names that alerting rules write.
 pub(crate) const ALERT_SERIES: [&str; 2] = ["ALERTS", "ALERTS_FOR_STATE"];
 
-/// The series that a rule writes: their metric name, and their `alertname` where that is known.
-type Output<'r> = (&'r str, Option<&'r str>);
+/// The series that a rule writes.
+struct Output<'r>(FixedLabels<'r>);
 
-/// The series that a rule may read. A matcher that is absent matches everything.
-#[derive(Clone, Copy, Default)]
-struct Input<'r> {
-    name: Option<&'r Matcher>,
-    alertname: Option<&'r Matcher>,
+impl<'r> Output<'r> {
+    fn metric_name(&self) -> &'r str {
+        self.0[METRIC_NAME]
+    }
+
+    fn may_overlap(&self, other: &Self) -> bool {
+        (self.0.iter()).all(|(name, value)| other.0.get(name).is_none_or(|other| other == value))
+    }
 }
+
+/// The series that a rule may read. Without matchers, these are all series.
+#[derive(Clone, Copy, Default)]
+struct Input<'r>(&'r [Matcher]);
 
 impl<'r> Input<'r> {
     fn exact_metric_name(&self) -> Option<&'r str> {
-        self.name
-            .filter(|matcher| matcher.match_op() == MatchOp::Equal)
+        (self.0.iter())
+            .find(|matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal)
             .map(Matcher::value)
     }
 
-    fn may_match_rule_output(&self, (name, alertname): Output<'_>) -> bool {
-        self.name.is_none_or(|matcher| matcher.matches(name))
-            && self
-                .alertname
-                .zip(alertname)
-                .is_none_or(|(matcher, value)| matcher.matches(value))
+    fn may_match_rule_output(&self, output: &Output<'_>) -> bool {
+        (self.0.iter()).all(|matcher| {
+            (output.0.get(matcher.name())).is_none_or(|value| matcher.matches(value))
+        })
     }
 }
 
@@ -67,21 +73,21 @@ pub(crate) fn split_rules_into_concurrent_batches(rules: &[Rule]) -> Vec<Batch> 
             let sources = candidates
                 .into_iter()
                 .flatten()
-                .filter(|(output, _)| input.may_match_rule_output(*output));
+                .filter(|(output, _)| input.may_match_rule_output(output));
             batch = sources.fold(batch, |batch, (_, source)| batch.max(source + 1));
         }
 
         for output in &outputs {
-            let readers = [Some(output.0), None]
+            let readers = [Some(output.metric_name()), None]
                 .into_iter()
                 .filter_map(|name| read.get(&name))
                 .flatten();
             let readers = readers
-                .filter(|(input, _)| input.may_match_rule_output(*output))
+                .filter(|(input, _)| input.may_match_rule_output(output))
                 .map(|(_, batch_index)| *batch_index);
-            let writers = written.get(output.0).into_iter().flatten();
+            let writers = written.get(output.metric_name()).into_iter().flatten();
             let writers = writers
-                .filter(|(other, _)| other == output)
+                .filter(|(other, _)| other.may_overlap(output))
                 .map(|(_, batch_index)| *batch_index);
             batch = readers.chain(writers).fold(batch, usize::max);
         }
@@ -92,7 +98,10 @@ pub(crate) fn split_rules_into_concurrent_batches(rules: &[Rule]) -> Vec<Batch> 
                 .push((input, batch));
         }
         for output in outputs {
-            written.entry(output.0).or_default().push((output, batch));
+            written
+                .entry(output.metric_name())
+                .or_default()
+                .push((output, batch));
         }
         batches.resize_with(batches.len().max(batch + 1), Vec::new);
         batches[batch].push(index);
@@ -102,18 +111,19 @@ pub(crate) fn split_rules_into_concurrent_batches(rules: &[Rule]) -> Vec<Batch> 
 
 /// Returns whether `reader` may select a series that `writer` writes.
 pub(crate) fn may_read_output_of_rule(reader: &Rule, writer: &Rule) -> bool {
-    series_read_by_rule(reader).iter().any(|input| {
-        series_written_by_rule(writer)
-            .into_iter()
+    let outputs = series_written_by_rule(writer);
+    (series_read_by_rule(reader).iter()).any(|input| {
+        outputs
+            .iter()
             .any(|output| input.may_match_rule_output(output))
     })
 }
 
 fn series_written_by_rule(rule: &Rule) -> Vec<Output<'_>> {
     match rule.kind {
-        RuleKind::Recording => vec![(&rule.name, None)],
+        RuleKind::Recording => vec![Output(fixed_labels::of_recorded_series(rule))],
         RuleKind::Alerting { .. } => ALERT_SERIES
-            .map(|name| (name, Some(rule.name.as_str())))
+            .map(|name| Output([(METRIC_NAME, name), ("alertname", &rule.name)].into()))
             .into(),
     }
 }
@@ -126,19 +136,8 @@ fn series_read_by_rule(rule: &Rule) -> Vec<Input<'_>> {
     {
         return vec![Input::default()];
     }
-    let selectors = rule.tree.all_selectors().into_iter().map(|(selector, _)| {
-        let matcher = |name: &str| {
-            selector
-                .matchers
-                .iter()
-                .find(|matcher| matcher.name() == name)
-        };
-        Input {
-            name: matcher(METRIC_NAME),
-            alertname: matcher("alertname"),
-        }
-    });
-    selectors.collect()
+    let selectors = rule.tree.all_selectors().into_iter();
+    Vec::from_iter(selectors.map(|(selector, _)| Input(&selector.matchers)))
 }
 
 /// Returns whether `expr` calls `info`, which reads series that no selector names.
@@ -218,6 +217,22 @@ mod tests {
                 "record: b, expr: 'info(up)'",
             ],
             &[&[0], &[1]],
+        );
+    }
+
+    #[test]
+    fn rules_for_other_label_values_do_not_wait_for_each_other() {
+        assert_concurrent_rule_batches(
+            &[
+                r#"record: r, expr: 'sum by (job) (up{job="a"})'"#,
+                r#"alert: A, expr: 'r{job="a"}'"#,
+                r#"record: r, expr: 'up{job="a"}', labels: {job: b}"#,
+                r#"alert: B, expr: 'r{job="b"}'"#,
+                r#"alert: C, expr: 'r{job!~"a|b"}'"#,
+                r#"record: r, expr: 'up{job="c"}', labels: {job: ''}"#,
+                r#"alert: D, expr: 'r{job=""}'"#,
+            ],
+            &[&[0, 2, 4], &[1, 3, 5], &[6]],
         );
     }
 

@@ -53,6 +53,7 @@ mod catch_up;
 mod check;
 mod evaluation;
 mod file;
+mod fixed_labels;
 mod global;
 mod group;
 pub mod identity;
