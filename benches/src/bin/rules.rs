@@ -4,8 +4,10 @@
 //! Each server receives some minutes of samples and loads the rules. After two warm-up intervals,
 //! four evaluation intervals are measured. Then one rule fires ten thousand alerts, which are sent
 //! to a receiver (Isobar) or an Alertmanager (Prometheus). Prints Markdown tables.
+//! `--only evaluation` leaves out the alerts.
 //!
-//! Usage: `rules --isobar BIN [--prometheus BIN] [--rules N] [--series N] [--steps N] [--out FILE]`
+//! Usage: `rules --isobar BIN [--prometheus BIN] [--only evaluation] [--rules N] [--series N]
+//! [--steps N] [--out FILE]`
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -266,7 +268,7 @@ fn sleep_for_evaluation_intervals(intervals: u64) {
 fn measure_rule_evaluation(
     kind: &str,
     binary: &str,
-    rule_count: usize,
+    (rule_count, has_alerts): (usize, bool),
     steps: &[Vec<Request>],
     shape: &WorkloadShape,
 ) -> Result<Value> {
@@ -324,9 +326,34 @@ fn measure_rule_evaluation(
     );
     let rules_rss = server.memory_bytes("VmRSS")?;
     eprintln!("{kind}: {evaluations} evaluations in {seconds:.0} s took {cpu:.2} s of CPU");
+    let mut outcome = json!({
+        "server": kind, "rules": rule_count, "evaluations": evaluations, "missed": after[2] - before[2],
+        "cores": cpu / seconds, "system": system / seconds, "us_per_rule": cpu / evaluations * 1e6, "rules_rss": rules_rss,
+    });
+    if has_alerts {
+        for (key, value) in measure_many_alerts(&setup, &server, &notifications, shape)? {
+            outcome[key] = value.into();
+        }
+    }
 
+    server.stop()?;
+    std::fs::remove_dir_all(&dir)?;
+    Ok(outcome)
+}
+
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
+fn measure_many_alerts(
+    setup: &ServerSetup<'_>,
+    server: &Server,
+    notifications: &Notifications,
+    shape: &WorkloadShape,
+) -> Result<[(&'static str, f64); 7]> {
+    let ServerSetup { kind, dir, .. } = setup;
     setup.write_config("groups: []\n")?;
-    reload_config(&server)?;
+    reload_config(server)?;
     sleep_for_evaluation_intervals(WARMUP_INTERVALS + 1);
     server.wait_until_idle(2.0)?;
     let idle_rss = server.memory_bytes("VmRSS")?;
@@ -338,9 +365,9 @@ fn measure_rule_evaluation(
             .map_err(|_| anyhow::anyhow!("a receiver panicked"))
     };
     let previous_count = read_notifications()?.len();
-    write_current_sample_to_every_series(&server, shape)?;
+    write_current_sample_to_every_series(server, shape)?;
     setup.write_config(MANY_ALERTS_RULE_FILE)?;
-    reload_config(&server)?;
+    reload_config(server)?;
 
     let started = Instant::now();
     while read_notifications()?.len() == previous_count {
@@ -368,16 +395,16 @@ fn measure_rule_evaluation(
         "{kind}: the receiver got {alerts} alerts, not {expected}"
     );
 
-    let outcome = json!({
-        "server": kind, "rules": rule_count, "evaluations": evaluations, "missed": after[2] - before[2],
-        "cores": cpu / seconds, "system": system / seconds, "us_per_rule": cpu / evaluations * 1e6, "rules_rss": rules_rss,
-        "alerts": expected, "alert_cores": alert_cores, "alert_rss": server.memory_bytes("VmRSS")?, "idle_rss": idle_rss,
-        "requests": received.len(), "bytes": received.iter().map(|(bytes, _)| bytes).sum::<usize>(), "first_told_s": first_notification_s,
-    });
-
-    server.stop()?;
-    std::fs::remove_dir_all(&dir)?;
-    Ok(outcome)
+    let bytes: usize = received.iter().map(|(bytes, _)| bytes).sum();
+    Ok([
+        ("alerts", expected as f64),
+        ("alert_cores", alert_cores),
+        ("alert_rss", server.memory_bytes("VmRSS")? as f64),
+        ("idle_rss", idle_rss as f64),
+        ("requests", received.len() as f64),
+        ("bytes", bytes as f64),
+        ("first_told_s", first_notification_s),
+    ])
 }
 
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
@@ -406,6 +433,9 @@ fn print_rule_benchmark_table(results: &[Value]) {
         ("their bytes, MiB", "bytes", mib_per_byte),
         ("first told after, s", "first_told_s", 1.0),
     ] {
+        if results[0].get(key).is_none() {
+            continue;
+        }
         let cell =
             |result: &Value| format!("{:.1}", result[key].as_f64().unwrap_or(f64::NAN) * scale);
         println!(
@@ -422,10 +452,11 @@ fn print_rule_benchmark_table(results: &[Value]) {
 )]
 fn main() -> Result<()> {
     let mut servers = Vec::new();
-    let mut rule_count = 10_000;
+    let (mut rule_count, mut has_alerts) = (10_000, true);
     let options = Options::from_args(24, "benchmark-rules.json", |flag, value| {
         match flag {
             "--isobar" | "--prometheus" => servers.push((flag[2..].to_owned(), value.to_owned())),
+            "--only" if value == "evaluation" => has_alerts = false,
             "--rules" => rule_count = value.parse().unwrap_or(0),
             _ => return false,
         }
@@ -457,7 +488,7 @@ fn main() -> Result<()> {
             results.push(measure_rule_evaluation(
                 kind,
                 binary,
-                rule_count,
+                (rule_count, has_alerts),
                 &steps,
                 &options.shape,
             )?);

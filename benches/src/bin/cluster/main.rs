@@ -6,10 +6,11 @@
 //! Prints Markdown tables and writes all results of every run as JSON to `--out`. `--only writes`
 //! skips the catch-up and scale-out measurements. `--only scale` instead compares clusters of 3 to
 //! 12 nodes and 8 or 32 shards ([`scale`]), `--only split` splits a shard ([`split`]), and
-//! `--only sender` receives from a real Prometheus ([`sender`]).
+//! `--only sender` receives from a real Prometheus ([`sender`]); `--only sender-main` leaves out half
+//! of its receivers.
 //!
 //! Usage: `cluster --isobar BIN [--only PART] [--series N] [--steps N] [--runs N] [--out FILE]`.
-//! `--only sender` also needs `--prometheus BIN --victoria BIN`.
+//! The last two also need `--prometheus BIN --victoria BIN`.
 
 mod plan;
 mod scale;
@@ -55,7 +56,14 @@ fn parse_options() -> Result<(String, sender::Peers, Options, String)> {
             "--isobar" => &mut isobar,
             "--prometheus" => &mut peers.prometheus,
             "--victoria" => &mut peers.victoria,
-            "--only" if matches!(value, "writes" | "scale" | "sender" | "split") => &mut only,
+            "--only"
+                if matches!(
+                    value,
+                    "writes" | "scale" | "sender" | "sender-main" | "split"
+                ) =>
+            {
+                &mut only
+            }
             _ => return false,
         });
         true
@@ -502,9 +510,13 @@ fn print_benchmark_tables(result: &Value) {
 )]
 fn main() -> Result<()> {
     let (isobar, peers, options, only) = parse_options()?;
-    if only == "sender" {
+    if only.starts_with("sender") {
         let mock = MockTargets::start()?;
-        let run = |_| sender::run_sender_benchmarks(&isobar, &peers, &mock);
+        let setups = match only.as_str() {
+            "sender" => sender::ALL_SETUPS,
+            _ => sender::MAIN_SETUPS,
+        };
+        let run = |_| sender::run_sender_benchmarks(&isobar, &peers, &mock, setups);
         let runs = (0..options.runs).map(run).collect::<Result<Vec<_>>>()?;
         return Ok(std::fs::write(
             &options.out,

@@ -23,19 +23,21 @@ const DEFAULT_REQUEST_SAMPLES: usize = 2000;
 /// A receiver's name, its numbers of nodes and replicas, and the number of samples in a request.
 type Setup = (&'static str, Option<(usize, usize)>, usize);
 
-const SETUPS: [Setup; 6] = [
+/// The receivers that are compared with the sender's default settings.
+pub(crate) const MAIN_SETUPS: &[Setup] = ALL_SETUPS.split_at(3).0;
+pub(crate) const ALL_SETUPS: &[Setup] = &[
     ("Isobar, one node", Some((1, 1)), DEFAULT_REQUEST_SAMPLES),
-    (
-        "Isobar, three nodes, one replica",
-        Some((3, 1)),
-        DEFAULT_REQUEST_SAMPLES,
-    ),
     (
         "Isobar, three replicas",
         Some((3, 3)),
         DEFAULT_REQUEST_SAMPLES,
     ),
     ("VictoriaMetrics", None, DEFAULT_REQUEST_SAMPLES),
+    (
+        "Isobar, three nodes, one replica",
+        Some((3, 1)),
+        DEFAULT_REQUEST_SAMPLES,
+    ),
     ("Isobar, three replicas", Some((3, 3)), 10_000),
     ("VictoriaMetrics", None, 10_000),
 ];
@@ -124,6 +126,7 @@ pub(crate) fn run_sender_benchmarks(
     isobar: &str,
     peers: &Peers,
     mock: &MockTargets,
+    setups: &[Setup],
 ) -> Result<Value> {
     let columns = [
         ("CPU s per million samples", "cpu_s_per_million"),
@@ -138,7 +141,7 @@ pub(crate) fn run_sender_benchmarks(
     );
 
     let mut rows = Vec::new();
-    for (name, layout, request_samples) in SETUPS {
+    for &(name, layout, request_samples) in setups {
         let dir = std::env::temp_dir().join(format!("isobar-bench-sender-{}", std::process::id()));
         std::fs::create_dir_all(&dir)?;
         let testbed = Testbed {

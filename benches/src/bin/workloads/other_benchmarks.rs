@@ -27,6 +27,7 @@ fn number(result: &Value, key: &str) -> Result<f64> {
 
 pub(crate) fn ten_thousand_rules(programs: &Programs) -> Result<Vec<Row>> {
     let flags = [
+        ["--only", "evaluation"],
         ["--isobar", &programs.isobar],
         ["--prometheus", &programs.prometheus],
     ];
@@ -64,14 +65,13 @@ pub(crate) fn agent(programs: &Programs) -> Result<Vec<Row>> {
 
 pub(crate) fn real_sender(programs: &Programs) -> Result<Vec<Row>> {
     let flags = [
-        ["--only", "sender"],
+        ["--only", "sender-main"],
         ["--isobar", &programs.isobar],
         ["--prometheus", &programs.prometheus],
         ["--victoria", &programs.victoria],
     ];
     let results = run("cluster", &flags)?;
     let cpu = |receiver: &str| {
-        // The first row of a receiver is for the sender's default settings.
         let mut rows = results[0].as_array().into_iter().flatten();
         let row = rows.find(|row| row["receiver"] == receiver);
         let row = row.with_context(|| format!("no result for {receiver}"))?;
