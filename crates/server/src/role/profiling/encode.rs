@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::io::Write as _;
+use std::path::Path;
 use std::time::Duration;
 
 use flate2::Compression;
@@ -62,6 +63,22 @@ impl StackSamples {
     }
 }
 
+/// Puts the module of its source file before a function's name. The line tables of a release build
+/// have only names such as `build`, and pprof would merge all functions that share one.
+fn qualified_name(name: String, file: &str) -> String {
+    let has_path =
+        (name.split('<').next()).is_some_and(|path| path.is_empty() || path.contains("::"));
+    let source = (file.strip_suffix(".rs")).and_then(|file| file.rsplit_once("/src/"));
+    let Some((package, module)) = source.filter(|_| !has_path) else {
+        return name;
+    };
+    let package = package.rsplit('/').next().unwrap_or(package);
+    let modules = module
+        .split('/')
+        .filter(|part| !matches!(*part, "mod" | "lib"));
+    Vec::from_iter([package].into_iter().chain(modules).chain([&*name])).join("::")
+}
+
 const MAPPING_ID: u64 = 1;
 
 #[derive(Default)]
@@ -104,9 +121,10 @@ impl ProfileBuilder {
         let mut lines = Vec::new();
         backtrace::resolve(std::ptr::without_provenance_mut(address), |symbol| {
             let Some(name) = symbol.name() else { return };
-            let file = symbol.filename().map(|path| path.to_string_lossy());
+            let file = symbol.filename().unwrap_or(Path::new("")).to_string_lossy();
+            let name = qualified_name(format!("{name:#}"), &file);
             lines.push(Line {
-                function_id: self.function(&format!("{name:#}"), &file.unwrap_or_default()),
+                function_id: self.function(&name, &file),
                 line: symbol.lineno().unwrap_or(0).into(),
             });
         });
@@ -207,4 +225,23 @@ struct Function {
     system_name: u64,
     #[prost(uint64, tag = "4")]
     file: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bare_names_of_rust_functions_get_their_module() {
+        let file = "/rustc/1/library/alloc/src/raw_vec/mod.rs";
+        for (name, file, expected) in [
+            ("grow<a::B>", file, "alloc::raw_vec::grow<a::B>"),
+            ("build", "crates/model/src/lib.rs", "model::build"),
+            ("alloc::grow", file, "alloc::grow"),
+            ("<a::B>::grow", file, "<a::B>::grow"),
+            ("imalloc", "jemalloc/src/jemalloc.c", "imalloc"),
+        ] {
+            assert_eq!(qualified_name(name.into(), file), expected);
+        }
+    }
 }

@@ -12,7 +12,8 @@ use super::encode::StackSamples;
 
 /// The allocator's own functions, which would otherwise hold all memory.
 const ALLOCATOR_FUNCTIONS: &str = "_rjem_.*|prof_.*|imalloc.*|malloc_default|do_rallocx|.*__rust_(re)?alloc.*|\
-    <?alloc::(alloc|raw_vec)::.*|alloc::boxed::box_new.*|alloc::vec::from_elem|.*::to_vec";
+    <?alloc::(alloc|raw_vec)::.*|alloc::boxed::box_new.*|alloc::vec::from_elem.*|.*::to_vec.*|\
+    alloc::vec::(push|reserve|extend_from_slice|with_capacity).*";
 
 /// Returns the memory that is allocated during `period` and still in use at its end. If the process
 /// samples since its start, returns all memory in use at once.
