@@ -6,3 +6,13 @@ mod bindings;
 pub use bindings::*;
 // Links Zstandard.
 use native_zstd as _;
+
+/// Takes the place of `__cxa_atexit` in RocksDB; see the build script.
+#[unsafe(no_mangle)]
+pub extern "C" fn isobar_ignore_static_destructor(
+    _destructor: *mut libc::c_void,
+    _object: *mut libc::c_void,
+    _library: *mut libc::c_void,
+) -> libc::c_int {
+    0
+}

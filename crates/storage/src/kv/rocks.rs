@@ -702,6 +702,24 @@ mod tests {
 
     use super::*;
 
+    /// The test runner fails a test whose process aborts after it.
+    #[test]
+    #[allow(unsafe_code, reason = "only a C handler runs during the exit")]
+    fn a_database_can_be_closed_while_the_process_exits() {
+        type Open = (RocksKv, tempfile::TempDir);
+        static OPEN: parking_lot::Mutex<Option<Open>> = parking_lot::Mutex::new(None);
+        extern "C" fn close() {
+            drop(OPEN.lock().take());
+        }
+        // Handlers run in reverse order, so this one follows the destructors of the statics that
+        // opening a database creates.
+        // SAFETY: `close` is a function without arguments that lives as long as the process.
+        assert_eq!(unsafe { libc::atexit(close) }, 0);
+        let dir = tempfile::tempdir().unwrap();
+        let database = RocksKv::open(dir.path(), &RocksConfig::default()).unwrap();
+        *OPEN.lock() = Some((database, dir));
+    }
+
     #[test]
     fn compaction_threads_run_at_lower_priority_than_flush_threads() {
         let dir = tempfile::tempdir().unwrap();
