@@ -1,20 +1,25 @@
 //! Restores a backup into a data directory, and verifies every object by its hash.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::Path;
+use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use cold_storage::ColdRestore;
+use cold_storage::offline::ColdRestore;
 use futures::{StreamExt as _, stream};
-use model::Failure;
-use replication::{RestoreDir, RestoreIds, RestoreMode, RestorePart};
-use storage::{IncomingState, StorageError, Subject};
+use model::{Failure, ShardId};
+use replication::{RestoreDir, RestoreIds, RestoreTarget};
+use storage::cold::ColdObject;
+use storage::{FileId, IncomingState, StorageError, Subject};
 
+use crate::background::{RestoreSettings, RestoreSource};
 use crate::catalog::Catalog;
-use crate::manifest::{Content, GroupManifest, Manifest, backup_manifest_key, day_file_part_size};
+use crate::claim::claim_part;
+use crate::manifest::{Content, GroupManifest, Manifest, backup_manifest_key};
 use crate::marker::{Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::restored::record_backup_name;
+use crate::staging::{Staging, stage_day_file, stage_part_if_intact};
 use crate::verify::is_intact_backup_record_batch;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
@@ -30,10 +35,10 @@ pub struct RestoreOptions<'a> {
     /// Whether to skip samples whose objects are corrupt or missing. [`BackupProgress::skipped`]
     /// lists the affected days.
     pub skip_corrupt: bool,
-    /// The subset of the shards to restore.
-    pub part: RestorePart,
-    /// The restrictions that apply to the restored cluster, such as those of a restore drill.
-    pub mode: RestoreMode,
+    /// What the restore creates.
+    pub target: RestoreTarget<'a>,
+    /// If set, the day files stay in the backup, and the nodes download them with these settings.
+    pub background: Option<&'a RestoreSettings>,
     /// The cold storage to which old days move instead of staying in the directory.
     pub cold: Option<&'a ColdRestore>,
 }
@@ -70,9 +75,13 @@ pub async fn restore_backup(
             options,
             progress,
             on_progress,
+            marker_key: marker.as_ref().ok().map(|marker| marker.key().to_owned()),
+            earlier_groups: HashMap::new(),
         };
         let was_found = download.restore_if_manifest_exists(dir).await;
-        if let Ok(marker) = marker {
+        // The marker protects the pending files until a node has written its own.
+        let is_handed_over = options.background.is_some() && matches!(was_found, Ok(true));
+        if let Some(marker) = marker.ok().filter(|_| !is_handed_over) {
             marker.delete_marker().await;
         }
 
@@ -112,6 +121,10 @@ struct Download<'a, 'p> {
     options: RestoreOptions<'a>,
     progress: BackupProgress,
     on_progress: &'a mut OnProgress<'p>,
+    marker_key: Option<String>,
+    /// The staging directory that has each day file of the completed groups. After a split, several
+    /// shards have the same file.
+    earlier_groups: HashMap<FileId, Staging>,
 }
 
 impl Download<'_, '_> {
@@ -140,11 +153,11 @@ impl Download<'_, '_> {
         path: &Path,
     ) -> Result<(), Failure> {
         let dir = RestoreDir::open(path)?;
-        let RestoreOptions { part, mode, .. } = self.options;
+        let target = self.options.target;
         let mut groups: Vec<&GroupManifest> = manifest.groups.iter().collect();
         groups.retain(|group| {
             Subject::from_raft_group_number(group.group)
-                .is_none_or(|subject| part.holds_raft_group(subject))
+                .is_none_or(|subject| target.part.holds_raft_group(subject))
         });
 
         // The new cluster's id, which its cold objects need, follows from the meta group's state.
@@ -154,13 +167,56 @@ impl Download<'_, '_> {
         let mut ids = None;
         for group in groups {
             self.download_raft_group_backup(group, &dir, ids).await?;
-            if let Some(cold) = self.options.cold.filter(|_| ids.is_none()) {
-                let ids = *ids.insert(dir.restore_ids(part, mode)?);
-                cold.create_marker(ids).await?;
+            if ids.is_none() {
+                self.claim_new_cluster(*ids.insert(dir.restore_ids(target)?))
+                    .await?;
             }
         }
         record_backup_name(path, &self.progress.name)?;
-        Ok(dir.finish_restore(part, mode)?)
+        let source = self.options.background.map(|settings| RestoreSource {
+            backup: self.progress.name.clone(),
+            settings: settings.clone(),
+            marker_key: self.marker_key.clone(),
+        });
+        let source = source.map(|source| serde_json::to_vec(&source)).transpose();
+        let source = source.map_err(|error| Failure::invalid(error.to_string()))?;
+        dir.set_source_of_pending_files(source.as_deref())?;
+        Ok(dir.finish_restore(target)?)
+    }
+
+    async fn claim_new_cluster(&self, ids: RestoreIds) -> Result<(), Failure> {
+        let claim = (ids, self.options.target.part);
+        if claim.1.restore_directory_count() > 1 {
+            if let Some(cold) = self.options.cold {
+                let (name, prefix) = (
+                    format!("{:?}", cold.bucket),
+                    ColdObject::key_prefix(ids.cluster),
+                );
+                let claimed = claim_part((cold.store(), &name), &prefix, claim).await;
+                claimed.map_err(|error| {
+                    Failure::internal(format!("a request to {name} failed: {error}"))
+                })??;
+            }
+            let repository = (&*self.repository.store, self.repository.name.as_str());
+            match claim_part(
+                repository,
+                &format!("restores/{:016x}/", ids.cluster),
+                claim,
+            )
+            .await
+            {
+                Ok(claimed) => claimed?,
+                // A restore must work with read-only credentials.
+                Err(error) => tracing::warn!(
+                    error,
+                    "failed to record this restore; give any other one of this backup another --restore-id"
+                ),
+            }
+        }
+        match self.options.cold {
+            Some(cold) => cold.create_marker(ids).await,
+            None => Ok(()),
+        }
     }
 
     async fn download_raft_group_backup(
@@ -184,14 +240,15 @@ impl Download<'_, '_> {
         incoming.receive_snapshot_piece(&begin)?;
         let records =
             (manifest.records.iter()).map(|name| Content::Records(manifest.group, name.0));
-        let mut corrupt = self
-            .download_backup_objects(records.collect(), &mut incoming)
-            .await?;
-        corrupt.extend(
-            self.download_day_files(manifest, &mut incoming, ids)
-                .await?,
-        );
+        let deferred = manifest
+            .day_files()
+            .filter(|_| self.options.background.is_some());
+        incoming.defer_day_files(&Vec::from_iter(deferred))?;
+        let staging = Arc::new(incoming.into());
+        let mut corrupt = (self.download_backup_objects(records.collect(), &staging)).await?;
+        corrupt.extend(self.download_day_files(manifest, &staging, ids).await?);
 
+        let mut incoming = staging.lock();
         if corrupt.is_empty() {
             incoming.receive_snapshot_piece(&end)?;
         } else {
@@ -217,11 +274,14 @@ impl Download<'_, '_> {
         }
 
         self.progress.groups.0 += 1;
-        self.progress.day_files.1 += manifest
-            .days
-            .iter()
-            .filter(|day| incoming.has_complete_day_file(day.0))
-            .count();
+        for (id, _) in manifest.day_files() {
+            if incoming.has_complete_day_file(id) {
+                self.progress.day_files.1 += 1;
+                self.earlier_groups.insert(id, Arc::clone(&staging));
+            } else if self.options.background.is_some() {
+                self.progress.pending_files += 1;
+            }
+        }
         Ok(())
     }
 
@@ -230,51 +290,75 @@ impl Download<'_, '_> {
     async fn download_day_files(
         &mut self,
         manifest: &GroupManifest,
-        incoming: &mut IncomingState,
+        staging: &Staging,
         ids: Option<RestoreIds>,
     ) -> Result<HashSet<Content>, Failure> {
-        let (mut local, mut corrupt) = (Vec::new(), HashSet::new());
-        let target = match Subject::from_raft_group_number(manifest.group) {
-            Some(Subject::Shard(shard)) => self.options.cold.zip(ids).zip(Some(shard)),
-            _ => None,
-        };
-        let days = target.map(|_| incoming.days_of_staged_records());
+        let target = self
+            .options
+            .cold
+            .zip(ids)
+            .filter(|_| self.options.background.is_none());
+        let days = target.map(|_| staging.lock().days_of_staged_records());
         let days = days.transpose()?.unwrap_or_default();
 
-        for id in manifest.days.iter().map(|name| name.0) {
-            let content = Content::DayFile(manifest.group, id);
-            match target.zip(days.get(&id.hash).copied()) {
-                // One file at a time, so that the disk never holds more of them.
-                Some((((cold, ids), shard), day)) if cold.is_day_due(day) => {
-                    if !cold.has_moved(incoming, ids, (day, id)).await? {
-                        incoming.discard_staged_skeleton(id)?;
-                        corrupt.extend(
-                            self.download_backup_objects(vec![content], incoming)
-                                .await?,
-                        );
-                        cold.move_to_bucket(incoming, ids, shard, (day, id)).await?;
-                    }
+        let (mut local, mut moves) = (Vec::new(), Vec::new());
+        for (id, group) in manifest.day_files() {
+            let due = target.zip(days.get(&id.hash).copied());
+            let due = due.filter(|((cold, _), (day, _))| cold.is_day_due(*day));
+            match (due, self.earlier_groups.get(&id)) {
+                (Some((target, place)), None) => {
+                    moves.push(move_day_file(
+                        self.repository,
+                        target,
+                        (id, group),
+                        place,
+                        staging,
+                    ));
                 }
-                _ => {
+                (_, earlier) => {
+                    let mut incoming = staging.lock();
                     incoming.discard_staged_skeleton(id)?;
-                    local.push(content);
+                    match earlier {
+                        Some(earlier) => incoming.link_day_file_from(&earlier.lock(), id)?,
+                        None if self.options.background.is_some() => {}
+                        None => local.push(Content::DayFile(group, id)),
+                    }
                 }
             }
         }
-        corrupt.extend(self.download_backup_objects(local, incoming).await?);
+
+        // The disk holds only the files that are on their way.
+        let mut moves = stream::iter(moves).buffer_unordered(CONCURRENCY);
+        let mut corrupt = HashSet::new();
+        while let Some(moved) = moves.next().await {
+            match moved? {
+                Moved::Earlier => {}
+                Moved::Now(bytes) => {
+                    self.progress.day_files.0 += 1;
+                    self.progress.bytes += bytes;
+                    (self.on_progress)(&self.progress);
+                }
+                Moved::Corrupt(content) => {
+                    self.skip_corrupt_object_or_fail(content).await?;
+                    corrupt.insert(content);
+                }
+            }
+        }
+        corrupt.extend(self.download_backup_objects(local, staging).await?);
         Ok(corrupt)
     }
 
-    /// Downloads day files or pieces of database records, and stages them in `incoming`. Returns
+    /// Downloads day files or pieces of database records, and stages them. Returns
     /// those that were skipped as corrupt or missing.
     async fn download_backup_objects(
         &mut self,
         contents: Vec<Content>,
-        incoming: &mut IncomingState,
+        staging: &Staging,
     ) -> Result<HashSet<Content>, Failure> {
         let mut objects = Vec::new();
         for content in contents {
-            if !matches!(content, Content::DayFile(_, id) if incoming.has_complete_day_file(id)) {
+            if !matches!(content, Content::DayFile(_, id) if staging.lock().has_complete_day_file(id))
+            {
                 objects.extend(
                     content
                         .object_keys_and_offsets()
@@ -295,13 +379,14 @@ impl Download<'_, '_> {
         while let Some((content, offset, bytes)) = objects.next().await {
             let bytes = bytes?.unwrap_or_default();
             if !corrupt.contains(&content)
-                && !stage_backup_object_if_intact(incoming, content, offset, &bytes)?
+                && !stage_backup_object_if_intact(&mut staging.lock(), content, offset, &bytes)?
             {
                 self.skip_corrupt_object_or_fail(content).await?;
                 corrupt.insert(content);
             }
 
-            if matches!(content, Content::DayFile(_, id) if incoming.has_complete_day_file(id)) {
+            if matches!(content, Content::DayFile(_, id) if staging.lock().has_complete_day_file(id))
+            {
                 self.progress.day_files.0 += 1;
             }
             self.progress.bytes += bytes.len() as u64;
@@ -341,12 +426,46 @@ fn stage_backup_object_if_intact(
         Content::Records(_, hash) if is_intact_backup_record_batch(bytes, hash) => {
             incoming.receive_snapshot_piece(bytes).map(|_| true)
         }
-        Content::DayFile(_, id) if bytes.len() as u64 == day_file_part_size(id, offset) => {
-            match incoming.receive_day_file_bytes(id, offset, bytes) {
-                Err(StorageError::Corrupt { .. }) => Ok(false),
-                staged => staged.map(|()| true),
-            }
-        }
-        _ => Ok(false),
+        Content::Records(..) => Ok(false),
+        Content::DayFile(_, id) => stage_part_if_intact(incoming, (id, offset), bytes),
     }
+}
+
+enum Moved {
+    /// An earlier attempt has moved the file.
+    Earlier,
+    /// The file, of this size, is in the bucket now.
+    Now(u64),
+    Corrupt(Content),
+}
+
+/// Moves a day file from the backup to cold storage, and stages its skeleton.
+async fn move_day_file(
+    repository: &Repository,
+    (cold, ids): (&ColdRestore, RestoreIds),
+    (id, group): (FileId, u64),
+    place: (i64, ShardId),
+    staging: &Staging,
+) -> Result<Moved, Failure> {
+    let open = || {
+        staging
+            .lock()
+            .open_staged_day_file(place, id, &cold.bucket.access)
+    };
+    if let Some(staged) = open()?
+        && cold.has_moved(staged, ids).await?
+    {
+        return Ok(Moved::Earlier);
+    }
+    staging.lock().discard_staged_skeleton(id)?;
+    stage_day_file(repository, (id, group), staging).await?;
+    let Some(file) = open()? else {
+        return Ok(Moved::Corrupt(Content::DayFile(group, id)));
+    };
+    let object = cold.upload(&file, ids).await?;
+    let replaced = staging
+        .lock()
+        .replace_staged_file_by_skeleton(&file, &object);
+    replaced.map_err(|error| Failure::internal(error.to_string()))?;
+    Ok(Moved::Now(id.size))
 }

@@ -5,7 +5,7 @@
 //! and a backup without one is incomplete.
 //!
 //! Reading order: `manifest` (the layout), `repository`, `catalog`, `marker`, `upload`,
-//! `verify`, `prune`, `download`, `repair_cold`.
+//! `verify`, `prune`, `download` with `staging` and `claim`, `background`, `repair_cold`.
 //!
 //! `schedule` makes backups at an interval, and the `bucket` crate stores their objects.
 //!
@@ -13,7 +13,9 @@
 //! they need. A marker expires only after two separate periods without renewal, so that a single
 //! clock jump cannot expire it.
 
+mod background;
 mod catalog;
+mod claim;
 mod download;
 mod manifest;
 mod marker;
@@ -22,6 +24,7 @@ mod repair_cold;
 mod repository;
 mod restored;
 mod schedule;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -29,10 +32,10 @@ mod verify;
 
 use std::fmt;
 
+pub use background::{BackgroundRestore, RestoreSettings};
 pub use bucket::Destination;
-pub use cold_storage::ColdRestore;
 pub use download::{RestoreOptions, restore_backup};
-pub use repair_cold::repair_cold_object;
+pub use repair_cold::ColdRepair;
 pub use repository::Repository;
 pub use restored::read_start_of_restored_backup;
 pub use schedule::{BackupSchedule, BackupScheduler};
@@ -57,6 +60,8 @@ pub struct BackupProgress {
     pub verified_bytes: u64,
     /// The number of day files and snapshot pieces that a backup found corrupt and uploaded again.
     pub corrupt_objects: u64,
+    /// The number of day files that a restore leaves to the nodes.
+    pub pending_files: usize,
     /// Descriptions of the data that a restore skipped.
     pub skipped: Vec<String>,
 }

@@ -6,9 +6,10 @@
 //! backups/MARKER.TIME.expired       notes that such a marker seems to be abandoned
 //! groups/N/days/HASH-SIZE-OFFSET    a part of a day file
 //! groups/N/records/HASH             a piece with records of the database
+//! restores/ID/part-K                keeps two restores in parts from creating the same cluster
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
 use bucket::ObjectInfo;
@@ -16,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use storage::FileId;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) const VERSION: u32 = 1;
+/// The newest version of manifests. Only one whose groups share day files has it.
+pub(crate) const VERSION: u32 = 2;
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const GROUPS: &str = "groups";
 /// The size in bytes of the parts into which a day file is split. The parts are separate objects
@@ -72,10 +74,14 @@ pub(crate) struct GroupManifest {
     /// The last message of the Raft group's snapshot stream, in base64.
     pub(crate) end: String,
     pub(crate) days: Vec<DayName>,
+    /// The group in whose directory a day file is, by its hash, unless it is this one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) stored_with: BTreeMap<PieceName, u64>,
 }
 
-/// The hash of a snapshot stream message that holds database records, serialized in hexadecimal.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+/// The hash of a day file, or of a snapshot stream message that holds database records, serialized in
+/// hexadecimal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct PieceName(pub(crate) u128);
 
@@ -172,7 +178,7 @@ pub(crate) fn day_file_part_size(id: FileId, offset: u64) -> u64 {
 }
 
 /// A unit of backed-up data that one hash identifies: a snapshot stream message with database
-/// records, or a day file. Each variant also has the number of its Raft group.
+/// records, or a day file. Each variant also has the number of the group in whose directory it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Content {
     Records(u64, u128),
@@ -180,11 +186,6 @@ pub(crate) enum Content {
 }
 
 impl Content {
-    pub(crate) fn raft_group_id(self) -> u64 {
-        let (Self::Records(group, _) | Self::DayFile(group, _)) = self;
-        group
-    }
-
     pub(crate) fn content_hash(self) -> u128 {
         let (Self::Records(_, hash) | Self::DayFile(_, FileId { hash, .. })) = self;
         hash
@@ -238,31 +239,19 @@ impl fmt::Display for Content {
     }
 }
 
-/// The type of an object below `groups/` in the backup repository: snapshot records, or a byte
-/// range of a day file.
-pub(crate) enum ObjectKind {
-    Records(u128),
-    Part(FileId, u64),
-}
-
-impl ObjectKind {
-    pub(crate) fn content_hash(&self) -> u128 {
-        let (Self::Records(hash) | Self::Part(FileId { hash, .. }, _)) = self;
-        *hash
-    }
-
-    /// Parses an object key. Returns `None` for an object that was not written by a backup.
-    pub(crate) fn from_object_key(key: &str) -> Option<Self> {
+impl Content {
+    /// Returns what the object `key` belongs to, and its offset in that. Returns `None` for an object
+    /// that was not written by a backup.
+    pub(crate) fn from_object_key(key: &str) -> Option<(Self, u64)> {
         match key.split('/').collect::<Vec<_>>()[..] {
-            [GROUPS, _, "records", hash] if hash.len() == 32 => {
-                u128::from_str_radix(hash, 16).ok().map(Self::Records)
+            [GROUPS, group, "records", hash] if hash.len() == 32 => {
+                let hash = u128::from_str_radix(hash, 16).ok()?;
+                Some((Self::Records(group.parse().ok()?, hash), 0))
             }
-            [GROUPS, _, "days", part] => {
+            [GROUPS, group, "days", part] => {
                 let (day, offset) = part.rsplit_once('-')?;
-                Some(Self::Part(
-                    DayName::try_from(day.to_owned()).ok()?.0,
-                    offset.parse().ok()?,
-                ))
+                let DayName(id) = DayName::try_from(day.to_owned()).ok()?;
+                Some((Self::DayFile(group.parse().ok()?, id), offset.parse().ok()?))
             }
             _ => None,
         }
@@ -270,39 +259,45 @@ impl ObjectKind {
 }
 
 impl GroupManifest {
+    /// Returns each day file with the group in whose directory it is.
+    pub(crate) fn day_files(&self) -> impl Iterator<Item = (FileId, u64)> {
+        self.days.iter().map(|DayName(id)| {
+            let other = self.stored_with.get(&PieceName(id.hash));
+            (*id, other.copied().unwrap_or(self.group))
+        })
+    }
+
     /// Returns the day files of the Raft group, followed by its snapshot records in stream order.
     pub(crate) fn day_files_and_snapshot_records(&self) -> Vec<Content> {
         let days = self
-            .days
-            .iter()
-            .map(|day| Content::DayFile(self.group, day.0));
-        days.chain(
-            self.records
-                .iter()
-                .map(|piece| Content::Records(self.group, piece.0)),
-        )
-        .collect()
+            .day_files()
+            .map(|(id, group)| Content::DayFile(group, id));
+        let records = self.records.iter();
+        (days.chain(records.map(|piece| Content::Records(self.group, piece.0)))).collect()
     }
 }
 
 impl Manifest {
     pub(crate) fn new(header: Header) -> Self {
         Self {
-            version: VERSION,
+            version: 1,
             checksum: String::new(),
             header,
             groups: Vec::new(),
         }
     }
 
+    /// Returns each content once.
     pub(crate) fn day_files_and_snapshot_records(&self) -> Vec<Content> {
-        self.groups
-            .iter()
-            .flat_map(GroupManifest::day_files_and_snapshot_records)
-            .collect()
+        let (groups, mut seen) = (self.groups.iter(), HashSet::new());
+        let contents = groups.flat_map(GroupManifest::day_files_and_snapshot_records);
+        contents.filter(|content| seen.insert(*content)).collect()
     }
 
     pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {
+        if (self.groups.iter()).any(|group| !group.stored_with.is_empty()) {
+            self.version = VERSION;
+        }
         self.checksum.clear();
         self.checksum = compute_manifest_checksum(&serde_json::to_string_pretty(&self)?);
         serde_json::to_vec_pretty(&self)

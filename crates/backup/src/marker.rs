@@ -123,6 +123,10 @@ impl Marker {
         list_markers_of_running_backup_operations(&self.repository, &self.key).await
     }
 
+    pub(crate) fn key(&self) -> &str {
+        &self.key
+    }
+
     pub(crate) async fn delete_marker(self) {
         self.renewal.abort();
         if let Err(failure) = self.repository.delete_object(&self.key).await {

@@ -11,7 +11,7 @@ use model::Failure;
 
 use crate::catalog::Catalog;
 use crate::manifest::{
-    BACKUPS, GROUPS, Header, ObjectKind, backup_manifest_key, backup_name_from_key,
+    BACKUPS, Content, GROUPS, Header, backup_manifest_key, backup_name_from_key,
 };
 use crate::marker::{self, Activity, Marker};
 use crate::repository::StoredManifest;
@@ -109,12 +109,9 @@ impl Repository {
         let mut used = HashSet::new();
         for name in self.list_manifest_names().await? {
             match self.read_manifest(&name).await? {
-                StoredManifest::Intact(manifest) => used.extend(
-                    manifest
-                        .day_files_and_snapshot_records()
-                        .iter()
-                        .map(|content| content.content_hash()),
-                ),
+                StoredManifest::Intact(manifest) => {
+                    used.extend(manifest.day_files_and_snapshot_records());
+                }
                 // Delete no objects, because a corrupt backup manifest may reference any of them
                 // and may still be recoverable: the read may have been faulty, or an intact earlier
                 // version may exist.
@@ -134,8 +131,7 @@ impl Repository {
 
         let mut unused: Vec<String> = self.list_objects(GROUPS).await?.into_keys().collect();
         unused.retain(|key| {
-            ObjectKind::from_object_key(key)
-                .is_some_and(|object| !used.contains(&object.content_hash()))
+            Content::from_object_key(key).is_some_and(|(content, _)| !used.contains(&content))
         });
         Ok((backups, unused))
     }

@@ -1,58 +1,90 @@
-//! Uploads a missing or corrupt object of cold storage again, from a backup that has its day file.
+//! Uploads missing or corrupt objects of cold storage again, from the backups that have their day files.
 
+use std::collections::HashMap;
 use std::path::Path;
+use std::sync::Arc;
 
-use cold_storage::ColdRestore;
+use cold_storage::offline::{BadFile, OfflineBucket};
 use model::Failure;
 use storage::cold::ColdObject;
-use storage::{FileId, IncomingState, Subject};
+use storage::{DayFileHandle, FileId, IncomingState, Subject};
 
 use crate::Repository;
-use crate::manifest::Content;
 use crate::repository::StoredManifest;
+use crate::staging::{run_blocking, stage_day_file};
 
-/// Repairs the object to which `key` belongs. `scratch` must be an empty directory with room for it.
-pub async fn repair_cold_object(
-    repository: &Repository,
-    cold: &ColdRestore,
-    key: &str,
-    scratch: &Path,
-) -> Result<(), Failure> {
-    let mut object = ColdObject::from_part_key(key).ok_or_else(|| {
-        Failure::invalid(format!(
-            "{key:?} is no key of cold storage, which has the form cold/ID/SHARD/DATE_HASH_NONCE.PART"
-        ))
-    })?;
-    let found = find_day_file(repository, object.file.hash).await?;
-    let group;
-    (group, object.file) = found.ok_or_else(|| {
-        let name = &repository.name;
-        Failure::invalid(format!("no backup in {name} has the day file of {key}"))
-    })?;
-
-    let mut incoming = IncomingState::open(scratch, Subject::Shard(object.shard))?;
-    for (key, offset) in Content::DayFile(group, object.file).object_keys_and_offsets() {
-        let bytes = repository.get_object(&key).await?;
-        let bytes =
-            bytes.ok_or_else(|| repository.operation_error("read", &key, &"it is missing"))?;
-        incoming.receive_day_file_bytes(object.file, offset, &bytes)?;
-    }
-    cold.upload_again(&incoming, object).await
+/// The day files of all backups in a repository, and the bucket that they repair.
+pub struct ColdRepair<'a> {
+    repository: &'a Repository,
+    bucket: &'a OfflineBucket,
+    /// Each day file with the group in whose directory it is, by its hash.
+    files: HashMap<u128, (FileId, u64)>,
 }
 
-/// Returns a group whose backup has the file. After a split, that is a child of the object's shard.
-async fn find_day_file(
-    repository: &Repository,
-    hash: u128,
-) -> Result<Option<(u64, FileId)>, Failure> {
-    for name in repository.list_backups().await?.iter().rev() {
-        if let StoredManifest::Intact(manifest) = repository.read_manifest(name).await? {
-            for group in &manifest.groups {
-                if let Some(day) = group.days.iter().find(|day| day.0.hash == hash) {
-                    return Ok(Some((group.group, day.0)));
-                }
+impl<'a> ColdRepair<'a> {
+    /// Reads the manifests of the backups.
+    pub async fn new(
+        repository: &'a Repository,
+        bucket: &'a OfflineBucket,
+    ) -> Result<Self, Failure> {
+        let mut files = HashMap::new();
+        for name in repository.list_backups().await? {
+            if let StoredManifest::Intact(manifest) = repository.read_manifest(&name).await? {
+                let days = manifest.groups.iter().flat_map(|group| group.day_files());
+                files.extend(days.map(|day| (day.0.hash, day)));
             }
         }
+        Ok(Self {
+            repository,
+            bucket,
+            files,
+        })
     }
-    Ok(None)
+
+    /// Repairs the object to which `key` belongs. `scratch` must be an empty directory with room for it.
+    pub async fn repair_key(&self, key: &str, scratch: &Path) -> Result<(), Failure> {
+        let mut object = ColdObject::from_part_key(key).ok_or_else(|| {
+            Failure::invalid(format!(
+                "{key:?} is no key of cold storage, which has the form cold/ID/SHARD/DATE_HASH_NONCE.PART"
+            ))
+        })?;
+        let file = self.download(&object, &[object.file], scratch).await?;
+        object.file = file.whole_id();
+        self.bucket.upload(&file, object).await
+    }
+
+    /// Repairs an object from its own day file, or from one that it was trimmed from after a split.
+    pub async fn repair_file(&self, bad: &BadFile<'_>, scratch: &Path) -> Result<(), Failure> {
+        let object = bad.file.object;
+        let candidates = Vec::from_iter([object.file].into_iter().chain(bad.file.ancestors()));
+        let mut file = self.download(&object, &candidates, scratch).await?;
+        if file.whole_id() != object.file {
+            let (shard, trimmed) = (bad.shard.clone(), bad.file.clone());
+            file = run_blocking(move || shard.trim_again(&trimmed, &file)).await??;
+        }
+        self.bucket.upload(&file, object).await
+    }
+
+    /// Downloads the first of `candidates` that the backups have intact.
+    async fn download(
+        &self,
+        object: &ColdObject,
+        candidates: &[FileId],
+        scratch: &Path,
+    ) -> Result<DayFileHandle, Failure> {
+        let staging = Arc::new(IncomingState::open(scratch, Subject::Shard(object.shard))?.into());
+        for stored in candidates.iter().filter_map(|id| self.files.get(&id.hash)) {
+            stage_day_file(self.repository, *stored, &staging).await?;
+            let place = (object.day, object.shard);
+            if let Some(file) =
+                (staging.lock()).open_staged_day_file(place, stored.0, &self.bucket.access)?
+            {
+                return Ok(file);
+            }
+        }
+        let (name, key) = (&self.repository.name, object.part_key(0));
+        Err(Failure::invalid(format!(
+            "no backup in {name} has the day file of {key}"
+        )))
+    }
 }

@@ -121,7 +121,7 @@ impl Repository {
             Err(ManifestError::Version(version)) => Err(self.operation_error(
                 "decode",
                 &key,
-                &format!("it has version {version}, and this binary reads {VERSION}"),
+                &format!("it has version {version}, and this binary reads up to {VERSION}"),
             )),
             Err(ManifestError::Corrupt(reason)) => Ok(StoredManifest::Corrupt {
                 reason,

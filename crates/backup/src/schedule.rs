@@ -226,6 +226,10 @@ impl BackupScheduler {
     }
 
     async fn back_up_if_due(&self, schedule: &BackupSchedule) -> Result<(), Failure> {
+        // The status says that backups wait.
+        if self.replication.incomplete_restore_source()?.is_some() {
+            return Ok(());
+        }
         let (destination, ignored) = (self.load_destination)(
             schedule.destination.as_deref(),
             schedule.objstore_config_file.as_deref(),

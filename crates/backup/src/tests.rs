@@ -123,6 +123,7 @@ impl BackupSource for MockCluster {
             Ok(BackupPlan {
                 cluster_id: self.id.to_owned(),
                 groups: vec![0],
+                may_share_day_files: true,
             })
         })
     }

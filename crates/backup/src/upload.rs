@@ -1,20 +1,20 @@
 //! Creates a backup: uploads the objects of each group that the repository lacks, verifies them,
 //! and then writes the manifest.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use model::seam::{BackupPlan, BackupSource};
 use model::{Code, Failure};
-use storage::Subject;
 use storage::transfer::{Piece, partially_received_file_hash};
+use storage::{FileId, Subject};
 use tokio::task::JoinSet;
 
 use crate::catalog::Catalog;
 use crate::manifest::{
-    self, Content, DayName, GROUPS, GroupManifest, Manifest, ObjectKind, PART_BYTES, PieceName,
+    self, Content, DayName, GROUPS, GroupManifest, Manifest, PART_BYTES, PieceName,
     day_file_part_key,
 };
 use crate::marker::{self, Activity, Marker};
@@ -65,7 +65,11 @@ pub async fn create_backup(
     verify_fraction: f64,
     on_progress: &mut OnProgress<'_>,
 ) -> Result<CompleteBackup, Failure> {
-    let BackupPlan { cluster_id, groups } = source.fetch_cluster_identity_and_raft_groups().await?;
+    let BackupPlan {
+        cluster_id,
+        groups,
+        may_share_day_files,
+    } = source.fetch_cluster_identity_and_raft_groups().await?;
     let name = format!(
         "{}-{:08x}",
         manifest::backup_name_prefix(now_ms),
@@ -100,6 +104,7 @@ pub async fn create_backup(
             marker: &marker,
             verifier,
             corrupt: HashSet::new(),
+            shared: may_share_day_files.then(HashMap::new),
             requests: JoinSet::new(),
             progress: BackupProgress {
                 name,
@@ -161,6 +166,9 @@ struct Upload<'a, 'p> {
     /// The backup contents (day files and pieces of a snapshot's database records) that were found
     /// corrupt in the repository and must not be reused.
     corrupt: HashSet<Content>,
+    /// The day files that any group has stored, each with that group. After a split, several shards
+    /// have the same file. `None` if each group must have its own copies.
+    shared: Option<HashMap<FileId, u64>>,
     /// The uploads in flight. Each returns the number of bytes written.
     requests: JoinSet<Result<u64, Failure>>,
     progress: BackupProgress,
@@ -210,6 +218,7 @@ impl Upload<'_, '_> {
         manifest: &mut Manifest,
         groups: &[u64],
     ) -> Result<(), Failure> {
+        self.find_shared_day_files().await?;
         for group in groups {
             if manifest.groups.iter().any(|it| it.group == *group) {
                 continue;
@@ -234,6 +243,30 @@ impl Upload<'_, '_> {
             self.reupload_corrupt_raft_groups(manifest).await?;
         }
         Ok(())
+    }
+
+    /// Of several copies, which earlier versions have made, it takes that of the lowest group, so that
+    /// pruning deletes the others.
+    async fn find_shared_day_files(&mut self) -> Result<(), Failure> {
+        let Some(shared) = &mut self.shared else {
+            return Ok(());
+        };
+        let stored = self.repository.list_objects(GROUPS).await?;
+        for key in stored.keys() {
+            if let Some((content @ Content::DayFile(group, id), 0)) = Content::from_object_key(key)
+                && content.is_completely_stored(&stored)
+            {
+                let lowest = shared.entry(id).or_insert(group);
+                *lowest = group.min(*lowest);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the group in whose directory the day file `id` of `group` is, or is to be.
+    fn directory_of(&self, group: u64, id: FileId) -> u64 {
+        let other = self.shared.as_ref().and_then(|shared| shared.get(&id));
+        other.copied().unwrap_or(group)
     }
 
     async fn upload_manifest(&mut self, manifest: Manifest) -> Result<(), Failure> {
@@ -286,8 +319,7 @@ impl Upload<'_, '_> {
             .map(|content| content.content_hash())
             .collect();
         let is_needed = |key: &str| {
-            ObjectKind::from_object_key(key)
-                .is_some_and(|object| needed.contains(&object.content_hash()))
+            Content::from_object_key(key).is_some_and(|(it, _)| needed.contains(&it.content_hash()))
         };
         let deadline = tokio::time::Instant::now() + 2 * marker::MARKER_EXPIRY;
 
@@ -339,13 +371,15 @@ impl Upload<'_, '_> {
             let group = uploaded.group;
             // Always upload the meta group again: it comes last, and its copy in the backup must
             // not be older than that of any shard.
+            let contents = uploaded.day_files_and_snapshot_records();
             if group == Subject::Meta.raft_group_number()
-                || self
-                    .corrupt
-                    .iter()
-                    .any(|content| content.raft_group_id() == group)
+                || contents.iter().any(|it| self.corrupt.contains(it))
             {
                 *uploaded = self.upload_raft_group_with_retries(group).await?;
+                // A sibling need not upload them again.
+                for repaired in uploaded.day_files_and_snapshot_records() {
+                    self.corrupt.remove(&repaired);
+                }
             }
         }
         Ok(())
@@ -364,7 +398,11 @@ impl Upload<'_, '_> {
                     tracing::warn!(group, error = %failure, "failed to export a group; retrying in {seconds}s");
                     tokio::time::sleep(Duration::from_secs(seconds)).await;
                 }
-                (uploaded, _) => return uploaded,
+                (uploaded, _) => {
+                    let uploaded = uploaded?;
+                    (self.shared.iter_mut()).for_each(|shared| shared.extend(uploaded.day_files()));
+                    return Ok(uploaded);
+                }
             }
         }
     }
@@ -378,11 +416,12 @@ impl Upload<'_, '_> {
             .list_objects(&format!("{GROUPS}/{group}"))
             .await?;
         let hashes = stored.keys().filter_map(|key| {
-            let content = match ObjectKind::from_object_key(key)? {
-                ObjectKind::Records(hash) => Content::Records(group, hash),
-                ObjectKind::Part(id, 0) => Content::DayFile(group, id),
-                ObjectKind::Part(..) => return None,
+            let (content, 0) = Content::from_object_key(key)? else {
+                return None;
             };
+            if matches!(content, Content::DayFile(_, id) if self.directory_of(group, id) != group) {
+                return None;
+            }
             match content.first_missing_backup_object_offset(&stored) {
                 _ if self.corrupt.contains(&content) => None,
                 None => Some(content.content_hash()),
@@ -390,7 +429,11 @@ impl Upload<'_, '_> {
                 Some(offset) => Some(partially_received_file_hash(content.content_hash(), offset)),
             }
         });
-        Ok(hashes.collect())
+        let shared = self.shared.iter().flatten().filter(|(id, other)| {
+            **other != group && !self.corrupt.contains(&Content::DayFile(**other, **id))
+        });
+        let shared = shared.filter(|_| group != Subject::Meta.raft_group_number());
+        Ok(hashes.chain(shared.map(|(id, _)| id.hash)).collect())
     }
 
     async fn upload_raft_group(&mut self, group: u64) -> Result<GroupManifest, Failure> {
@@ -423,13 +466,23 @@ impl Upload<'_, '_> {
                     if is_last || part.len() as u64 == PART_BYTES {
                         self.progress.day_files.0 += usize::from(is_last);
                         self.spawn_upload(
-                            day_file_part_key(group, id, offset - offset % PART_BYTES),
+                            day_file_part_key(
+                                self.directory_of(group, id),
+                                id,
+                                offset - offset % PART_BYTES,
+                            ),
                             std::mem::take(&mut part),
                         )
                         .await?;
                     }
                 }
-                Piece::Files(files) => manifest.days = files.into_iter().map(DayName).collect(),
+                Piece::Files(files) => {
+                    let directory =
+                        |id: &FileId| (PieceName(id.hash), self.directory_of(group, *id));
+                    let directories = files.iter().map(directory);
+                    manifest.stored_with = directories.filter(|(_, it)| *it != group).collect();
+                    manifest.days = files.into_iter().map(DayName).collect();
+                }
                 Piece::End(count) if count == manifest.records.len() as u64 => {
                     for content in reused.into_iter().rev().take(ALWAYS_VERIFIED_PIECES) {
                         self.verifier.force_object_verification(content);

@@ -1,13 +1,13 @@
 //! Google Cloud Storage and Azure Blob Storage, through the `object_store` library. Its requests go
-//! through `http_client`, and so have the same TLS and proxy settings as all others.
+//! through `transport`, and so have the same retries, TLS and proxy settings as all others.
 
 use std::fmt;
 use std::sync::Arc;
 
 use http_body_util::BodyExt as _;
-use http_client::auth::environment::EnvLookup;
-use http_client::{HttpConfig, OutboundRequest, ProxyConfig, RequestClient, Secret};
-use model::seam::SystemClock;
+use http_client::auth::environment::{EnvLookup, Environment};
+use http_client::auth::google::read_google_sdk_environment;
+use http_client::{HttpConfig, ProxyConfig, Secret};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
@@ -16,8 +16,9 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, ObjectStore, RetryConfig};
 
-use crate::s3::{DEFAULT_RETRIES, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT};
+use crate::google::DefaultCredentials;
 use crate::store::{LibraryStore, describe_error, parse_object_key_as_path};
+use crate::transport::{Cause, Request, Transport, interpret_response};
 
 /// The variables of Azure's SDKs for an application, a workload identity or a managed identity,
 /// with their keys in `object_store`.
@@ -54,6 +55,8 @@ pub struct CloudConfig {
     pub endpoint: Option<String>,
     /// The credentials, by their configuration keys in `object_store`.
     pub credentials: Vec<(&'static str, Secret)>,
+    /// The variables of Google's SDK, which select the credentials if none are configured.
+    pub google_environment: Option<Environment>,
     /// The maximum number of retries of a failed request.
     pub max_retries: Option<u64>,
     /// The TLS and proxy settings.
@@ -80,46 +83,37 @@ impl CloudConfig {
     pub(crate) fn read_env_variables(&mut self, env: EnvLookup<'_>) {
         let variable = |name: &str| env(name).filter(|value| !value.is_empty());
         self.http.proxy = ProxyConfig::from_environment(env);
-        let variables: &[_] = match self.provider {
-            CloudProvider::Gcs => &[("GOOGLE_APPLICATION_CREDENTIALS", "application_credentials")],
-            CloudProvider::Azure => &AZURE_VARIABLES,
-        };
-        if self.credentials.is_empty() {
+        if self.provider == CloudProvider::Azure && self.credentials.is_empty() {
             let read =
                 |(name, key): &(&str, &'static str)| Some((*key, Secret::new(variable(name)?)));
-            self.credentials.extend(variables.iter().filter_map(read));
+            (self.credentials).extend(AZURE_VARIABLES.iter().filter_map(read));
         }
 
         let emulator = variable("STORAGE_EMULATOR_HOST");
         if let Some(host) = emulator.filter(|_| self.provider == CloudProvider::Gcs) {
             let scheme = if host.contains("://") { "" } else { "http://" };
             self.endpoint = Some(format!("{scheme}{host}"));
-            if self.credentials.is_empty() {
+            if self.credentials.is_empty() && variable("GOOGLE_APPLICATION_CREDENTIALS").is_none() {
                 self.credentials
                     .push(("skip_signature", Secret::new("true")));
             }
         }
+        if self.provider == CloudProvider::Gcs && self.credentials.is_empty() {
+            self.google_environment = Some(read_google_sdk_environment(env));
+        }
     }
 
     pub(crate) fn open(&self) -> Result<LibraryStore, String> {
-        let settings = HttpConfig {
-            follow_redirects: false,
-            enable_http2: false,
-            ..self.http.clone()
-        };
-        let clock = Arc::new(SystemClock::new());
-        let client = RequestClient::new(&settings, http_client::USER_AGENT, clock);
-        client.check_config().map_err(|error| error.to_string())?;
-
-        let store = self.build_client(Transport(Arc::new(client)));
+        let transport = Arc::new(Transport::new(&self.http, self.max_retries)?);
+        let store = self.build_client(Connector(Arc::clone(&transport)));
         let store = store.map_err(|error| describe_error(&error))?;
-        let prefix = parse_object_key_as_path(&self.prefix)?;
-        Ok(LibraryStore(Box::new(PrefixStore::new(store, prefix))))
+        let store = PrefixStore::new(store, parse_object_key_as_path(&self.prefix)?);
+        Ok(LibraryStore(Box::new(store), Some(transport)))
     }
 
-    fn build_client(&self, transport: Transport) -> object_store::Result<Box<dyn ObjectStore>> {
+    fn build_client(&self, transport: Connector) -> object_store::Result<Box<dyn ObjectStore>> {
         let retry = RetryConfig {
-            max_retries: self.max_retries.unwrap_or(DEFAULT_RETRIES) as usize,
+            max_retries: 0,
             ..RetryConfig::default()
         };
         match self.provider {
@@ -129,6 +123,10 @@ impl CloudConfig {
                     .with_disable_bulk_delete(true);
                 if let Some(endpoint) = &self.endpoint {
                     builder = builder.with_base_url(endpoint);
+                }
+                if let Some(environment) = &self.google_environment {
+                    let credentials = DefaultCredentials::new(environment, self.http.proxy.clone());
+                    builder = builder.with_credentials(Arc::new(credentials));
                 }
                 for (key, value) in &self.credentials {
                     builder = builder.with_config(key.parse()?, value.expose());
@@ -153,38 +151,45 @@ impl CloudConfig {
     }
 }
 
+/// Connects the library to a [`Transport`].
 #[derive(Clone)]
-struct Transport(Arc<RequestClient>);
+struct Connector(Arc<Transport>);
 
-impl fmt::Debug for Transport {
+impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Transport")
+        f.write_str("Connector")
     }
 }
 
-impl HttpConnector for Transport {
+impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
 #[async_trait::async_trait]
-impl HttpService for Transport {
+impl HttpService for Connector {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (parts, body) = request.into_parts();
-        let headers = parts.headers.iter();
-        let request = OutboundRequest {
-            method: parts.method,
-            url: &Secret::new(parts.uri.to_string()),
-            headers: Vec::from_iter(headers.map(|(name, value)| (name.clone(), value.clone()))),
-            body: body.collect().await?.to_bytes(),
-            response_limit: MAX_RESPONSE_BYTES,
-            timeout: REQUEST_TIMEOUT,
+        let (parts, body) = (&parts, &body.collect().await?.to_bytes());
+        let attempt = |earlier| async move {
+            let request = Request {
+                method: &parts.method,
+                url: parts.uri.to_string(),
+                headers: &parts.headers,
+                body,
+            };
+            let response = self.0.send_once(request, earlier).await?;
+            match interpret_response(&response) {
+                // The library takes any 404 for a missing object. It describes other rejections itself.
+                Err(error) if error.cause != Cause::Permanent || response.status == 404 => {
+                    Err(error)
+                }
+                _ => Ok(response),
+            }
         };
-        // All requests are safe to repeat, which is what this kind of error tells the library.
-        let failed = |error: String| HttpError::new_boxed(HttpErrorKind::Request, error.into());
-        let received = self.0.send_request(request).await;
-        let received = received.map_err(|error| failed(error.to_string()))?;
+        let failed = |error: String| HttpError::new_boxed(HttpErrorKind::Unknown, error.into());
+        let received = self.0.retrier.run(attempt).await.map_err(failed)?;
 
         let mut response = HttpResponse::new(received.body.into());
         let status = received.status.try_into();

@@ -129,16 +129,6 @@ impl Destination {
         }
     }
 
-    /// Makes a failed request be retried at most `max` times.
-    pub fn limit_retries(&mut self, max: u64) {
-        let retries = match self {
-            Self::Directory(_) => return,
-            Self::S3(s3) => &mut s3.max_retries,
-            Self::Cloud(cloud) => &mut cloud.max_retries,
-        };
-        *retries = Some(retries.map_or(max, |configured| configured.min(max)));
-    }
-
     /// Combines a URL, the destination from a configuration file, and the `AWS_*` variables in
     /// `env`. At least one of `url` and `configured` is required. An `s3://` URL overrides the
     /// configured bucket and prefix.

@@ -5,13 +5,17 @@
 //! |---|---|
 //! | `destination` | where objects are stored; the `config` crate parses into these types |
 //! | `store` | the interface, and its implementation with the `object_store` library |
+//! | `transport` | sends all requests, with timeouts and retries |
 //! | `s3` | the S3 client, which shares the AWS credentials of `http_client` |
 //! | `cloud` | connects `object_store` to Google Cloud Storage and Azure |
+//! | `google` | the default credentials of Google Cloud Storage |
 
 mod cloud;
 mod destination;
+mod google;
 mod s3;
 mod store;
+mod transport;
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -20,6 +24,7 @@ use std::sync::Arc;
 pub use cloud::{CloudConfig, CloudProvider};
 pub use destination::{ChecksumAlgorithm, Destination, Encryption, LoadDestination, S3Config};
 pub use store::{ObjectInfo, Store};
+pub use transport::Outage;
 
 impl Destination {
     /// Opens an existing destination, without sending any request.

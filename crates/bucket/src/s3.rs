@@ -19,9 +19,8 @@ use serde_json::Value;
 
 use crate::destination::{ChecksumAlgorithm, S3Config};
 use crate::store::{ObjectInfo, Store, slice_within};
+use crate::transport::Outage;
 use client::{S3Client, S3Request};
-
-pub(crate) use client::{DEFAULT_RETRIES, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT};
 
 pub(crate) struct S3Store {
     client: S3Client,
@@ -82,8 +81,13 @@ impl S3Store {
 
 #[async_trait::async_trait]
 impl Store for S3Store {
+    fn outage(&self) -> Option<Outage> {
+        self.client.transport.retrier.outage()
+    }
+
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
-        let prefix = percent_encode(&format!("{}{directory}/", self.prefix));
+        let slash = if directory.is_empty() { "" } else { "/" };
+        let prefix = percent_encode(&format!("{}{directory}{slash}", self.prefix));
         let mut parameters = if self.list_objects_v1 {
             ""
         } else {

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::local::LocalFileSystem;
 use object_store::{ObjectStore, ObjectStoreExt};
+
+use crate::transport::{Outage, Transport};
 
 /// The size and modification time of a listed object.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +23,12 @@ pub struct ObjectInfo {
 /// An object store. Writes are atomic, durable and visible to later listings.
 #[async_trait::async_trait]
 pub trait Store: Send + Sync {
-    /// Lists all objects below `directory`.
+    /// Returns since when the attempts of all requests have failed, if the latest one has.
+    fn outage(&self) -> Option<Outage> {
+        None
+    }
+
+    /// Lists all objects below `directory`, which may be empty.
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String>;
 
     /// Reads an object. Returns `None` if it does not exist.
@@ -47,12 +55,16 @@ pub(crate) fn slice_within(bytes: &Bytes, range: Range<u64>) -> Bytes {
     bytes.slice(clamp(range.start)..clamp(range.end))
 }
 
-pub(crate) struct LibraryStore(pub(crate) Box<dyn ObjectStore>);
+/// A store of the library, and its connections unless it is a directory.
+pub(crate) struct LibraryStore(
+    pub(crate) Box<dyn ObjectStore>,
+    pub(crate) Option<Arc<Transport>>,
+);
 
 impl LibraryStore {
     pub(crate) fn open_directory(dir: &std::path::Path) -> Result<Self, String> {
         let files = LocalFileSystem::new_with_prefix(dir).map_err(|error| error.to_string())?;
-        Ok(Self(Box::new(files.with_fsync(true))))
+        Ok(Self(Box::new(files.with_fsync(true)), None))
     }
 }
 
@@ -83,6 +95,10 @@ pub(crate) fn parse_object_key_as_path(key: &str) -> Result<object_store::path::
 
 #[async_trait::async_trait]
 impl Store for LibraryStore {
+    fn outage(&self) -> Option<Outage> {
+        self.1.as_ref()?.retrier.outage()
+    }
+
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
         let objects = self
             .0
@@ -112,7 +128,8 @@ impl Store for LibraryStore {
         let path = parse_object_key_as_path(key)?;
         let result = none_if_not_found(self.0.get_range(&path, range.clone()).await);
         // The library has no distinct error for a range that begins after the end of the object.
-        if result.is_err() && (self.0.head(&path).await).is_ok_and(|meta| meta.size <= range.start)
+        if (result.as_ref()).is_err_and(|error| error.to_lowercase().contains("range"))
+            && (self.0.head(&path).await).is_ok_and(|meta| meta.size <= range.start)
         {
             return Ok(Some(Bytes::new()));
         }

@@ -4,6 +4,7 @@
 
 mod analyze;
 mod backup;
+mod cold;
 mod import;
 
 use std::path::Path;
@@ -17,6 +18,7 @@ Usage: isobar tsdb import [OPTIONS] SOURCE
        isobar tsdb analyze [OPTIONS]
        isobar tsdb backup [OPTIONS] DESTINATION
        isobar tsdb restore [OPTIONS] SOURCE
+       isobar tsdb cold verify|recover|allow-deletion [OPTIONS]
        isobar tsdb salvage DIR
 
 import   Imports history from Prometheus, Thanos or Mimir, and verifies it. See isobar tsdb import --help.
@@ -24,6 +26,7 @@ dump     Writes the samples of a server as OpenMetrics. See isobar tsdb dump --h
 analyze  Shows which metrics, labels and jobs have grown. See isobar tsdb analyze --help.
 backup   Backs up a cluster incrementally, to a directory or to S3. See isobar tsdb backup --help.
 restore  Creates a data directory from a backup. See isobar tsdb restore --help.
+cold     Checks and repairs cold storage, and recovers a cluster from it. See isobar tsdb cold --help.
 salvage  Makes a corrupt data directory usable again. See isobar tsdb salvage --help.
 ";
 
@@ -50,6 +53,7 @@ pub fn run_tsdb_command(args: &[String]) -> ExitCode {
         Some(&"import") => return import::run_import_command(args[1..].to_vec()),
         Some(&"backup") => return backup::run_backup(args[1..].to_vec()),
         Some(&"restore") => return backup::run_restore(args[1..].to_vec()),
+        Some(&"cold") => return cold::run_cold_command(args[1..].to_vec()),
         _ => {}
     }
 

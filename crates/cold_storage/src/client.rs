@@ -1,60 +1,47 @@
-//! Sends requests to the bucket.
+//! Sends requests to the bucket, which the `bucket` crate retries.
 //!
-//! After a read has failed, further reads fail at once until a probe gets a response. Otherwise
-//! cold queries would wait for their timeouts during an outage, and hold the permits of all others.
+//! During an outage, requests fail at once until a probe gets a response. Otherwise each query of
+//! cold days, and each write to one, would hold a thread until its retries have ended.
 
+use std::any::Any;
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
-use bucket::{Destination, Store};
+use bucket::{Destination, ObjectInfo, Store};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::Failure;
-use parking_lot::Mutex;
 use storage::DayFileHandle;
 use storage::cold::{
-    ColdAccess, ColdBucket, ColdError, ColdObject, ColdRead, ColdResponse, PART_BYTES,
+    ColdAccess, ColdBucket, ColdError, ColdObject, ColdRead, ColdResponder, ColdResponse, MAX_READS,
 };
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::AbortHandle;
 
-use crate::metrics::Metrics;
+use crate::marker::marker_key_beside;
+use crate::metrics::{Metrics, Operation};
 use crate::{run_blocking, unavailable};
 
-/// A node has at most this many reads, and this many MiB of responses, in flight.
-const READ_PERMITS: usize = 128;
 /// The number of parts of one file that are uploaded at the same time.
 const CONCURRENT_PARTS: usize = 2;
-/// Queries wait for requests, so these are retried only briefly.
-const MAX_RETRIES: u64 = 2;
-const TIMEOUT: Duration = Duration::from_secs(10);
-const TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The error codes of S3 and Azure for an object that is archived, or hidden from these credentials.
-const PERMANENT_ERRORS: [&str; 3] = ["InvalidObjectState", "BlobArchived", "AccessDenied"];
+/// For how long all attempts must have failed before requests fail at once.
+const OUTAGE_AFTER: Duration = Duration::from_secs(20);
+/// The error codes of S3 and Azure for an object that is archived.
+const ARCHIVED_CODES: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
+/// Begins the problem of an object that exists, but that the bucket does not return.
+pub(crate) const UNREADABLE: &str = "is unreadable";
 
 pub(crate) struct BucketClient {
-    access: Weak<ColdAccess>,
     store: Arc<dyn Store>,
     name: String,
     runtime: Handle,
-    read_permits: Arc<Semaphore>,
-    /// The error of a read, until a probe has succeeded.
-    outage: Mutex<Option<String>>,
-    metrics: Metrics,
-}
-
-/// A response that holds its permits until it is dropped.
-struct PermittedBytes(
-    Bytes,
-    #[expect(dead_code, reason = "it is only held")] OwnedSemaphorePermit,
-);
-
-impl AsRef<[u8]> for PermittedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
+    read_permits: Semaphore,
+    /// The error with which all requests fail at once.
+    outage: watch::Sender<Option<String>>,
+    pub(crate) metrics: Metrics,
 }
 
 pub(crate) fn to_failure(error: ColdError) -> Failure {
@@ -64,55 +51,108 @@ pub(crate) fn to_failure(error: ColdError) -> Failure {
     }
 }
 
-fn mebibytes(read: &ColdRead) -> u32 {
-    let bytes = (read.range.as_ref()).map_or(PART_BYTES, |range| range.end - range.start);
-    bytes.div_ceil(1 << 20).min(READ_PERMITS as u64) as u32
-}
-
 impl BucketClient {
     /// Opens the bucket, and makes `access` read from it.
     pub(crate) fn open(
-        mut destination: Destination,
-        access: &Arc<ColdAccess>,
+        destination: &Destination,
+        access: &ColdAccess,
         metrics: Metrics,
     ) -> Result<Arc<Self>, String> {
-        destination.unfit_directory_reason().map_or(Ok(()), Err)?;
-        destination.create_directory()?;
-        destination.limit_retries(MAX_RETRIES);
-        let client = Arc::new(Self {
-            access: Arc::downgrade(access),
-            store: destination.open()?,
-            name: destination.to_string(),
-            runtime: Handle::current(),
-            read_permits: Arc::new(Semaphore::new(READ_PERMITS)),
-            outage: Mutex::default(),
+        let client = Arc::new(Self::new(
+            destination.open()?,
+            destination.to_string(),
             metrics,
-        });
+        ));
         access.set_bucket(Some(Arc::new(Reader(Arc::clone(&client)))));
         Ok(client)
+    }
+
+    pub(crate) fn new(store: Arc<dyn Store>, name: String, metrics: Metrics) -> Self {
+        Self {
+            store,
+            name,
+            runtime: Handle::current(),
+            read_permits: Semaphore::new(MAX_READS),
+            outage: watch::Sender::default(),
+            metrics,
+        }
     }
 
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns why reads fail, if they do.
-    pub(crate) fn outage(&self) -> Option<String> {
-        self.outage.lock().clone()
+    pub(crate) fn store(&self) -> &dyn Store {
+        &*self.store
     }
 
-    /// Sends a request of about `mib` MiB. `size` returns the bytes that it has transferred.
+    /// Returns whether the latest attempt has failed.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.store.outage().is_some()
+    }
+
+    /// Begins or ends an outage, and returns its error. The caller must keep probing during one.
+    pub(crate) fn update_outage(&self) -> Option<String> {
+        let outage = self.store.outage();
+        let outage = outage.filter(|outage| outage.since.elapsed() >= OUTAGE_AFTER);
+        let error = outage.map(|outage| outage.error);
+        self.outage.send_replace(error.clone());
+        error.map(|error| self.describe_failure(&error))
+    }
+
+    fn describe_failure(&self, error: &str) -> String {
+        format!("a request to {} failed: {error}", self.name)
+    }
+
+    /// Sends a request. `size` returns the bytes that it has transferred.
     async fn send<T>(
         &self,
-        (operation, mib): (&'static str, u32),
+        operation: Operation,
         request: impl Future<Output = Result<T, String>>,
         size: impl FnOnce(&T) -> usize,
-    ) -> Result<T, String> {
-        let timeout = TIMEOUT + TIMEOUT_PER_MIB * mib;
-        let response = tokio::time::timeout(timeout, request).await;
-        let response = response.unwrap_or_else(|_| Err(format!("no response within {timeout:?}")));
+    ) -> Result<T, Failure> {
+        let mut outages = self.outage.subscribe();
+        let outage = async { outages.wait_for(Option::is_some).await.ok()?.clone() };
+        let response = tokio::select! {
+            biased;
+            Some(error) = outage, if operation != Operation::Probe => Err(error),
+            response = request => response,
+        };
         (self.metrics).count_request(operation, response.as_ref().ok().map(size));
-        response.map_err(|error| format!("a request to {} failed: {error}", self.name))
+        response.map_err(|error| unavailable(self.describe_failure(&error)))
+    }
+
+    pub(crate) async fn get(
+        &self,
+        operation: Operation,
+        key: &str,
+    ) -> Result<Option<Bytes>, Failure> {
+        let size = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+        self.send(operation, self.store.get(key), size).await
+    }
+
+    pub(crate) async fn put(
+        &self,
+        operation: Operation,
+        key: &str,
+        bytes: Bytes,
+    ) -> Result<(), Failure> {
+        let len = bytes.len();
+        self.send(operation, self.store.put(key, bytes), |()| len)
+            .await
+    }
+
+    pub(crate) async fn delete(&self, key: &str) -> Result<(), Failure> {
+        self.send(Operation::Delete, self.store.delete(key), |()| 0)
+            .await
+    }
+
+    /// Lists the objects whose keys begin with `prefix`, which must end with a slash.
+    pub(crate) async fn list(&self, prefix: &str) -> Result<Listing, Failure> {
+        let request = self.store.list(prefix.trim_end_matches('/'));
+        self.send(Operation::List, request, |_| 0)
+            .await
+            .map(Listing)
     }
 
     /// Uploads all parts of a file, and reads them back.
@@ -124,7 +164,7 @@ impl BucketClient {
         let upload_part = async |part: u64, key: String| {
             let file = file.clone();
             let bytes = run_blocking(move || file.read_part(part)).await??;
-            self.put_part(&key, bytes).await
+            self.put(Operation::Put, &key, bytes.into()).await
         };
         let parts = (0..).zip(object.part_keys());
         let uploads = Vec::from_iter(parts.map(|(part, key)| upload_part(part, key)));
@@ -135,77 +175,58 @@ impl BucketClient {
         (run_blocking(move || file.verify_object(&object)).await?).map_err(to_failure)
     }
 
-    async fn put_part(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
-        let len = bytes.len();
-        // An uplink is often slower than a downlink, and several parts share it.
-        let kind = ("put", 4 * (len >> 20) as u32);
-        let sent = self.send(kind, self.store.put(key, bytes.into()), |()| len);
-        sent.await.map_err(unavailable)
-    }
-
-    pub(crate) async fn delete(&self, key: &str) -> Result<(), Failure> {
-        let sent = self.send(("delete", 0), self.store.delete(key), |()| 0);
-        sent.await.map_err(unavailable)
-    }
-
-    pub(crate) async fn get_marker(&self, key: &str) -> Result<Option<Bytes>, Failure> {
-        let sent = self.send(("marker", 0), self.store.get(key), |_| 0);
-        sent.await.map_err(unavailable)
-    }
-
-    pub(crate) async fn put_marker(&self, key: &str, text: String) -> Result<(), Failure> {
-        let sent = self.send(("marker", 0), self.store.put(key, text.into()), |()| 0);
-        sent.await.map_err(unavailable)
-    }
-
-    async fn send_read(&self, read: &ColdRead) -> ColdResponse {
-        let request = match read.range.clone() {
-            Some(range) => self.store.get_range(&read.key, range),
-            None => self.store.get(&read.key),
+    pub(crate) async fn read(&self, ColdRead { key, range }: ColdRead) -> ColdResponse {
+        let request = async {
+            let _permit = self.read_permits.acquire().await;
+            match range {
+                Some(range) => self.store.get_range(&key, range).await,
+                None => self.store.get(&key).await,
+            }
         };
         let size = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
-        self.send(("get", mebibytes(read)), request, size).await
+        let problem = match self.send(Operation::Get, request, size).await {
+            Ok(Some(bytes)) => return Ok(bytes),
+            Ok(None) => "is missing".to_owned(),
+            Err(failure) => match self
+                .reason_for_unreadable_object(&key, &failure.message)
+                .await
+            {
+                Some(code) => format!("{UNREADABLE} ({code})"),
+                None => return Err(ColdError::Unavailable(failure.message)),
+            },
+        };
+        Err(ColdError::BadObject { key, problem })
     }
 
-    async fn read(self: &Arc<Self>, read: ColdRead) -> ColdResponse {
-        let permits = Arc::clone(&self.read_permits).acquire_many_owned(mebibytes(&read));
-        let permits = permits.await.map_err(|error| error.to_string())?;
-        self.outage().map_or(Ok(()), Err)?;
-        let response = self.send_read(&read).await;
-        if let Err(error) = &response
-            && self.outage.lock().replace(error.clone()).is_none()
-        {
-            self.runtime.spawn(Self::probe_until_outage_ends(
-                Arc::downgrade(self),
-                read.key,
-            ));
+    /// Returns the code in `error` if it concerns the object `key` alone.
+    async fn reason_for_unreadable_object(&self, key: &str, error: &str) -> Option<&'static str> {
+        const DENIED: &str = "AccessDenied";
+        if !error.contains(DENIED) {
+            return ARCHIVED_CODES.into_iter().find(|code| error.contains(code));
         }
-        Ok(response?.map(|bytes| Bytes::from_owner(PermittedBytes(bytes, permits))))
+        let marker = self.get(Operation::Probe, &marker_key_beside(key)).await;
+        marker.is_ok().then_some(DENIED)
     }
+}
 
-    /// Reports the part `key` as bad if the bucket, which responds otherwise, rejects its reads.
-    async fn report_if_unreadable(&self, key: String) {
-        let range = Some(0..1);
-        let read = ColdRead { key, range };
-        if let Err(error) = self.send_read(&read).await
-            && let Some(code) = PERMANENT_ERRORS.iter().find(|code| error.contains(*code))
-            && let Some(access) = self.access.upgrade()
-        {
-            access.report_bad_part(&read.key, &format!("is unreadable ({code})"));
-        }
-    }
+/// Objects of the bucket, by their keys.
+#[derive(Debug, Default)]
+pub(crate) struct Listing(pub(crate) BTreeMap<String, ObjectInfo>);
 
-    /// Probes the marker instead of `failed_key`, so that one unreadable object does not
-    /// keep all others from being read.
-    async fn probe_until_outage_ends(client: Weak<Self>, failed_key: String) {
-        let key = crate::marker::marker_key_beside(&failed_key);
-        while let Some(client) = client.upgrade() {
-            if client.get_marker(&key).await.is_ok() {
-                *client.outage.lock() = None;
-                return client.report_if_unreadable(failed_key).await;
-            }
-            drop(client);
-            tokio::time::sleep(PROBE_INTERVAL).await;
+impl Listing {
+    /// Returns the size of each part of `object`, or what is wrong with them.
+    pub(crate) fn part_sizes(&self, object: &ColdObject) -> Result<Vec<u64>, String> {
+        let size = |key: String| match self.0.get(&key) {
+            Some(info) => Ok(info.size),
+            None => Err(format!("{key} is missing")),
+        };
+        let sizes: Vec<u64> = object.part_keys().map(size).collect::<Result<_, _>>()?;
+        match sizes.iter().sum::<u64>() == object.file.size {
+            true => Ok(sizes),
+            false => Err(format!(
+                "{} or a later part has the wrong size",
+                object.part_key(0)
+            )),
         }
     }
 }
@@ -219,23 +240,18 @@ impl fmt::Debug for Reader {
     }
 }
 
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 impl ColdBucket for Reader {
-    fn start_reads(&self, reads: Vec<ColdRead>) -> mpsc::Receiver<(usize, ColdResponse)> {
-        let (sender, receiver) = mpsc::channel();
+    fn start_read(&self, read: ColdRead, responder: ColdResponder) -> Box<dyn Any> {
         let client = Arc::clone(&self.0);
-        self.0.runtime.spawn(async move {
-            // Each read is a task of its own, so that it reports an outage even if its query has
-            // been cancelled, and so that reads use several cores.
-            let spawn = |(position, read)| {
-                let (client, sender) = (Arc::clone(&client), sender.clone());
-                tokio::spawn(
-                    async move { sender.send((position, client.read(read).await)).is_ok() },
-                )
-            };
-            let reads = futures::stream::iter(reads.into_iter().enumerate());
-            let mut sent = reads.map(spawn).buffer_unordered(READ_PERMITS);
-            while let Some(Ok(true)) = sent.next().await {}
-        });
-        receiver
+        let task = async move { responder.respond(client.read(read).await) };
+        Box::new(AbortOnDrop(self.0.runtime.spawn(task).abort_handle()))
     }
 }

@@ -1,7 +1,7 @@
 //! Deletes the objects that no node needs. The holder of a lease does this, but safety does not
 //! depend on the lease; see the crate's documentation.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,17 +11,45 @@ use model::Failure;
 use model::seam::BoxFuture;
 use replication::ColdUsage;
 use replication::coordination::Responder;
+use storage::cold::ColdObject;
 
 use crate::catalog::{Catalog, Entry, State};
 use crate::client::BucketClient;
-use crate::{Activity, CHECK_INTERVAL, ColdStorage, marker, run_blocking, unavailable};
+use crate::{
+    Activity, CHECK_INTERVAL, ColdStorage, heirs, manifest, marker, run_blocking, unavailable,
+};
 
 const LEASE: &str = "cold-storage";
-const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(300);
+pub(crate) const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(300);
 /// The number of rounds within `deletion_delay`, at least.
 const ROUNDS_PER_DELAY: u64 = 4;
 /// Restarts, moves and snapshots leave a survey incomplete, so only more of them in a row are a problem.
 const TOLERATED_INCOMPLETE_SURVEYS: u64 = 5;
+/// How often the manifest is compared with the cluster between two rounds.
+const MANIFEST_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The cluster as the collector sees it.
+pub(crate) trait Cluster: Sync {
+    fn now_ms(&self) -> i64;
+    /// Returns what each storage node needs, in the same order each time.
+    fn query_all_nodes(&self) -> BoxFuture<'_, Result<Vec<ColdUsage>, Failure>>;
+    /// Brings the manifest in the bucket up to date.
+    fn publish_manifest(&self) -> BoxFuture<'_, Result<(), Failure>>;
+}
+
+impl Cluster for ColdStorage {
+    fn now_ms(&self) -> i64 {
+        self.now_ms()
+    }
+
+    fn query_all_nodes(&self) -> BoxFuture<'_, Result<Vec<ColdUsage>, Failure>> {
+        Box::pin(query_all_nodes(self))
+    }
+
+    fn publish_manifest(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(manifest::publish_if_outdated(self))
+    }
+}
 
 struct SurveyResponder(Weak<ColdStorage>);
 
@@ -106,67 +134,89 @@ fn next_state(state: State, is_needed: bool, now: i64, delay_ms: i64) -> State {
     }
 }
 
-async fn survey(cold: &ColdStorage) -> Result<BTreeSet<u128>, Failure> {
-    let (first, second) = (query_all_nodes(cold).await?, query_all_nodes(cold).await?);
-    needed_hashes(&first, &second).ok_or_else(|| unavailable("replicas are moving"))
+/// Returns the hashes that any node needs. The manifest then names no other object.
+async fn survey(cluster: &dyn Cluster) -> Result<BTreeSet<u128>, Failure> {
+    let (first, second) = (
+        cluster.query_all_nodes().await?,
+        cluster.query_all_nodes().await?,
+    );
+    let needed =
+        needed_hashes(&first, &second).ok_or_else(|| unavailable("replicas are moving"))?;
+    cluster.publish_manifest().await.map(|()| needed)
 }
 
-fn round_interval(delay_ms: i64) -> Duration {
+pub(crate) fn round_interval(delay_ms: i64) -> Duration {
     Duration::from_millis(delay_ms.unsigned_abs() / ROUNDS_PER_DELAY)
         .clamp(CHECK_INTERVAL, MAX_ROUND_INTERVAL)
 }
 
 /// Runs one round. Returns the reason if its survey was incomplete.
-async fn collect(
-    cold: &ColdStorage,
+pub(crate) async fn collect(
+    cluster: &dyn Cluster,
+    catalog: &Catalog,
     client: &BucketClient,
     delay_ms: i64,
 ) -> Result<Option<Failure>, Failure> {
-    let catalog = Catalog::open(&cold.replication)?;
     let entries = catalog.list()?;
     if entries.is_empty() {
         return Ok(None);
     }
-    let now = cold.now_ms();
-    let earliest = marker::earliest_deletion_time(&catalog, round_interval(delay_ms), now).await?;
-    marker::renew_token(&catalog, client).await?;
+    let now = cluster.now_ms();
+    let earliest = marker::earliest_deletion_time(catalog, round_interval(delay_ms), now).await?;
+    marker::renew_token(catalog, client).await?;
 
     // A node that has yet to write `conflict` does not complete the survey, so this order misses none.
-    let surveyed = survey(cold).await;
-    marker::check_sole_ownership(&catalog, client).await?;
+    let surveyed = survey(cluster).await;
+    marker::check_sole_ownership(catalog, client).await?;
     let needed = match surveyed {
         Ok(needed) => needed,
         Err(failure) => return Ok(Some(failure)),
     };
-    let (may_delete, now) = (now >= earliest, cold.now_ms());
+    let (may_delete, now) = (now >= earliest, cluster.now_ms());
+    let mut permissions = BTreeMap::from([(catalog.owner, Ok(()))]);
     for Entry { object, state } in entries {
         let next = next_state(state, needed.contains(&object.file.hash), now, delay_ms);
-        if next == State::Deleting && !may_delete {
-            continue;
-        }
-        if next != state
-            && !catalog
-                .change_state(object, Some(state), Some(next))
-                .await?
-        {
-            continue;
-        }
         if next == State::Deleting {
-            for key in object.part_keys() {
-                client.delete(&key).await?;
+            let permission = match permissions.get(&object.owner) {
+                Some(known) => known.clone(),
+                None => {
+                    heirs::check_permission_to_delete(object.owner, catalog.owner, client).await
+                }
+            };
+            let is_permitted = permissions
+                .entry(object.owner)
+                .or_insert(permission)
+                .is_ok();
+            if !may_delete || !is_permitted {
+                continue;
             }
-            if catalog.change_state(object, Some(next), None).await? {
-                cold.metrics.deleted_objects.inc();
-                let key = object.part_keys().next();
-                tracing::info!(
-                    key,
-                    bytes = object.file.size,
-                    "deleted an unneeded day file from cold storage"
-                );
-            }
+        }
+        let is_current =
+            next == state || (catalog.change_state(object, Some(state), Some(next))).await?;
+        if is_current && next == State::Deleting {
+            delete_object(catalog, client, object).await?;
         }
     }
-    Ok(None)
+    permissions
+        .into_values()
+        .collect::<Result<(), _>>()
+        .map(|()| None)
+}
+
+async fn delete_object(
+    catalog: &Catalog,
+    client: &BucketClient,
+    object: ColdObject,
+) -> Result<(), Failure> {
+    for key in object.part_keys() {
+        client.delete(&key).await?;
+    }
+    if (catalog.change_state(object, Some(State::Deleting), None)).await? {
+        client.metrics.deleted_objects.inc();
+        let (key, bytes) = (object.part_key(0), object.file.size);
+        tracing::info!(key, bytes, "deleted an unneeded day file from cold storage");
+    }
+    Ok(())
 }
 
 pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
@@ -188,6 +238,7 @@ pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
         let holds_lease = offer.as_ref().is_some_and(|lease| lease.borrow().is_some());
         let Some((settings, client)) = active.filter(|_| holds_lease) else {
             cold.set_problem(Activity::Collection, None);
+            *cold.published.lock() = None;
             continue;
         };
 
@@ -196,7 +247,10 @@ pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
         // the interval.
         if waited >= round_interval(delay_ms) || marker::is_first_round_due(&cold.replication) {
             waited = Duration::ZERO;
-            let failure = match collect(cold, &client, delay_ms).await {
+            let collected = async {
+                collect(cold, &Catalog::open(&cold.replication)?, &client, delay_ms).await
+            };
+            let failure = match collected.await {
                 Ok(Some(failure)) => {
                     tracing::info!(reason = %failure, "postponed the collection of cold storage");
                     incomplete_surveys += 1;
@@ -210,6 +264,14 @@ pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
             let problem =
                 failure.map(|failure| format!("unneeded objects are kept: {}", failure.message));
             cold.set_problem(Activity::Collection, problem);
+        }
+        // A round reports a lasting failure, because it needs the manifest too.
+        if waited
+            .as_secs()
+            .is_multiple_of(MANIFEST_CHECK_INTERVAL.as_secs())
+            && let Err(failure) = cold.publish_manifest().await
+        {
+            tracing::debug!(error = %failure, "failed to update the manifest of cold storage");
         }
     }
 }

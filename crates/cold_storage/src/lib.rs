@@ -8,11 +8,14 @@
 //! | `client` | requests to the bucket, with limits and fast failures during an outage |
 //! | `catalog` | the cluster's objects and their states, in the coordination store |
 //! | `marker` | detects a wrong bucket, and a copy of the cluster that uses the same one |
+//! | `heirs` | which cluster may delete the objects of a lost one |
+//! | `probe` | checks that the bucket responds |
 //! | `policy` | which file a replica moves next, and where |
-//! | `mover` | uploads files, and brings them back |
+//! | `mover`, `upload` | upload files, and bring them back |
 //! | `collector` | deletes the objects that no node needs |
+//! | `manifest` | describes the objects in the bucket, so that they outlive the cluster |
 //! | `verifier` | finds and reports missing and corrupt objects |
-//! | `restore` | moves the old days of a backup to the bucket while it is restored |
+//! | `offline` | the commands that use the bucket without a node: restore, check and recovery |
 //!
 //! **No needed object is deleted.** A replica announces a file to surveys, then confirms through the
 //! meta group that its object is stored, and only then drops its samples. The collector marks an
@@ -23,11 +26,17 @@
 mod catalog;
 mod client;
 mod collector;
+mod heirs;
+mod manifest;
 mod marker;
 mod metrics;
 mod mover;
+pub mod offline;
 mod policy;
-mod restore;
+mod probe;
+#[cfg(test)]
+mod simulation;
+mod upload;
 mod verifier;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +45,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bucket::LoadDestination;
+use bucket::{Destination, LoadDestination};
 use model::Failure;
 use model::seam::ColdStorageStatus;
 use parking_lot::Mutex;
@@ -44,12 +53,11 @@ use prometheus_client::registry::Registry;
 use replication::{Replication, RestoreMode, SizeLimit};
 use storage::cold::ColdObject;
 
+use catalog::Catalog;
 use client::BucketClient;
 use metrics::Metrics;
 
-pub use restore::ColdRestore;
-
-/// The smallest `cache_size`. A query uses a quarter of it, and one request may return 8 MiB.
+/// The smallest `cache_size`. A query uses up to a quarter of it, and one request may return 8 MiB.
 pub const MIN_CACHE_BYTES: u64 = 64 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -78,6 +86,7 @@ pub struct ColdStorage {
     client: Mutex<Option<(Vec<u8>, Arc<BucketClient>)>>,
     /// The hashes of the files that this node is uploading or about to replace by skeletons.
     announced: Mutex<BTreeSet<u128>>,
+    published: Mutex<Option<manifest::Published>>,
     /// The current problem of each activity.
     problems: Mutex<BTreeMap<Activity, String>>,
     metrics: Metrics,
@@ -123,6 +132,17 @@ fn first_local_day(now_ms: i64, after_ms: i64) -> i64 {
     now_ms.saturating_sub(after_ms).div_euclid(86_400_000)
 }
 
+/// Creates the directory of a destination that is one, unless it would not outlive the node.
+fn prepare_destination(destination: &Destination) -> Result<(), String> {
+    destination.unfit_directory_reason().map_or(Ok(()), Err)?;
+    destination.create_directory()
+}
+
+/// Formats the id of a cluster as its status and its keys do.
+fn format_id(id: u64) -> String {
+    format!("{id:016x}")
+}
+
 /// Runs blocking storage work.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
@@ -151,9 +171,11 @@ impl ColdStorage {
             settings: Mutex::new(settings),
             client: Mutex::default(),
             announced: Mutex::default(),
+            published: Mutex::default(),
             problems: Mutex::default(),
         });
         collector::respond_to_surveys(&cold);
+        manifest::respond_to_inventory_requests(&cold);
         cold.refresh_client_and_cache();
         cold
     }
@@ -193,16 +215,32 @@ impl ColdStorage {
         };
         tokio::select! {
             never = monitor => never,
+            never = Box::pin(probe::probe_bucket_periodically(self)) => never,
             never = Box::pin(mover::move_files_periodically(self)) => never,
             never = Box::pin(verifier::verify_objects_periodically(self)) => never,
             never = Box::pin(collector::collect_periodically(self)) => never,
         }
     }
 
+    /// Returns the oldest day that stays on disk, and the number of older day files that have yet to
+    /// move. Returns `None` unless days move to the bucket.
+    pub fn first_local_day_and_backlog(&self) -> Option<(i64, usize)> {
+        let (settings, _) = self.active_settings().filter(|(it, _)| it.is_enabled)?;
+        let first = first_local_day(self.now_ms(), settings.after_ms);
+        let shards = self.replication.ready_shard_storage();
+        let files = shards.iter().flat_map(|shard| shard.day_file_handles());
+        let due = files.filter(|file| file.day() < first && file.cold_object().is_none());
+        Some((first, due.count()))
+    }
+
+    fn client(&self) -> Option<Arc<BucketClient>> {
+        Some(Arc::clone(&self.client.lock().as_ref()?.1))
+    }
+
     /// Returns the settings and the client, unless this node must not change anything.
     fn active_settings(&self) -> Option<(ColdSettings, Arc<BucketClient>)> {
         let settings = self.settings.lock().clone()?;
-        let client = Arc::clone(&self.client.lock().as_ref()?.1);
+        let client = self.client()?;
         let is_drill = self.replication.restore_mode() == Some(RestoreMode::Drill);
         (!is_drill).then_some((settings, client))
     }
@@ -250,11 +288,6 @@ impl ColdStorage {
         });
         self.set_problem(Activity::Configuration, problem);
         self.set_problem(Activity::Ownership, self.describe_foreign_objects(&objects));
-        let client = self.client.lock().clone();
-        self.set_problem(
-            Activity::Bucket,
-            client.and_then(|(_, client)| client.outage()),
-        );
         (self.metrics.cache_bytes).set(access.cache.used_bytes().cast_signed());
 
         let status = ColdStorageStatus {
@@ -268,10 +301,15 @@ impl ColdStorage {
         (self.replication).set_cold_storage_status(is_used.then_some(status));
     }
 
-    /// After a recovery or on a snapshot, the cluster has a new id, and copies its objects.
+    /// After an offline recovery or on a snapshot, the cluster has a new id, and copies its objects.
     fn describe_foreign_objects(&self, objects: &[ColdObject]) -> Option<String> {
-        let owner = self.replication.cold_storage_owner().ok()?;
-        let foreign = Vec::from_iter(objects.iter().filter(|object| object.owner != owner));
+        let catalog = Catalog::open(&self.replication).ok()?;
+        let mut own = catalog.adopted_owners().ok()?;
+        own.insert(catalog.owner);
+        // The objects that a recovery has adopted enter the catalog soon after the start.
+        let restored = self.replication.restored_cold_objects().ok()?;
+        own.extend(restored.iter().flatten().map(|object| object.owner));
+        let foreign = Vec::from_iter(objects.iter().filter(|it| !own.contains(&it.owner)));
         let (count, prefix) = (
             foreign.len(),
             ColdObject::key_prefix(foreign.first()?.owner),
@@ -294,8 +332,18 @@ impl ColdStorage {
         let text = std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))?;
         let is_current = |(used, _): &(Vec<u8>, _)| *used == text;
         if !self.client.lock().as_ref().is_some_and(is_current) {
-            let (destination, _) = (self.load_destination)(None, Some(file))?;
-            let client = BucketClient::open(destination, access, self.metrics.clone())?;
+            let (destination, ignored) = (self.load_destination)(None, Some(file))?;
+            prepare_destination(&destination)?;
+            let client = BucketClient::open(&destination, access, self.metrics.clone())?;
+            if !ignored.is_empty() {
+                let (file, keys) = (file.display().to_string(), ignored.join(", "));
+                tracing::warn!(
+                    file,
+                    keys,
+                    "these keys of the bucket's configuration have no effect"
+                );
+            }
+            *self.published.lock() = None;
             *self.client.lock() = Some((text, client));
         }
         opened.map_err(|error| format!("failed to open the cache {}: {error}", dir.display()))

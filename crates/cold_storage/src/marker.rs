@@ -1,6 +1,6 @@
-//! Two small objects beside the day files of a cluster protect them from operators' mistakes.
+//! Small objects beside the day files of a cluster protect them from operators' mistakes.
 //!
-//! `marker` exists from the first upload on, so a bucket without it is the wrong one. The collector
+//! `marker` precedes the first upload, so a bucket without it is the wrong one. The collector
 //! writes a new random token to it in each round. A token that it did not write comes from another
 //! cluster with the same id, such as one that was started from copies of the disks. It then writes
 //! `conflict`, which keeps both from deleting anything. Several rounds pass between the release of an
@@ -16,7 +16,8 @@ use storage::cold::ColdObject;
 
 use crate::catalog::{Catalog, State, random_number};
 use crate::client::BucketClient;
-use crate::unavailable;
+use crate::metrics::Operation;
+use crate::{heirs, unavailable};
 
 const MARKER: &str = "marker";
 const CONFLICT: &str = "conflict";
@@ -25,6 +26,19 @@ const CONFLICT: &str = "conflict";
 const KEPT_TOKENS: usize = 288;
 /// The number of its former rounds for which a cluster deletes nothing after shortening them.
 const HELD_ROUNDS: i64 = 3;
+
+pub(crate) fn marker_key(owner: u64) -> String {
+    ColdObject::key_prefix(owner) + MARKER
+}
+
+/// Returns the token in the marker of the cluster `owner`, if it exists.
+pub(crate) async fn read_token(
+    owner: u64,
+    client: &BucketClient,
+) -> Result<Option<String>, Failure> {
+    let token = client.get(Operation::Marker, &marker_key(owner)).await?;
+    Ok(token.map(|token| String::from_utf8_lossy(&token).into_owned()))
+}
 
 /// Returns the key of the marker of the cluster that owns the part `key`.
 pub(crate) fn marker_key_beside(key: &str) -> String {
@@ -38,12 +52,12 @@ pub(crate) async fn read_or_create_marker(
     catalog: &Catalog,
     client: &BucketClient,
 ) -> Result<String, Failure> {
-    let key = ColdObject::key_prefix(catalog.owner) + MARKER;
+    let key = marker_key(catalog.owner);
     // The catalog is read first, because an object is stored only after the marker.
     let is_complete = |state| matches!(state, State::Stored | State::Released { .. });
     let has_objects = catalog.list()?.iter().any(|entry| is_complete(entry.state));
-    if let Some(token) = client.get_marker(&key).await? {
-        return Ok(String::from_utf8_lossy(&token).into_owned());
+    if let Some(token) = read_token(catalog.owner, client).await? {
+        return Ok(token);
     }
     if has_objects {
         return Err(unavailable(format!(
@@ -56,8 +70,9 @@ pub(crate) async fn read_or_create_marker(
 }
 
 pub(crate) async fn create_marker(owner: u64, client: &BucketClient) -> Result<(), Failure> {
-    let key = ColdObject::key_prefix(owner) + MARKER;
-    client.put_marker(&key, String::new()).await
+    client
+        .put(Operation::Marker, &marker_key(owner), "".into())
+        .await
 }
 
 fn rounds_key(catalog: &Catalog) -> Vec<u8> {
@@ -67,9 +82,14 @@ fn rounds_key(catalog: &Catalog) -> Vec<u8> {
 /// Returns whether the cluster has objects, but has not recorded the interval of its rounds.
 pub(crate) fn is_first_round_due(replication: &Replication) -> bool {
     Catalog::open(replication).is_ok_and(|catalog| {
-        matches!(catalog.store.get(&rounds_key(&catalog)), Ok(None))
+        matches!(has_had_rounds(&catalog), Ok(false))
             && catalog.list().is_ok_and(|entries| !entries.is_empty())
     })
+}
+
+/// Returns whether the collector has ever had a round, and so whether the cluster has had objects.
+pub(crate) fn has_had_rounds(catalog: &Catalog) -> Result<bool, Failure> {
+    Ok(catalog.store.get(&rounds_key(catalog))?.is_some())
 }
 
 /// Records the interval of the rounds, and returns the time before which nothing may be deleted.
@@ -109,20 +129,20 @@ pub(crate) async fn record_copy_of_cluster(
     }
     if !catalog.list()?.is_empty() {
         read_or_create_marker(catalog, client).await?;
-        write_conflict(catalog, client).await?;
+        write_conflict(catalog.owner, client).await?;
     }
     replication.forget_copy_of_cluster()
 }
 
-async fn write_conflict(catalog: &Catalog, client: &BucketClient) -> Result<(), Failure> {
-    let key = ColdObject::key_prefix(catalog.owner) + CONFLICT;
+/// Stops the collector of the cluster `owner`, whatever its version.
+pub(crate) async fn write_conflict(owner: u64, client: &BucketClient) -> Result<(), Failure> {
+    let key = ColdObject::key_prefix(owner) + CONFLICT;
     let text = "A copy of the cluster with this id has used this prefix. Nothing is deleted while this object exists.\n";
-    client.put_marker(&key, text.to_owned()).await
+    client.put(Operation::Marker, &key, text.into()).await
 }
 
 /// Writes a new token to the marker, and `conflict` if the former one is not this cluster's.
 pub(crate) async fn renew_token(catalog: &Catalog, client: &BucketClient) -> Result<(), Failure> {
-    let prefix = ColdObject::key_prefix(catalog.owner);
     let tokens_key = format!("cold/{:016x}/tokens", catalog.owner).into_bytes();
     let found = read_or_create_marker(catalog, client).await?;
     let stored = catalog.store.get(&tokens_key)?;
@@ -149,18 +169,21 @@ pub(crate) async fn renew_token(catalog: &Catalog, client: &BucketClient) -> Res
     }
 
     if !is_own {
-        write_conflict(catalog, client).await?;
+        write_conflict(catalog.owner, client).await?;
     }
-    client.put_marker(&(prefix + MARKER), token).await
+    client
+        .put(Operation::Marker, &marker_key(catalog.owner), token.into())
+        .await
 }
 
-/// Fails while `conflict` exists.
+/// Fails while `conflict` exists, or another cluster has adopted the objects.
 pub(crate) async fn check_sole_ownership(
     catalog: &Catalog,
     client: &BucketClient,
 ) -> Result<(), Failure> {
+    heirs::fail_if_adopted(catalog.owner, client).await?;
     let conflict = ColdObject::key_prefix(catalog.owner) + CONFLICT;
-    match client.get_marker(&conflict).await? {
+    match client.get(Operation::Marker, &conflict).await? {
         None => Ok(()),
         Some(_) => Err(unavailable(format!(
             "a copy of this cluster has used {}, so nothing is deleted there; once the original or the copy is discarded for good, delete {conflict}",

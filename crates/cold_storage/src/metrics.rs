@@ -10,6 +10,25 @@ use crate::Activity;
 
 type Labelled<M> = Family<[(&'static str, &'static str); 1], M>;
 
+/// The purpose of a request to the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Get,
+    Put,
+    Delete,
+    /// Reads or writes an object that records who owns the others.
+    Marker,
+    Manifest,
+    List,
+    /// Finds out whether the bucket responds, also during an outage.
+    Probe,
+}
+
+/// The label of each [`Operation`], in its order.
+const OPERATIONS: [&str; 7] = [
+    "get", "put", "delete", "marker", "manifest", "list", "probe",
+];
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
     pub(crate) files: Gauge,
@@ -88,7 +107,7 @@ impl Metrics {
             ),
         ] {
             registry.register(name, help, family.clone());
-            for operation in ["get", "put", "delete", "marker"] {
+            for operation in OPERATIONS {
                 family.get_or_create(&[("operation", operation)]).inc_by(0);
             }
         }
@@ -106,8 +125,8 @@ impl Metrics {
     }
 
     /// Counts a request that has transferred `bytes`, or has failed if that is `None`.
-    pub(crate) fn count_request(&self, operation: &'static str, bytes: Option<usize>) {
-        let labels = [("operation", operation)];
+    pub(crate) fn count_request(&self, operation: Operation, bytes: Option<usize>) {
+        let labels = [("operation", OPERATIONS[operation as usize])];
         self.requests.get_or_create(&labels).inc();
         match bytes {
             Some(bytes) => self.bytes.get_or_create(&labels).inc_by(bytes as u64),

@@ -1,19 +1,18 @@
-//! Uploads day files and replaces them by skeletons, and brings them back.
-//!
-//! Every replica moves its own files. The first that finds no object for its file's hash uploads it,
-//! and the others wait for that. Replicas whose files differ therefore never share an object.
+//! Moves a node's day files to the bucket and back, as `policy` plans it. Every replica moves its own.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use model::Failure;
+use model::seam::BoxFuture;
+use model::{Failure, ShardId};
 use storage::cold::{ColdError, ColdObject};
-use storage::{DayFileHandle, Shard};
+use storage::{DayFileHandle, FileId, Shard};
 
-use crate::catalog::{Catalog, Entry, State, random_number};
+use crate::catalog::Catalog;
 use crate::client::{BucketClient, to_failure};
 use crate::policy::{FileFacts, Move, plan_moves};
+use crate::upload::{Uploader, WholeFile};
 use crate::{
     Activity, CHECK_INTERVAL, ColdSettings, ColdStorage, marker, run_blocking, unavailable,
 };
@@ -22,24 +21,6 @@ use crate::{
 const CONCURRENT_SHARDS: usize = 4;
 /// The number of a shard's files that move before the plan is made again.
 const MOVES_PER_PASS: usize = 16;
-/// How long another node's upload may take before this node repeats it.
-const TAKEOVER_AFTER_MS: i64 = 600_000;
-
-/// Makes surveys report a file as needed, until it is dropped.
-struct Announcement<'a>(&'a ColdStorage, u128);
-
-impl<'a> Announcement<'a> {
-    fn new(cold: &'a ColdStorage, hash: u128) -> Self {
-        cold.announced.lock().insert(hash);
-        Self(cold, hash)
-    }
-}
-
-impl Drop for Announcement<'_> {
-    fn drop(&mut self) {
-        self.0.announced.lock().remove(&self.1);
-    }
-}
 
 pub(crate) async fn move_files_periodically(cold: &Arc<ColdStorage>) -> Infallible {
     let interval = cold.replication.maintenance_interval();
@@ -89,7 +70,13 @@ async fn move_files(
     if shards.is_empty() {
         return Ok(0);
     }
-    catalog.add_restored_objects(&replication).await?;
+    if let Some(objects) = replication.restored_cold_objects()? {
+        replication.upgrade_to_cold_data_format().await?;
+        catalog.add_objects(&objects).await?;
+        return replication.forget_restored_cold_objects().map(|()| 0);
+    }
+    let adopted = catalog.adopted_owners()?;
+    let is_foreign = |owner| owner != catalog.owner && !adopted.contains(&owner);
     let room = run_blocking(move || replication.measure_disk_room()).await?;
 
     let files = (shards.iter()).flat_map(|shard| {
@@ -111,7 +98,7 @@ async fn move_files(
         has_bad_object: has_bad_object(file),
         is_cold: file.cold_object().is_some(),
         needs_download: (file.cold_object())
-            .is_some_and(|object| object.owner != catalog.owner || shard.needs_whole_file(file)),
+            .is_some_and(|object| is_foreign(object.owner) || shard.needs_whole_file(file)),
     });
     let first_local_day = crate::first_local_day(cold.now_ms(), settings.after_ms);
     let mut moves = plan_moves(
@@ -238,83 +225,47 @@ impl Mover<'_> {
             return Ok(false);
         }
 
-        let _announcement = Announcement::new(self.cold, file.whole_id().hash);
-        let Some(object) = self.claim_or_upload_object(shard, file).await? else {
-            return Ok(false);
+        let uploader = Uploader {
+            node: self.cold.replication.node_id().0,
+            catalog: &self.catalog,
+            announced: &self.cold.announced,
         };
-        let swap = || {
-            let (shard, file) = (Arc::clone(shard), file.clone());
-            run_blocking(move || shard.replace_file_by_skeleton(&file, &object))
+        let whole = ReplicaFile {
+            mover: self,
+            shard,
+            file,
         };
-        let mut swapped = swap().await?;
-        if let Err(error @ ColdError::BadObject { .. }) = &swapped {
-            tracing::warn!(%error, "uploading a day file again");
-            self.client.upload_and_verify(file, object).await?;
-            swapped = swap().await?;
-        }
-        let has_moved = swapped.map_err(to_failure)?;
+        let has_moved = uploader.move_to_bucket(&whole, self.cold.now_ms()).await?;
         if has_moved {
-            let bytes = object.file.size;
+            let bytes = file.whole_id().size;
             tracing::info!(shard = %shard.id(), day = file.date(), bytes, "moved a day file to cold storage");
         }
         Ok(has_moved)
     }
+}
 
-    /// Returns the file's object once the meta group has confirmed that it is stored. The file must
-    /// be announced.
-    async fn claim_or_upload_object(
-        &self,
-        shard: &Shard,
-        file: &DayFileHandle,
-    ) -> Result<Option<ColdObject>, Failure> {
-        let (own_node, now) = (self.cold.replication.node_id().0, self.cold.now_ms());
-        let entry = self.catalog.get(shard.id(), file.day(), file.whole_id())?;
-        let mut state = entry.as_ref().map(|entry| entry.state);
-        let needs_upload = match state {
-            Some(State::Deleting) => return Ok(None),
-            Some(State::Uploading { node, since })
-                if node != own_node && (now - since).abs() < TAKEOVER_AFTER_MS =>
-            {
-                return Ok(None);
-            }
-            Some(State::Uploading { .. }) | None => true,
-            Some(State::Stored | State::Released { .. }) => false,
-        };
-        self.prepare_for_uploads().await?;
+struct ReplicaFile<'a> {
+    mover: &'a Mover<'a>,
+    shard: &'a Arc<Shard>,
+    file: &'a DayFileHandle,
+}
 
-        let object = entry.map_or_else(
-            || ColdObject {
-                owner: self.catalog.owner,
-                shard: shard.id(),
-                day: file.day(),
-                file: file.whole_id(),
-                nonce: random_number(),
-            },
-            |Entry { object, .. }| object,
-        );
-        if needs_upload {
-            let uploading = Some(State::Uploading {
-                node: own_node,
-                since: now,
-            });
-            if !self.catalog.change_state(object, state, uploading).await? {
-                return Ok(None);
-            }
-            self.client.upload_and_verify(file, object).await?;
-            // Another node may have taken the upload over, or completed it.
-            let current = self.catalog.get(shard.id(), file.day(), file.whole_id())?;
-            let current =
-                current.filter(|entry| entry.object == object && entry.state != State::Deleting);
-            let is_newer =
-                |state: &State| !matches!(state, State::Uploading { since, .. } if *since < now);
-            state = current
-                .map(|entry| entry.state)
-                .filter(is_newer)
-                .or(uploading);
-        }
-        let is_stored = self
-            .catalog
-            .change_state(object, state, Some(State::Stored));
-        Ok(is_stored.await?.then_some(object))
+impl WholeFile for ReplicaFile<'_> {
+    fn identity(&self) -> (ShardId, i64, FileId) {
+        (self.shard.id(), self.file.day(), self.file.whole_id())
+    }
+
+    fn prepare(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(self.mover.prepare_for_uploads())
+    }
+
+    fn upload(&self, object: ColdObject) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(self.mover.client.upload_and_verify(self.file, object))
+    }
+
+    fn replace_by_skeleton(&self, object: ColdObject) -> BoxFuture<'_, Result<bool, ColdError>> {
+        let (shard, file) = (Arc::clone(self.shard), self.file.clone());
+        let swapped = run_blocking(move || shard.replace_file_by_skeleton(&file, &object));
+        Box::pin(async { swapped.await? })
     }
 }

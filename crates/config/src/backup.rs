@@ -1,4 +1,4 @@
-//! Backup destinations: `isobar.backup`, destination URLs, and object storage configuration files
+//! Backup destinations: `isobar.backup`, `isobar.restore`, destination URLs, and object storage configuration files
 //! in the format of Thanos.
 
 mod objstore;
@@ -6,7 +6,7 @@ mod objstore_cloud;
 
 use std::path::Path;
 
-use backup::BackupSchedule;
+use backup::{BackupSchedule, RestoreSettings};
 use bucket::Destination;
 use http_client::auth::environment::EnvLookup;
 
@@ -36,24 +36,36 @@ pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSche
         section.report_validation_error("interval", "the interval of backups must be at least 1s");
     }
 
-    // A missing object storage configuration file is not an error here, because it may exist on
-    // storage nodes only. `check config` reports it.
-    let file = schedule.objstore_config_file.as_deref();
-    if file.is_none_or(Path::is_file)
-        && let Err(error) = load_backup_destination(schedule.destination.as_deref(), file)
-    {
-        section.report_validation_error(
-            if file.is_some() {
-                "objstore_config_file"
-            } else {
-                "destination"
-            },
-            error,
-        );
-    }
-
+    let (url, file) = (&schedule.destination, &schedule.objstore_config_file);
+    check_destination(&section, ("destination", url.as_deref()), file.as_deref());
     block.record_effective_value("backup", section.into_effective_config());
     Some(schedule)
+}
+
+pub(crate) fn read_restore_settings(block: &mut Section<'_>) -> Option<RestoreSettings> {
+    let mut section = block.subsection("restore")?;
+    let settings = RestoreSettings {
+        source: section.read_text("source").filter(|url| !url.is_empty()),
+        objstore_config_file: section
+            .read_file_path("objstore_config_file", "object storage configuration"),
+        skip_corrupt: section.read_bool_or("skip_corrupt", false),
+    };
+    let (url, file) = (&settings.source, &settings.objstore_config_file);
+    if url.is_some() || file.is_some() {
+        check_destination(&section, ("source", url.as_deref()), file.as_deref());
+    }
+    block.record_effective_value("restore", section.into_effective_config());
+    Some(settings)
+}
+
+/// A missing object storage configuration file is not an error here, because it may exist on storage
+/// nodes only. `check config` reports it.
+fn check_destination(section: &Section<'_>, (key, url): (&str, Option<&str>), file: Option<&Path>) {
+    if file.is_none_or(Path::is_file)
+        && let Err(error) = load_backup_destination(url, file)
+    {
+        section.report_validation_error(file.map_or(key, |_| "objstore_config_file"), error);
+    }
 }
 
 /// Builds a destination from a URL, a configuration file, or both. Also returns the keys of the

@@ -207,6 +207,7 @@ pub fn validate_query_frontend_config(loaded: &crate::LoadedConfig) -> Result<()
         ("isobar.stream_aggregation", !isobar.aggregations.is_empty()),
         ("isobar.prometheus_operator", isobar.operator.is_some()),
         ("isobar.backup", isobar.backup.is_some()),
+        ("isobar.restore", isobar.restore.is_some()),
         ("isobar.cold_storage", isobar.cold_storage.is_some()),
     ];
     match fields.iter().find(|(_, is_set)| *is_set) {

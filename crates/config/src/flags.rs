@@ -91,7 +91,7 @@ pub struct ServeFlags {
     pub maintenance_interval: Millis,
     /// Newest data format that this node agrees to. While any node has 2, an upgraded cluster can
     /// be rolled back.
-    #[arg(long = "storage.format", value_name = "N", default_value = "5", value_parser = clap::value_parser!(u32).range(2..=5))]
+    #[arg(long = "storage.format", value_name = "N", default_value = "6", value_parser = clap::value_parser!(u32).range(2..=6))]
     pub storage_format: u32,
     /// Caches, buffers and thread pools.
     #[command(flatten)]

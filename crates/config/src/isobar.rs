@@ -54,6 +54,8 @@ pub struct Isobar {
     pub aggregations: Vec<ruler::Aggregation>,
     /// The schedule of automatic backups, or `None` if `isobar.backup` is absent.
     pub backup: Option<BackupSchedule>,
+    /// The settings of `isobar.restore`, if it is present.
+    pub restore: Option<backup::RestoreSettings>,
     /// The settings of `isobar.cold_storage`, if it is present.
     pub cold_storage: Option<cold_storage::ColdSettings>,
 }
@@ -138,6 +140,7 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
     isobar.aggregations =
         crate::aggregation::read_stream_aggregation_configs(&mut block, &isobar.retention);
     isobar.backup = crate::backup::read_backup_schedule(&mut block);
+    isobar.restore = crate::backup::read_restore_settings(&mut block);
     isobar.cold_storage = crate::cold_storage::read_cold_storage(&mut block);
     isobar.ha = read_ha_section(&mut block);
     mimir.check_ha_deduplication(&block, isobar.ha.enabled);

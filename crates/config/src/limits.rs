@@ -234,6 +234,9 @@ fn read_tenant_limits(section: &mut Section<'_>, limits: &mut TenantLimits) {
     if let Some(bytes) = read_limit_by_any_name(section, &names, read_size_limit) {
         limits.max_query_memory = bytes;
     }
+    if let Some(bytes) = read_size_limit(section, "max_query_cold_bytes") {
+        limits.max_query_cold_bytes = bytes;
+    }
     if section
         .consume_non_null_yaml_value("limits_per_label_set")
         .is_some()

@@ -8,7 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::ShardId;
-use crate::message_markers::{FROM_COLD_STORAGE, WAS_SPLIT};
+use crate::message_markers::{FROM_COLD_STORAGE, STILL_BEING_RESTORED, WAS_SPLIT};
 
 /// The category of a failure, on which local and remote callers base their handling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -94,6 +94,18 @@ impl Failure {
     /// Whether this node or another one has failed to read from cold storage.
     pub fn is_from_cold_storage(&self) -> bool {
         self.code == Code::Unavailable && self.message.contains(FROM_COLD_STORAGE)
+    }
+
+    /// Creates the [`Code::Unavailable`] failure of a request that needs `subject`, which a restore
+    /// has not downloaded yet.
+    pub fn still_being_restored(subject: &str) -> Self {
+        let message = format!("{subject}{STILL_BEING_RESTORED}");
+        Self::unavailable(message, Duration::from_secs(30))
+    }
+
+    /// Whether this node or another one has failed because a restore is incomplete.
+    pub fn is_from_incomplete_restore(&self) -> bool {
+        self.code == Code::Unavailable && self.message.contains(STILL_BEING_RESTORED)
     }
 
     /// Creates the [`Code::WrongOwner`] failure of a request to a shard that two others have replaced.

@@ -75,6 +75,8 @@ pub struct TenantLimits {
     pub max_query_memory: u64,
     /// The maximum number of series that a query may read.
     pub max_query_series: u64,
+    /// The maximum number of bytes that a query may download from cold storage.
+    pub max_query_cold_bytes: u64,
     /// The longest time range of a client's query, and of each of its range selectors, in ms.
     pub max_query_length: i64,
     /// The maximum number of clients' queries that run at once on one node.
@@ -121,6 +123,7 @@ impl Default for TenantLimits {
             max_query_samples: 0,
             max_query_memory: 0,
             max_query_series: 0,
+            max_query_cold_bytes: 0,
             max_query_length: 0,
             max_concurrent_queries: 0,
             blocked_queries: Vec::new(),
@@ -265,6 +268,7 @@ fn format_comparable_limits(limits: &TenantLimits) -> String {
         max_query_samples,
         max_query_memory,
         max_query_series,
+        max_query_cold_bytes,
         max_query_length,
         max_concurrent_queries,
         blocked_queries,
@@ -302,6 +306,7 @@ fn format_comparable_limits(limits: &TenantLimits) -> String {
     let relabeling = relabeling.as_deref().map_or(0, Relabeling::content_hash);
     let optional_keys = [
         ("max_query_series", max_query_series.to_string()),
+        ("max_query_cold_bytes", max_query_cold_bytes.to_string()),
         ("max_query_length", max_query_length.to_string()),
         ("max_concurrent_queries", max_concurrent_queries.to_string()),
         (

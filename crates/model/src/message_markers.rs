@@ -24,6 +24,8 @@ pub const NOT_FRONTENDS_DEFAULT_TENANT: &str = "is not the frontend's default te
 pub const SAMPLE_LIMIT_EXCEEDED: &str = "exceeded sample limit";
 /// Marks a failure of cold storage. It has no code of its own, which earlier versions would reject.
 pub const FROM_COLD_STORAGE: &str = " from cold storage: ";
+/// Marks the failure to read a day that a restore has not downloaded yet.
+pub const STILL_BEING_RESTORED: &str = " is still being restored from the backup";
 /// Marks the failure of a request to a shard that two others have replaced.
 pub const WAS_SPLIT: &str = " has been split";
 /// The text that precedes the number of the data format, and a semicolon, when a cluster rejects a
@@ -56,6 +58,10 @@ mod tests {
         assert_eq!(NO_LEASE_HOLDER, "no node currently holds the lease");
         assert_eq!(CLUSTER_USES_FORMAT, "the cluster uses data format ");
         assert_eq!(WAS_SPLIT, " has been split");
+        assert_eq!(
+            STILL_BEING_RESTORED,
+            " is still being restored from the backup"
+        );
         assert_eq!(FROM_COLD_STORAGE, " from cold storage: ");
     }
 }

@@ -15,6 +15,11 @@ pub const DAY_FILE_DATA_FORMAT: u32 = 3;
 pub const COLD_DATA_FORMAT: u32 = 4;
 /// The format with shards that were split. A cluster switches to it at its first split.
 pub const SPLIT_DATA_FORMAT: u32 = 5;
+/// The format with pending day files and adopted objects. Only a cluster that was restored in the
+/// background, or recovered from its bucket, has it.
+pub const RESTORE_DATA_FORMAT: u32 = 6;
+/// The newest format that this version reads.
+pub const NEWEST_DATA_FORMAT: u32 = RESTORE_DATA_FORMAT;
 
 /// The source of the shared secret with which nodes prove that they belong to the cluster.
 #[derive(Clone, Default)]
@@ -167,7 +172,7 @@ pub struct ReplicationConfig {
     /// below its default value. Default false.
     pub log_follows_disk: bool,
     /// `--storage.format`: the newest data format that this node accepts. Default
-    /// [`SPLIT_DATA_FORMAT`].
+    /// [`NEWEST_DATA_FORMAT`].
     pub format: u32,
     /// Whether cold storage is enabled at the start, so that `retention-size` deletes nothing.
     /// Default false.
@@ -234,7 +239,7 @@ impl Default for ReplicationConfig {
             flush_bytes: 64 << 20,
             log_bytes: 512 << 20,
             log_follows_disk: false,
-            format: SPLIT_DATA_FORMAT,
+            format: NEWEST_DATA_FORMAT,
             uses_cold_storage: false,
             retention_rules: SelectorTable::default(),
             settings: BTreeMap::new(),

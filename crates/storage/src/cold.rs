@@ -10,18 +10,22 @@
 //! | file | content |
 //! |---|---|
 //! | `cold/cache.rs` | the disk cache of byte ranges |
+//! | `cold/claims.rs` | the ranges that are being fetched |
 //! | `day_file/skeleton.rs` | the layout of skeletons and objects |
 //! | `day_file/fetch.rs` | reads blocks from the cache or the bucket |
 //! | `shard/compact/cold_files.rs` | swaps a day's whole file and its skeleton |
+//! | `shard/inventory.rs` | what a new cluster needs to read the objects of a lost one |
 //! | `shard/write/prefetch.rs` | fetches what the planning of a write looks up |
 
 mod cache;
+mod claims;
 
-use std::collections::BTreeMap;
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +36,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::FileId;
 use crate::day_file::{format_day_as_date, parse_date_as_day};
+use crate::memory_charge::MemoryCharge;
 
 pub use cache::RangeCache;
 
@@ -39,6 +44,10 @@ pub use cache::RangeCache;
 pub(crate) const CELL_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 8 << 20 };
 /// A part of an object has the blocks that begin within this many bytes, so no request spans parts.
 pub const PART_BYTES: u64 = 2 * CELL_BYTES;
+/// The number of reads that a node has in flight, at most.
+pub const MAX_READS: usize = 128;
+/// The bytes of the responses in flight, which all readers of a node share equally.
+const MAX_BYTES_IN_FLIGHT: u64 = 128 << 20;
 /// How often a query that waits for the bucket checks whether it was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -105,7 +114,8 @@ impl ColdObject {
         })
     }
 
-    pub(crate) fn part_key(&self, part: u64) -> String {
+    /// Returns the key of a part.
+    pub fn part_key(&self, part: u64) -> String {
         let (prefix, date) = (Self::key_prefix(self.owner), format_day_as_date(self.day));
         let (shard, hash, nonce) = (self.shard, self.file.hash, self.nonce);
         format!("{prefix}{shard}/{date}_{hash:032x}_{nonce:016x}.{part}")
@@ -121,14 +131,42 @@ pub struct ColdRead {
     pub range: Option<Range<u64>>,
 }
 
-/// The response to a [`ColdRead`]; `Ok(None)` if the key does not exist.
-pub type ColdResponse = Result<Option<Bytes>, String>;
+impl ColdRead {
+    fn expected_bytes(&self) -> u64 {
+        (self.range.as_ref()).map_or(PART_BYTES, |range| range.end - range.start)
+    }
+}
+
+/// The response to a [`ColdRead`].
+pub type ColdResponse = Result<Bytes, ColdError>;
+
+/// Takes the response to one read. If it is dropped without one, the read fails.
+#[derive(Debug)]
+pub struct ColdResponder(Option<Sender<(usize, ColdResponse)>>, usize);
+
+impl ColdResponder {
+    /// Passes the response to the reader, if that still waits.
+    pub fn respond(mut self, response: ColdResponse) {
+        self.send(response);
+    }
+
+    fn send(&mut self, response: ColdResponse) {
+        if let Some(sender) = self.0.take() {
+            drop(sender.send((self.1, response)));
+        }
+    }
+}
+
+impl Drop for ColdResponder {
+    fn drop(&mut self) {
+        self.send(Err(ColdError::Unavailable("the node stops".to_owned())));
+    }
+}
 
 /// Reads from the bucket.
 pub trait ColdBucket: Send + Sync + Debug {
-    /// Starts `reads`. Each response arrives with the position of its read, in any order. Dropping
-    /// the receiver cancels the rest. Further responses may wait until earlier ones are dropped.
-    fn start_reads(&self, reads: Vec<ColdRead>) -> Receiver<(usize, ColdResponse)>;
+    /// Starts `read`. Dropping the result cancels it.
+    fn start_read(&self, read: ColdRead, responder: ColdResponder) -> Box<dyn Any>;
 }
 
 /// Why bytes could not be read from the bucket.
@@ -183,6 +221,13 @@ pub struct ColdAccess {
     pub bad_parts: Mutex<BTreeMap<String, String>>,
     /// Counts the samples of writes that could not be compared with a cold day's samples.
     pub unchecked_samples: Counter,
+    /// The days that rules have failed to read because a restore has not downloaded them yet.
+    pub days_wanted_by_rules: Mutex<BTreeSet<i64>>,
+    pub(crate) claims: claims::Claims,
+    /// Each reader that waits for the bucket holds a reference.
+    waiting_readers: Arc<()>,
+    /// Each reader that needs room in the cache holds a reference.
+    pub(crate) cache_users: Arc<()>,
 }
 
 impl ColdAccess {
@@ -200,49 +245,75 @@ impl ColdAccess {
             .insert(key.to_owned(), problem.to_owned());
     }
 
+    /// Returns the bytes that one reader may fetch ahead, without evicting those of the others.
+    pub(crate) fn cache_share(&self) -> u64 {
+        let users = Arc::strong_count(&self.cache_users) as u64 - 1;
+        self.cache.capacity() / 2 / users.max(2)
+    }
+
     /// Sends `reads`, and passes each response with its position to `receive`, which returns a
-    /// [`ColdError::BadObject`] if the bytes are wrong. Blocks, and stops at the first error.
+    /// [`ColdError::BadObject`] if the bytes are wrong. Blocks. A query stops at the first error,
+    /// whereas other readers go on to report all bad parts.
     pub(crate) fn read_from_bucket(
         &self,
         reads: &[ColdRead],
-        budget: Option<&QueryBudget>,
+        budget: Option<&Arc<QueryBudget>>,
         mut receive: impl FnMut(usize, Bytes) -> Result<(), ColdError>,
     ) -> Result<(), ColdError> {
         if reads.is_empty() {
             return Ok(());
         }
-        let unavailable = |message: &str| ColdError::Unavailable(message.to_owned());
-        let bucket = self.bucket.read().clone();
-        let bucket =
-            bucket.ok_or_else(|| unavailable("this node has no valid isobar.cold_storage"))?;
+        let bucket = self.bucket.read().clone().ok_or_else(|| {
+            ColdError::Unavailable("this node has no valid isobar.cold_storage".to_owned())
+        })?;
+        let total = reads.iter().map(ColdRead::expected_bytes).sum();
+        budget.map_or(Ok(()), |budget| budget.check_cold_bytes(total))?;
+        // Most of a small limit on the query's memory is left for its samples.
+        let limit = budget.map_or(0, |budget| budget.limits().memory_bytes);
+        let max_bytes = if limit == 0 { u64::MAX } else { limit / 8 };
 
-        budget.inspect(|budget| budget.mark_waiting_for_cold_storage());
-        let responses = bucket.start_reads(reads.to_vec());
-        let mut remaining = reads.len();
-        while remaining > 0 {
-            budget.map_or(Ok(()), QueryBudget::check_cancellation_and_limits)?;
-            let (position, response) = match responses.recv_timeout(CANCEL_CHECK_INTERVAL) {
-                Ok(received) => received,
-                Err(RecvTimeoutError::Timeout) => continue,
-                Err(RecvTimeoutError::Disconnected) => return Err(unavailable("the node stops")),
-            };
-            let received = match response.map_err(ColdError::Unavailable)? {
-                Some(bytes) => {
-                    budget.inspect(|budget| budget.count_cold_reads(1, bytes.len() as u64));
-                    receive(position, bytes)
-                }
-                None => Err(ColdError::BadObject {
-                    key: reads[position].key.clone(),
-                    problem: "is missing".to_owned(),
-                }),
-            };
-            if let Err(ColdError::BadObject { key, problem }) = &received {
-                self.report_bad_part(key, problem);
+        let readers = Arc::clone(&self.waiting_readers);
+        let (sender, responses) = channel();
+        let mut unsent = reads.iter().enumerate().peekable();
+        let (mut running, mut bytes, mut outcome) = (BTreeMap::new(), 0, Ok(()));
+        while unsent.peek().is_some() || !running.is_empty() {
+            budget.map_or(Ok(()), |budget| budget.check_cancellation_and_limits())?;
+            let sharers = Arc::strong_count(&readers) - 1;
+            let max_bytes = max_bytes.min(MAX_BYTES_IN_FLIGHT / sharers as u64);
+            while let Some((position, read)) = unsent.next_if(|(_, read)| {
+                running.is_empty()
+                    || running.len() < MAX_READS / sharers
+                        && bytes + read.expected_bytes() <= max_bytes
+            }) {
+                let charge = budget.map(|budget| MemoryCharge::new(budget, read.expected_bytes()));
+                let charge = charge.transpose()?;
+                let responder = ColdResponder(Some(sender.clone()), position);
+                running.insert(
+                    position,
+                    (bucket.start_read(read.clone(), responder), charge),
+                );
+                bytes += read.expected_bytes();
             }
-            received?;
-            self.bad_parts.lock().remove(&reads[position].key);
-            remaining -= 1;
+
+            let Ok((position, response)) = responses.recv_timeout(CANCEL_CHECK_INTERVAL) else {
+                continue;
+            };
+            let received = response.and_then(|response| {
+                budget.inspect(|budget| budget.count_cold_reads(1, response.len() as u64));
+                receive(position, response)
+            });
+            running.remove(&position);
+            bytes -= reads[position].expected_bytes();
+            match &received {
+                Ok(()) => _ = self.bad_parts.lock().remove(&reads[position].key),
+                Err(ColdError::BadObject { key, problem }) => self.report_bad_part(key, problem),
+                Err(_) => return received,
+            }
+            outcome = outcome.and(received);
+            if outcome.is_err() && budget.is_some() {
+                break;
+            }
         }
-        Ok(())
+        outcome
     }
 }

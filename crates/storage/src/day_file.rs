@@ -8,21 +8,25 @@
 //! | file | content |
 //! |---|---|
 //! | `layout.rs` | blocks, the directory and the series table |
+//! | `blocks.rs` | locates the blocks |
 //! | `samples.rs` | the records of timelines and series |
 //! | `boundaries.rs` | the samples of a rising chunk that a rate needs |
 //! | `write.rs` | series → a file, in bounded memory |
 //! | `read.rs` | a file → the samples of a series; all series in order |
 //! | `skeleton.rs`, `fetch.rs` | files whose samples are in cold storage |
 //! | `inherited.rs` | files that a split has handed down, which also have the sibling's series |
+//! | `origin.rs` | the inherited files from which a file was trimmed |
 //! | `cache.rs` | the node's caches of indexes and blocks |
 //! | `salvage.rs` | rewrites a corrupt file with what is intact |
 
+mod blocks;
 mod boundaries;
 mod cache;
 mod fetch;
 pub(crate) mod fuzz;
 mod inherited;
 mod layout;
+mod origin;
 mod read;
 pub(crate) mod salvage;
 mod samples;
@@ -51,8 +55,9 @@ use crate::kv::Files;
 
 pub(crate) use cache::{DayCache, LoadedIndex};
 pub(crate) use fetch::FetchPlan;
+pub(crate) use origin::Origin;
 pub(crate) use read::{DayReader, SeriesScan};
-pub(crate) use skeleton::ColdRecord;
+pub(crate) use skeleton::{ColdRecord, download_skeleton};
 pub(crate) use write::DayWriter;
 
 /// The file name suffix of a complete day file.
@@ -62,6 +67,8 @@ const VERSION: u8 = 1;
 const COLD_RECORD_VERSION: u8 = 2;
 /// The version of the record of an inherited file, which exists from data format 5 on.
 const INHERITED_RECORD_VERSION: u8 = 3;
+/// The version of the record of a pending file, which exists from data format 6 on.
+const PENDING_RECORD_VERSION: u8 = 4;
 
 /// Locates a series within a shard: the id of its source (usually a scrape target), its slot
 /// (position) among that source's series, and its series ref.
@@ -111,6 +118,9 @@ pub(crate) struct FileRecord {
     /// Set if a split has handed the file down, so that it may have series of other shards. Holds
     /// the shard in the key of its cold object.
     pub(crate) inherited: Option<ShardId>,
+    /// Set if there is no local file, because a restore has yet to download it. Holds the number of
+    /// the group in whose directory the backup has it.
+    pub(crate) pending: Option<u64>,
 }
 
 impl FileRecord {
@@ -118,6 +128,9 @@ impl FileRecord {
         let mut out = Vec::new();
         self.id.encode_into(&mut out);
         put_varint(&mut out, self.sequence);
+        if let Some(group) = self.pending {
+            put_varint(&mut out, group);
+        }
         if let Some(shard) = self.inherited {
             put_varint(&mut out, shard.0.into());
         }
@@ -125,6 +138,7 @@ impl FileRecord {
             cold.encode_into(&mut out);
         }
         let version = match (self.inherited, self.cold) {
+            _ if self.pending.is_some() => PENDING_RECORD_VERSION,
             (Some(_), _) => INHERITED_RECORD_VERSION,
             (None, Some(_)) => COLD_RECORD_VERSION,
             (None, None) => VERSION,
@@ -134,12 +148,15 @@ impl FileRecord {
 
     pub(crate) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
         let version = match record.first() {
-            Some(&version @ (COLD_RECORD_VERSION | INHERITED_RECORD_VERSION)) => version,
+            Some(&version @ COLD_RECORD_VERSION..=PENDING_RECORD_VERSION) => version,
             _ => VERSION,
         };
         let mut reader = Reader::new(decode_checksummed_record(version, record)?);
         let (id, sequence) = (FileId::decode_from(&mut reader)?, reader.read_varint()?);
-        let inherited = (version == INHERITED_RECORD_VERSION)
+        let pending = (version == PENDING_RECORD_VERSION)
+            .then(|| reader.read_varint())
+            .transpose()?;
+        let inherited = (version >= INHERITED_RECORD_VERSION && !reader.is_empty())
             .then(|| reader.read_varint32("shard").map(ShardId))
             .transpose()?;
         let is_cold = version == COLD_RECORD_VERSION || inherited.is_some() && !reader.is_empty();
@@ -150,12 +167,13 @@ impl FileRecord {
                 .then(|| ColdRecord::decode_from(&mut reader))
                 .transpose()?,
             inherited,
+            pending,
         })
     }
 }
 
 /// Formats a day number as a date, such as `2026-01-31`.
-pub(crate) fn format_day_as_date(day: i64) -> String {
+pub fn format_day_as_date(day: i64) -> String {
     model::time::format_rfc3339(day.saturating_mul(DAY_MS))
         .chars()
         .take_while(|c| *c != 'T')
@@ -177,6 +195,11 @@ pub(crate) fn cold_temp_file_name(shard: ShardId) -> String {
     format!("cold_{shard}.tmp")
 }
 
+/// Returns the name under which a shard links a file that a restore has downloaded.
+pub(crate) fn restored_temp_file_name(shard: ShardId) -> String {
+    format!("restored_{shard}.tmp")
+}
+
 pub(crate) fn day_file_name(shard: ShardId, day: i64, id: FileId) -> String {
     format!(
         "{}{}_{:032x}{SUFFIX}",
@@ -195,6 +218,8 @@ pub(crate) struct ShardFiles {
     pub(crate) cold: Arc<ColdAccess>,
     /// The day and hash of each skeleton whose file must be downloaded to be rewritten.
     pub(crate) wanted_whole: Mutex<BTreeSet<(i64, u128)>>,
+    /// Held while a file has the name [`restored_temp_file_name`].
+    pub(crate) restored_temp_file: Mutex<()>,
     /// The series that the shard owns in its inherited files. `None` if it was not made by a split.
     owned: Mutex<Option<Arc<inherited::OwnedSeries>>>,
     corruptions: Counter,
@@ -221,6 +246,7 @@ impl ShardFiles {
             cache,
             cold,
             wanted_whole: Mutex::default(),
+            restored_temp_file: Mutex::default(),
             owned: Mutex::default(),
             corruptions,
             corruption: Mutex::default(),
@@ -294,6 +320,42 @@ impl DayFile {
         (self.record.cold).map_or(offset, |cold| cold.local_offset(offset))
     }
 
+    /// Converts an offset in the local file to one in the whole file.
+    fn whole_offset(&self, offset: u64) -> u64 {
+        (self.record.cold).map_or(offset, |cold| cold.whole_offset(offset))
+    }
+
+    /// Returns whether a restore has yet to download the file.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.record.pending.is_some()
+    }
+
+    /// Returns whether the file is neither cold nor pending.
+    pub(crate) fn has_local_samples(&self) -> bool {
+        self.record.cold.is_none() && !self.is_pending()
+    }
+
+    /// Returns the bytes that the file takes on this node's disk.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        if self.is_pending() {
+            0
+        } else {
+            self.record.id.size
+        }
+    }
+
+    pub(crate) fn fail_if_pending(&self) -> Result<(), Failure> {
+        if !self.is_pending() {
+            return Ok(());
+        }
+        let subject = format!(
+            "shard {}: {}",
+            self.shard.shard,
+            format_day_as_date(self.day)
+        );
+        Err(Failure::still_being_restored(&subject))
+    }
+
     /// Reads `len` bytes at `offset` of the local file without verifying checksums.
     pub(crate) fn read_at(
         &self,
@@ -301,6 +363,7 @@ impl DayFile {
         len: usize,
         readahead_bytes: u64,
     ) -> Result<Vec<u8>, StorageError> {
+        self.fail_if_pending()?;
         self.shard
             .files
             .read_range(&self.name, offset, len, readahead_bytes)

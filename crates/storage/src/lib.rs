@@ -69,6 +69,7 @@ mod histogram_sum;
 pub mod index;
 pub mod kv;
 pub mod log;
+mod memory_charge;
 pub mod meta;
 pub mod metrics;
 mod out_of_order;
@@ -82,15 +83,16 @@ pub mod store;
 pub mod transfer;
 
 pub use batch_split::BatchPieces;
-pub use day_file::FileId;
 #[doc(hidden)]
 pub use day_file::fuzz::fuzz_decoders as fuzz_day_file;
+pub use day_file::{FileId, format_day_as_date};
 pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::{
-    CheckedUpTo, ChildShard, ChildStart, CleanupStats, CorruptDayFile, DayFileHandle, Digest,
-    DigestBuilder, FlushStats, MaintenanceProgress, Plan, PlannedBatch, Shard,
+    CheckedUpTo, ChildShard, ChildStart, CleanupStats, ColdFile, ColdInventory, CorruptDayFile,
+    DayFileHandle, Digest, DigestBuilder, FlushStats, MaintenanceProgress, Plan, PlannedBatch,
+    Shard,
 };
 pub use status::StatusSum;
 pub use store::{Store, StoreConfig};

@@ -206,6 +206,24 @@ impl MetaTable {
         Ok(())
     }
 
+    /// Stages a snapshot of a table that has only `pairs`, at the given log index and Raft state.
+    pub fn stage_snapshot_of_pairs(
+        incoming: &mut IncomingState,
+        mark: &(LogIndex, Vec<u8>),
+        pairs: &[MetaPair],
+    ) -> Result<(), StorageError> {
+        let mut body = Vec::new();
+        put_varint(&mut body, mark.0.0);
+        put_length_prefixed_bytes(&mut body, &mark.1);
+        let record =
+            |key, value: &[u8]| (Family::Meta, key, encode_checksummed_record(VERSION, value));
+        let mut records = vec![record(MARK_KEY.to_vec(), &body)];
+        for (key, value) in pairs {
+            records.push(record(database_key_for_meta_table_key(key), value));
+        }
+        incoming.stage_records(mark, &records)
+    }
+
     /// Exports a snapshot of the table to `sink` in pieces, for transfer to another replica.
     pub fn export_snapshot(
         &self,

@@ -14,7 +14,7 @@ mod losses;
 mod piece;
 mod skeletons;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ use crate::codec::{
     DecodeError, Reader, decode_checksummed_record, encode_checksummed_record,
     put_length_prefixed_bytes, put_varint,
 };
-use crate::day_file::{DayFile, FileId};
+use crate::day_file::{DayFile, FileId, FileRecord};
 use crate::kv::{Batch, Family, Kv};
 
 pub use files::ACCEPTS_SKELETONS;
@@ -172,7 +172,10 @@ impl<'a> Packer<'a> {
 
     /// Sends a day file (a file with samples of one day) that was written after the snapshot
     /// transfer first sent the day files.
-    pub(crate) fn send_day_file(&mut self, file: &DayFile) -> Result<(), StorageError> {
+    pub(crate) fn send_day_file(
+        &mut self,
+        file: (&DayFile, &FileRecord),
+    ) -> Result<(), StorageError> {
         self.wants_more =
             self.wants_more && send_day_file_of_snapshot(file, self.known_hashes, self.sink)?;
         Ok(())
@@ -217,6 +220,8 @@ pub struct IncomingState {
     /// [`partially_received_file_hash`] of each incomplete one found when the staging directory was
     /// opened.
     files: HashSet<u128>,
+    /// The group of each day file that a restore downloads later, by its hash.
+    deferred: HashMap<u128, u64>,
     mark: Option<(LogIndex, Vec<u8>)>,
     order: Vec<u128>,
     is_complete: bool,
@@ -231,6 +236,7 @@ impl IncomingState {
             subject,
             staged: HashSet::new(),
             files: HashSet::new(),
+            deferred: HashMap::new(),
             mark: None,
             order: Vec::new(),
             is_complete: false,
@@ -250,6 +256,7 @@ impl IncomingState {
                 .map_err(|e| incoming.io_error("list", &e))?;
         }
 
+        (incoming.load_deferred_day_files()).map_err(|e| incoming.io_error("read", &e))?;
         match std::fs::read(dir.join(ORDER_FILE)) {
             Ok(order_file) => incoming.load_snapshot_piece_order(&order_file)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -336,6 +343,30 @@ impl IncomingState {
             (Piece::End(_), _) => return invalid("chunks are missing before the end"),
         }
         Ok(self.is_complete)
+    }
+
+    /// Stages a snapshot that consists of `records`, which must be ordered by family. Day files that
+    /// they refer to must be staged separately.
+    pub(crate) fn stage_records(
+        &mut self,
+        mark: &(LogIndex, Vec<u8>),
+        records: &[(Family, Vec<u8>, Vec<u8>)],
+    ) -> Result<(), StorageError> {
+        let (mut pieces, known) = (Vec::new(), HashSet::new());
+        let mut sink = |piece| {
+            pieces.push(piece);
+            true
+        };
+        let mut packer = Packer::begin_snapshot(self.subject, mark, &known, &mut sink);
+        for section in records.chunk_by(|a, b| a.0 == b.0) {
+            packer.begin_column_family_section(section[0].0);
+            for (_, key, value) in section {
+                packer.add_key_value_to_snapshot(key, value);
+            }
+        }
+        packer.finish_snapshot();
+        self.restart_snapshot_transfer()?;
+        (pieces.iter()).try_for_each(|piece| self.receive_snapshot_piece(piece).map(drop))
     }
 
     /// Removes the staging directory.

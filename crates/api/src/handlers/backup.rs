@@ -68,7 +68,7 @@ async fn serve_raft_groups_to_back_up(State(state): SharedState) -> Result<Respo
         .await?;
     Ok(success_response(|out| {
         *out +=
-            &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups}).to_string()
+            &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups, "mayShareDayFiles": plan.may_share_day_files}).to_string()
     }))
 }
 

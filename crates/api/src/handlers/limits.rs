@@ -99,6 +99,7 @@ fn limits_to_json(limits: &TenantLimits) -> Value {
         "max_query_samples": limits.max_query_samples,
         "max_query_memory": limits.max_query_memory,
         "max_query_series": limits.max_query_series,
+        "max_query_cold_bytes": limits.max_query_cold_bytes,
         "max_query_length": format_duration(limits.max_query_length),
         "max_concurrent_queries": limits.max_concurrent_queries,
         "blocked_queries": Value::from_iter(limits.blocked_queries.iter().map(blocked_query_to_json)),

@@ -266,6 +266,7 @@ impl model::seam::BackupSource for Storage {
             Ok(model::seam::BackupPlan {
                 cluster_id: "1".into(),
                 groups: vec![0],
+                may_share_day_files: true,
             })
         })
     }

@@ -1,34 +1,20 @@
-//! Sends signed requests to an S3 bucket, with region discovery and retries.
+//! Sends signed requests to an S3 bucket, with region discovery.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
+use http_client::OutboundResponse;
 use http_client::api::{ApiError, json_scalar_to_string};
 use http_client::auth::aws::{S3Service, S3Signer};
-use http_client::{HttpConfig, OutboundRequest, OutboundResponse, RequestClient, Secret, xml};
-use model::Backoff;
-use model::seam::{Clock, SystemClock};
-use model::text::first_chars;
-use serde_json::Value;
+use model::seam::SystemClock;
 use tokio::sync::Mutex;
 
 use super::{endpoint, headers};
 use crate::destination::S3Config;
-
-/// The timeout of each attempt at an S3 request, long enough to transfer four day file parts
-/// concurrently at 2 Mbit/s.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// The size limit of an S3 response, far above the size of a day file part or of any cluster's
-/// manifest.
-pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 30;
-/// The default number of retries. With the backoff, it covers an outage of more than a minute.
-pub(crate) const DEFAULT_RETRIES: u64 = 10;
-/// The number of retries for credential errors, which are rarely transient.
-const CREDENTIAL_RETRIES: u64 = 3;
-const FIRST_BACKOFF: Duration = Duration::from_millis(250);
-const MAX_BACKOFF: Duration = Duration::from_secs(15);
+use crate::transport::{
+    AttemptError, Cause, Outcome, Request, Transport, interpret_response, parse_xml_body,
+};
 
 /// An unsigned S3 request that can be retried.
 #[derive(Default)]
@@ -46,41 +32,25 @@ struct BucketLocation {
     url: String,
 }
 
-struct AttemptError {
-    message: String,
-    /// The maximum number of retries for this kind of error.
-    max_retries: u64,
-}
-
 impl From<ApiError> for AttemptError {
     fn from(error: ApiError) -> Self {
         Self {
             message: format!("failed to get credentials: {error}"),
-            max_retries: CREDENTIAL_RETRIES,
+            cause: Cause::Credentials,
         }
     }
 }
 
 pub(super) struct S3Client {
     config: S3Config,
-    http: RequestClient,
+    pub(super) transport: Transport,
     signer: S3Signer,
     common_headers: HeaderMap,
-    max_retries: u64,
     location: Mutex<Option<BucketLocation>>,
 }
 
 impl S3Client {
     pub(super) fn new(config: &S3Config) -> Result<Self, String> {
-        let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-        let settings = HttpConfig {
-            follow_redirects: false,
-            enable_http2: false,
-            ..config.http.clone()
-        };
-        let http = RequestClient::new(&settings, http_client::USER_AGENT, Arc::clone(&clock));
-        http.check_config().map_err(|error| error.to_string())?;
-
         let service = if config.is_directory_bucket {
             S3Service::Express
         } else {
@@ -96,10 +66,14 @@ impl S3Client {
 
         Ok(Self {
             config: config.clone(),
-            http,
-            signer: S3Signer::new(config.account.clone(), service, settings.proxy, clock),
+            transport: Transport::new(&config.http, config.max_retries)?,
+            signer: S3Signer::new(
+                config.account.clone(),
+                service,
+                config.http.proxy.clone(),
+                Arc::new(SystemClock::new()),
+            ),
             common_headers: headers::build_common_s3_headers(config)?,
-            max_retries: config.max_retries.unwrap_or(DEFAULT_RETRIES),
             location: Mutex::default(),
         })
     }
@@ -110,64 +84,35 @@ impl S3Client {
         &self,
         request: &S3Request,
     ) -> Result<Option<Bytes>, String> {
-        let mut backoff = Backoff::new(FIRST_BACKOFF, MAX_BACKOFF);
-        let mut retries = 0;
-        loop {
-            match Box::pin(self.send_without_retry(request)).await {
-                Ok(body) => return Ok(body),
-                Err(error) if retries >= error.max_retries => return Err(error.message),
-                Err(error) => {
-                    tracing::warn!(
-                        error = error.message,
-                        "an S3 request failed; retrying in {:?}",
-                        backoff.delay()
-                    )
-                }
-            }
-            tokio::time::sleep(backoff.advance()).await;
-            retries += 1;
-        }
+        let attempt = |earlier| Box::pin(self.send_without_retry(request, earlier));
+        self.transport.retrier.run(attempt).await
     }
 
-    async fn send_without_retry(&self, request: &S3Request) -> Result<Option<Bytes>, AttemptError> {
+    async fn send_without_retry(
+        &self,
+        request: &S3Request,
+        earlier_attempts: u32,
+    ) -> Result<Option<Bytes>, AttemptError> {
         let location = self.current_bucket_location().await?;
-        let mut response = self.sign_and_send(request, &location).await?;
+        let mut response = self
+            .sign_and_send(request, &location, earlier_attempts)
+            .await?;
 
         if let Some(region) = self.discover_bucket_region(&response, &location).await? {
             let location = self.bucket_location_in_region(region).await?;
             *self.location.lock().await = Some(location.clone());
-            response = self.sign_and_send(request, &location).await?;
+            response = self
+                .sign_and_send(request, &location, earlier_attempts)
+                .await?;
         }
-        if (200..300).contains(&response.status) {
-            return Ok(Some(response.body.into()));
+        let outcome = interpret_response(&response);
+        if (outcome.as_ref()).is_err_and(|error| error.cause == Cause::Credentials) {
+            self.signer.clear_credentials().await;
         }
-
-        // Report only the code and the message of an S3 error. Its other fields echo the request,
-        // including the session token.
-        let document = parse_xml_body(&response);
-        let code = json_scalar_to_string(&document["Code"]);
-        let message = format!(
-            "status {} {code} {}",
-            response.status,
-            json_scalar_to_string(&document["Message"])
-        );
-        let retries = match (response.status, code.as_str()) {
-            (404, "" | "NoSuchKey") => return Ok(None),
-            // The object ends before the requested range.
-            (416, _) => return Ok(Some(Bytes::new())),
-            (408 | 429 | 500 | 502..=504, _)
-            | (_, "RequestTimeout" | "SlowDown" | "OperationAborted" | "BadDigest") => {
-                self.max_retries
-            }
-            (_, "ExpiredToken") => {
-                self.signer.clear_credentials().await;
-                CREDENTIAL_RETRIES
-            }
-            _ => 0,
-        };
-        Err(AttemptError {
-            message: first_chars(message.trim(), 500).to_owned(),
-            max_retries: retries,
+        Ok(match outcome? {
+            Outcome::Success => Some(response.body.into()),
+            Outcome::Missing => None,
+            Outcome::BeyondEnd => Some(Bytes::new()),
         })
     }
 
@@ -175,6 +120,7 @@ impl S3Client {
         &self,
         request: &S3Request,
         location: &BucketLocation,
+        earlier_attempts: u32,
     ) -> Result<OutboundResponse, AttemptError> {
         let mut headers = request.headers.clone();
         headers.extend(self.common_headers.clone());
@@ -192,22 +138,13 @@ impl S3Client {
                 .await?;
         }
 
-        let signed = OutboundRequest {
-            method: request.method.clone(),
-            url: &Secret::new(url),
-            headers: headers
-                .iter()
-                .map(|(name, value)| (name.clone(), value.clone()))
-                .collect(),
-            body: request.body.clone(),
-            response_limit: MAX_RESPONSE_BYTES,
-            timeout: REQUEST_TIMEOUT,
+        let signed = Request {
+            method: &request.method,
+            url,
+            headers: &headers,
+            body: &request.body,
         };
-        let response = self.http.send_request(signed).await;
-        response.map_err(|error| AttemptError {
-            message: error.to_string(),
-            max_retries: self.max_retries,
-        })
+        self.transport.send_once(signed, earlier_attempts).await
     }
 
     async fn current_bucket_location(&self) -> Result<BucketLocation, ApiError> {
@@ -284,7 +221,7 @@ impl S3Client {
                 target: "?location".to_owned(),
                 ..S3Request::default()
             };
-            let response = self.sign_and_send(&request, assumed).await?;
+            let response = self.sign_and_send(&request, assumed, 1).await?;
             region = match parse_xml_body(&response)
                 .as_str()
                 .filter(|_| response.status == 200)
@@ -304,11 +241,6 @@ impl S3Client {
         };
         Ok(region.filter(|region| *region != assumed.region && is_valid(region)))
     }
-}
-
-/// Parses the response body as XML. Returns null if it is not XML, such as a proxy's error page.
-fn parse_xml_body(response: &OutboundResponse) -> Value {
-    xml::parse_xml_to_json(&String::from_utf8_lossy(&response.body)).unwrap_or_default()
 }
 
 fn region_from_response(response: &OutboundResponse) -> Option<String> {

@@ -7,19 +7,22 @@
 
 mod client;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use backup::{BackupProgress, ColdRestore, Destination, Repository, RestoreOptions};
+use backup::{
+    BackupProgress, ColdRepair, Destination, Repository, RestoreOptions, RestoreSettings,
+};
 use clap::{Args, Parser};
+use cold_storage::offline::ColdRestore;
 use config::backup::load_backup_destination;
 use model::Failure;
 use model::seam::{BackupSource as _, Clock as _, SystemClock};
 use promql::quote::escape_for_terminal;
-use replication::{RestoreDir, RestoreMode, RestorePart};
+use replication::{RestoreDir, RestoreMode, RestorePart, RestoreTarget};
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 struct LocationArgs {
@@ -90,6 +93,13 @@ struct RestoreCommand {
     /// The number of parts, with --pod. Further pods restore nothing.
     #[arg(long, value_name = "N", requires = "pod", value_parser = clap::value_parser!(u32).range(1..))]
     pods: Option<u32>,
+    /// Any text, the same for all parts, that distinguishes this restore from others of the backup.
+    #[arg(long = "restore-id", value_name = "TEXT", conflicts_with = "list")]
+    restore_id: Option<String>,
+    /// Leave the past days to the nodes, which download them while they run. They must be able to
+    /// read the backup as this command does.
+    #[arg(long, conflicts_with_all = ["list", "drill"])]
+    background: bool,
     /// Create a cluster that never notifies, forwards samples or backs up.
     #[arg(long, conflicts_with = "list")]
     drill: bool,
@@ -106,7 +116,7 @@ struct RestoreCommand {
     cold_after_ms: i64,
     /// Instead of restoring a backup, upload this missing or corrupt object of cold storage again; may
     /// be repeated. The cluster keeps running.
-    #[arg(long = "cold-storage.repair", value_name = "KEY", requires = "cold_config", conflicts_with_all = ["data_dir", "backup", "list", "skip_corrupt", "drill"])]
+    #[arg(long = "cold-storage.repair", value_name = "KEY", requires = "cold_config", conflicts_with_all = ["data_dir", "backup", "list", "skip_corrupt", "drill", "background"])]
     cold_objects: Vec<String>,
     /// Print the names of the complete backups, oldest first, instead of restoring one.
     #[arg(long, conflicts_with_all = ["data_dir", "backup"])]
@@ -197,7 +207,7 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         let open_cold_storage = |file| {
             let (destination, _) = load_backup_destination(None, Some(file))?;
             ColdRestore::open(
-                destination,
+                &destination,
                 SystemClock::new().now_ms(),
                 command.cold_after_ms,
             )
@@ -227,12 +237,21 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         } else {
             RestoreMode::Hold
         };
+        let file = command.source.objstore_config.as_deref();
+        let settings = RestoreSettings {
+            source: command.source.location.clone(),
+            // The node has another working directory.
+            objstore_config_file: (file.map(std::path::absolute).transpose())
+                .map_err(|error| Failure::invalid(format!("--objstore.config-file: {error}")))?,
+            skip_corrupt: command.skip_corrupt,
+        };
+        let name = command.restore_id.as_deref().unwrap_or_default();
         let options = RestoreOptions {
             cold: cold.as_ref(),
             backup: command.backup.as_deref(),
             skip_corrupt: command.skip_corrupt,
-            part,
-            mode,
+            target: RestoreTarget { part, mode, name },
+            background: command.background.then_some(&settings),
         };
         let result =
             backup::restore_backup(&repository, options, dir, &mut new_progress_printer()).await?;
@@ -249,8 +268,13 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         for skipped in &result.skipped {
             println!("skipped in {skipped}");
         }
-        if let Some(cold) = &cold {
-            println!("old days are in {cold:?}; isobar.cold_storage must name the same bucket");
+        if command.background {
+            println!(
+                "{} day files stay in {source}: keep it readable for all storage nodes until isobar cluster status no longer names the backup",
+                result.pending_files
+            );
+        } else if let Some(ColdRestore { bucket, .. }) = &cold {
+            println!("old days are in {bucket:?}; isobar.cold_storage must name the same bucket");
         }
         println!("retention-size, if it is set, deletes nothing until every node is within it");
         let join_hint = if part.restore_directory_count() > 1 {
@@ -271,18 +295,32 @@ async fn repair_cold_objects(
     cold: &ColdRestore,
     keys: &[String],
 ) -> Result<(), Failure> {
+    let repair = ColdRepair::new(repository, &cold.bucket).await?;
     for key in keys {
-        let scratch = tempfile::tempdir().map_err(|error| {
-            Failure::internal(format!("failed to create a temporary directory: {error}"))
-        })?;
-        backup::repair_cold_object(repository, cold, key, scratch.path()).await?;
+        repair.repair_key(key, create_scratch_dir()?.path()).await?;
         println!("repaired {}", escape_for_terminal(key));
     }
     Ok(())
 }
 
+pub(super) fn create_scratch_dir() -> Result<tempfile::TempDir, Failure> {
+    tempfile::tempdir().map_err(|error| {
+        Failure::internal(format!("failed to create a temporary directory: {error}"))
+    })
+}
+
 fn run_with_backup_location(
     location: &LocationArgs,
+    command: impl AsyncFnOnce(&Destination) -> Result<(), Failure>,
+) -> ExitCode {
+    let (url, file) = (&location.location, &location.objstore_config);
+    run_with_destination(url.as_deref(), file.as_deref(), command)
+}
+
+/// Runs `command` in a runtime, on the object storage of `url` and `--objstore.config-file`.
+pub(super) fn run_with_destination(
+    url: Option<&str>,
+    file: Option<&Path>,
     command: impl AsyncFnOnce(&Destination) -> Result<(), Failure>,
 ) -> ExitCode {
     let fail = |code: u8, error: &str| {
@@ -290,10 +328,7 @@ fn run_with_backup_location(
         ExitCode::from(code)
     };
 
-    let (destination, ignored) = match load_backup_destination(
-        location.location.as_deref(),
-        location.objstore_config.as_deref(),
-    ) {
+    let (destination, ignored) = match load_backup_destination(url, file) {
         Ok(found) => found,
         Err(error) => return fail(2, &error),
     };

@@ -28,6 +28,7 @@ fn read_common_settings(
     }
     CloudConfig {
         provider,
+        google_environment: None,
         bucket,
         prefix,
         account: String::new(),

@@ -37,6 +37,8 @@ pub struct QueryLimits {
     pub series: u64,
     /// The name of the setting that set `series`, for error messages.
     pub series_setting: &'static str,
+    /// The maximum number of bytes that the query may download from cold storage.
+    pub cold_bytes: u64,
     /// Whether the query evaluates a rule, and so takes precedence over other queries on every
     /// node.
     pub is_rule: bool,
@@ -52,6 +54,7 @@ impl QueryLimits {
             samples_setting: MAX_QUERY_SAMPLES,
             series: 0,
             series_setting: "max_query_series",
+            cold_bytes: 0,
             is_rule: false,
         }
     }
@@ -199,8 +202,21 @@ impl QueryBudget {
         ))
     }
 
-    /// Fails if the query has read more samples or series than its limits allow.
+    /// Fails if the query may not download `planned` more bytes from cold storage.
+    pub fn check_cold_bytes(&self, planned: u64) -> Result<(), Failure> {
+        let limit = self.limits.cold_bytes;
+        if limit == 0 || self.cold_reads().1 + planned <= limit {
+            return Ok(());
+        }
+        let message = format!(
+            "query would download too much data from cold storage: limit {limit} bytes (max_query_cold_bytes)"
+        );
+        Err(Failure::new(Code::TooMany, message))
+    }
+
+    /// Fails if the query has read more than its limits allow.
     pub fn check_read_limits(&self) -> Result<(), Failure> {
+        self.check_cold_bytes(0)?;
         self.limits.check_sample_count(self.samples_read())?;
         self.limits.check_series_count(self.series_read())
     }

@@ -89,9 +89,11 @@ pub(crate) async fn take_snapshots_for_batch(
 }
 
 /// Whether retrying after `failure`, possibly on another node, may succeed. All replicas share
-/// cold storage, whose client has retried already.
+/// cold storage, whose client has retried already, and a restore takes longer than a query.
 pub(crate) fn is_shard_read_failure_retryable(failure: &Failure) -> bool {
-    matches!(failure.code, Code::Unavailable | Code::WrongOwner) && !failure.is_from_cold_storage()
+    matches!(failure.code, Code::Unavailable | Code::WrongOwner)
+        && !failure.is_from_cold_storage()
+        && !failure.is_from_incomplete_restore()
 }
 
 async fn take_shard_read_snapshot_with_retries(

@@ -44,6 +44,7 @@ impl CallLimits {
             &mut self,
             ["max_query_series", "max_query_samples", "query_timeout"],
         );
+        self.query.cold_bytes = tenant.max_query_cold_bytes;
         if tenant.max_query_memory > 0 {
             self.query.memory_bytes = tenant.max_query_memory;
             self.query.memory_setting = "max_query_memory";
@@ -73,6 +74,7 @@ impl CallLimits {
                 samples_setting: higher(|query| query.samples).samples_setting,
                 series: sum(self.query.series, other.query.series),
                 series_setting: higher(|query| query.series).series_setting,
+                cold_bytes: sum(self.query.cold_bytes, other.query.cold_bytes),
                 ..higher(|query| query.memory_bytes)
             },
             ..std::cmp::max_by_key(self, other, |limits| limits.timeout)

@@ -14,7 +14,7 @@ use crate::raft::command::Command;
 
 /// The key under which the meta group's key-value table stores the version of the on-disk data
 /// format. Present from version 3 on.
-const FORMAT_KEY: &[u8] = b"format";
+pub(crate) const FORMAT_KEY: &[u8] = b"format";
 
 impl Context {
     /// Returns the cluster's data format according to the local meta state, or `None` before 3.

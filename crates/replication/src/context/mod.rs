@@ -38,7 +38,7 @@ use command_batches::CommandBatches;
 use transfers::SnapshotTransfers;
 
 mod command_batches;
-mod format;
+pub(crate) mod format;
 mod quorum;
 pub(crate) mod transfers;
 

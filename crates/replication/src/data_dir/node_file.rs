@@ -12,7 +12,7 @@ use super::{
     BootstrapAgreement, DataDirHistory, Identity, MembershipState, data_dir_rejected_error,
 };
 use crate::ReplicationError;
-use crate::config::SPLIT_DATA_FORMAT;
+use crate::config::NEWEST_DATA_FORMAT;
 use crate::meta::members::Member;
 
 /// The format number that the NODE file records for a directory in data format 1 or 2.
@@ -190,14 +190,14 @@ fn decode_node_identity_file(text: &str) -> Result<Identity, String> {
     };
 
     let format: u32 = value("isobar-data")?.parse().map_err(|_| corrupt())?;
-    if format > SPLIT_DATA_FORMAT {
+    if format > NEWEST_DATA_FORMAT {
         return Err(format!(
-            "it has format {format}, this binary reads up to {SPLIT_DATA_FORMAT}; use a newer binary"
+            "it has format {format}, this binary reads up to {NEWEST_DATA_FORMAT}; use a newer binary"
         ));
     }
     if format < OLD_FORMAT {
         return Err(format!(
-            "it has format {format}, from before the first release; this binary reads {OLD_FORMAT} to {SPLIT_DATA_FORMAT}"
+            "it has format {format}, from before the first release; this binary reads {OLD_FORMAT} to {NEWEST_DATA_FORMAT}"
         ));
     }
 

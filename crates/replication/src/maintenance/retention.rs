@@ -21,6 +21,7 @@ use super::{cluster_size, retention_report};
 use crate::cluster_time;
 use crate::context::Context;
 use crate::meta::Cluster;
+use crate::node::incomplete_restore::fail_if_restore_is_incomplete;
 use crate::shard::LocalShards;
 use crate::shard::write::ShardHandle;
 
@@ -137,13 +138,15 @@ impl RetentionTracker {
             }),
             retention,
             limit,
-            is_within_limit: is_new
-                || cluster_size::new_size_limit_deletes_no_data(
-                    local,
-                    cluster,
-                    in_force.unwrap_or_default(),
-                )
-                .await,
+            // The days that a restore has yet to download take no space so far.
+            is_within_limit: fail_if_restore_is_incomplete(context).is_ok()
+                && (is_new
+                    || cluster_size::new_size_limit_deletes_no_data(
+                        local,
+                        cluster,
+                        in_force.unwrap_or_default(),
+                    )
+                    .await),
             delay: cluster.settings.retention_delay_ms(),
         };
 
@@ -306,6 +309,8 @@ async fn delete_expired_samples(
     {
         return Ok(());
     }
+    // A replica could not find the expired series of a pending day.
+    fail_if_restore_is_incomplete(context)?;
     for floor in shard.distinct_retention_floors() {
         handle
             .propose_maintenance_entry(

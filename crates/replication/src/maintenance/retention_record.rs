@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::coordination::prefixed_coordination_store_key;
 use crate::raft::command::Command;
 
-pub(super) const RETENTION_KEY: &[u8] = b"retention";
+pub(crate) const RETENTION_KEY: &[u8] = b"retention";
 
 /// Loads the retention record from the local meta state. Returns its bytes and the decoded state.
 pub(crate) fn load_retention_record(context: &Context) -> Option<(Vec<u8>, RetentionState)> {

@@ -147,6 +147,7 @@ pub(crate) fn retention_status_messages(local: &LocalShards) -> Vec<String> {
         .collect();
     notes.extend(retention_size_status_message(&cluster.settings, &state));
     notes.extend(crate::node::snapshot_pins::pins_status_message(context));
+    notes.extend(context.cold.restore_progress.lock().clone());
 
     let outdated_nodes = context
         .members_rejecting_data_format(crate::config::DAY_FILE_DATA_FORMAT)

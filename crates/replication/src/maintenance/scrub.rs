@@ -193,7 +193,7 @@ async fn scrub_shard_data_or_wal(
         // Reuse the cached digest of the day's samples: they are all in a file that is unchanged
         // and has valid checksums.
         local.digests.set_day_digest(id, day, Some(digest));
-    } else if shard.is_day_cold(day) {
+    } else if shard.lacks_samples_of_day(day) {
         // A digest would download the day, whose object is verified against its hash instead.
         local.digests.set_day_digest(id, day, None);
     } else if shard.is_day_over(day) {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::SPLIT_DATA_FORMAT;
+use crate::config::NEWEST_DATA_FORMAT;
 use model::NodeId;
 use model::message_markers::CLUSTER_USES_FORMAT;
 use storage::SelectorTable;
@@ -86,7 +86,7 @@ pub(crate) fn data_format_entry_after_rejection(
         .split_once(';')?;
     let format: u32 = format.parse().ok()?;
     let accepted: u32 = node_config.get(FORMAT_KEY)?.parse().ok()?;
-    (accepted < format && format <= SPLIT_DATA_FORMAT)
+    (accepted < format && format <= NEWEST_DATA_FORMAT)
         .then(|| (FORMAT_KEY.to_owned(), format.to_string()))
 }
 
@@ -326,11 +326,11 @@ mod tests {
             let rejection = format!("the cluster uses data format {format}; upgrade this node");
             data_format_entry_after_rejection(&config, &rejection).map(|(_, format)| format)
         };
-        for format in 3..=SPLIT_DATA_FORMAT {
+        for format in 3..=NEWEST_DATA_FORMAT {
             assert_eq!(adopted(format), Some(format.to_string()));
         }
         assert_eq!(adopted(2), None);
-        assert_eq!(adopted(SPLIT_DATA_FORMAT + 1), None);
+        assert_eq!(adopted(NEWEST_DATA_FORMAT + 1), None);
         assert_eq!(
             data_format_entry_after_rejection(&config, "the name is taken"),
             None

@@ -56,7 +56,7 @@ const SPLIT: &[u8] = b"split";
 
 /// The key prefixes of the cluster state in the meta group's key-value table. The table also holds
 /// the keys of the coordination store, which may be many and change often.
-const CLUSTER_STATE_PREFIXES: [&[u8]; 10] = [
+pub(crate) const CLUSTER_STATE_PREFIXES: [&[u8]; 10] = [
     CLUSTER,
     MAP,
     NEXT_REPLICA,

@@ -11,6 +11,7 @@ use storage::{MetaWrite, SelectorTable, Subject};
 use tokio::sync::mpsc;
 
 use super::Replication;
+use crate::config::RESTORE_DATA_FORMAT;
 use crate::context::Context;
 use crate::data_dir::random_nonzero_id;
 use crate::error::RETRY_AFTER;
@@ -146,10 +147,13 @@ impl BackupSource for Replication {
     fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async {
             let context = &self.parts.context;
+            super::incomplete_restore::fail_if_restore_is_incomplete(context)?;
             let cluster = crate::split::cluster_state_with_current_map(&self.parts.local).await?;
             Ok(BackupPlan {
                 cluster_id: get_or_create_cluster_id_for_backups(context, cluster.id).await?,
                 groups: groups_to_back_up(&cluster),
+                may_share_day_files: (context.members_rejecting_data_format(RESTORE_DATA_FORMAT))
+                    .is_empty(),
             })
         })
     }

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use model::seam::ColdStorageStatus;
-use model::{Failure, NodeId};
+use model::{Failure, LogIndex, NodeId, ShardId};
 use parking_lot::Mutex;
-use storage::Shard;
 use storage::cold::{ColdAccess, ColdObject};
+use storage::{MetaPair, Shard};
 
 use super::Replication;
 use crate::ReplicationError;
@@ -19,11 +19,13 @@ use crate::config::COLD_DATA_FORMAT;
 use crate::context::Context;
 use crate::data_dir::replace_file_durably;
 use crate::error::RETRY_AFTER;
+use crate::maintenance::retention_record::RETENTION_KEY;
 use crate::maintenance::size_limit::estimate_day_sizes;
 use crate::meta::members::COLD_STORAGE_KEY;
+use crate::meta::{CLUSTER_STATE_PREFIXES, read_cluster_state};
 use crate::shard::LocalShards;
 
-/// The file in a restored directory that lists the objects that the restore has uploaded.
+/// The file in a restored directory that lists the objects that the restore has uploaded or adopted.
 pub(super) const UPLOADS_FILE: &str = "COLD_UPLOADS";
 /// The file that marks a directory whose cluster may be a copy of another one with the same objects.
 const COPY_FILE: &str = "COLD_COPY";
@@ -34,6 +36,8 @@ pub(crate) struct ColdState {
     is_enabled: AtomicBool,
     pub(crate) warnings: Mutex<Vec<String>>,
     pub(crate) status: Mutex<Option<ColdStorageStatus>>,
+    /// The progress of a restore in the background.
+    pub(crate) restore_progress: Mutex<Option<String>>,
     /// This node's `retention-size` in bytes.
     pub(crate) size_limit: Mutex<Option<u64>>,
 }
@@ -71,6 +75,19 @@ pub struct ColdUsage {
     pub placement: u64,
     /// Changes whenever the node installs another node's state, which may refer to other files.
     pub installs: u64,
+}
+
+/// The shards, members, settings and retention of a cluster. It has nothing that tenants have stored.
+#[derive(Clone, Debug)]
+pub struct ClusterOutline {
+    /// The cluster's name.
+    pub name: String,
+    /// The current shards.
+    pub shards: Vec<ShardId>,
+    /// The records of the meta group.
+    pub records: Vec<MetaPair>,
+    /// The log index and the Raft state of the meta group.
+    pub mark: (LogIndex, Vec<u8>),
 }
 
 /// Returns the entry that announces cold storage in a node's published configuration.
@@ -224,6 +241,37 @@ impl Replication {
     pub fn ready_shard_storage(&self) -> Vec<Arc<Shard>> {
         let ready = self.parts.local.ready_shards().into_iter();
         ready.map(|(_, handle)| Arc::clone(&handle.shard)).collect()
+    }
+
+    /// Returns the storage of the replicas that lead their shard.
+    pub fn leading_shard_storage(&self) -> Vec<Arc<Shard>> {
+        let ready = self.parts.local.ready_shards().into_iter();
+        let leading = ready.filter(|(_, handle)| handle.group.leader_term().is_some());
+        leading.map(|(_, it)| Arc::clone(&it.shard)).collect()
+    }
+
+    /// Describes the cluster for a recovery from its bucket.
+    pub fn cluster_outline(&self) -> Result<ClusterOutline, Failure> {
+        let context = &self.parts.context;
+        let (cluster, table) = (context.cluster_state()?, context.store.meta_table());
+        let mut records = Vec::new();
+        for prefix in CLUSTER_STATE_PREFIXES {
+            records.extend(table.scan_by_prefix(prefix)?);
+        }
+        records.extend(
+            table
+                .get(RETENTION_KEY)?
+                .map(|it| (RETENTION_KEY.to_vec(), it)),
+        );
+        if read_cluster_state(table)?.as_ref() != Some(&*cluster) {
+            return Err(Failure::unavailable("the cluster is changing", RETRY_AFTER));
+        }
+        Ok(ClusterOutline {
+            name: cluster.name.clone(),
+            shards: cluster.map.all_shards(),
+            records,
+            mark: table.applied_index_and_raft_state(),
+        })
     }
 
     /// Returns the ids and names of the members that store data.

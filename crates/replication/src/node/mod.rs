@@ -55,6 +55,7 @@ mod health;
 mod hibernate;
 #[doc(hidden)]
 pub mod in_memory;
+pub(crate) mod incomplete_restore;
 pub(crate) mod moves;
 mod new_cluster;
 mod operator;
@@ -77,11 +78,11 @@ mod status;
 pub(crate) mod write_obstacle;
 
 pub use backup::BackupTrigger;
-pub use cold::{ColdUsage, DiskRoom};
+pub use cold::{ClusterOutline, ColdUsage, DiskRoom};
 pub use new_cluster::RestorePart;
 pub use operator::Operator;
 pub use recover_online::RecoveryOptions;
-pub use restore::{RestoreDir, RestoreIds};
+pub use restore::{RestoreDir, RestoreIds, RestoreTarget};
 
 pub use crate::shard::Progress;
 
@@ -497,7 +498,7 @@ impl Replication {
             }
             if cold_files > 0 {
                 let message = format!(
-                    "{cold_files} day files in cold storage still hold deleted samples, and are being rewritten; try again later"
+                    "{cold_files} day files in cold storage or in a backup that is being restored still hold deleted samples, and are being rewritten; try again later"
                 );
                 return Err(Failure::unavailable(
                     message,

@@ -36,7 +36,7 @@ pub(super) enum ShardLocation {
     /// The shard's state is already in the local database, stored under this replica id.
     Local(ReplicaId),
     /// The shard's state was fetched from another node and must still be installed.
-    Fetched(IncomingState),
+    Fetched(Box<IncomingState>),
 }
 
 /// One of the data directories over which a restore spreads the shards.
@@ -59,6 +59,11 @@ impl RestorePart {
             index: number - 1,
             count,
         })
+    }
+
+    /// Returns the number of this data directory, from 1.
+    pub fn number(self) -> u32 {
+        self.index + 1
     }
 
     /// Returns the number of data directories over which the restore is spread.

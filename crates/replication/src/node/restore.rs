@@ -7,21 +7,36 @@ use std::sync::{Arc, Once};
 
 use model::ReplicaId;
 use prometheus_client::registry::Registry;
-use storage::{IncomingState, StorageError, Store, StoreConfig, Subject};
+use storage::{IncomingState, MetaTable, StorageError, Store, StoreConfig, Subject};
 
 use super::Replication;
-use super::cold::UPLOADS_FILE;
+use super::cold::{ClusterOutline, UPLOADS_FILE};
+use super::incomplete_restore::SOURCE_FILE;
 use super::new_cluster::{NewNode, RestorePart, ShardLocation, hash_to_nonzero_id};
-use crate::config::{COLD_DATA_FORMAT, DAY_FILE_DATA_FORMAT, SPLIT_DATA_FORMAT};
+use crate::config::{
+    COLD_DATA_FORMAT, DAY_FILE_DATA_FORMAT, RESTORE_DATA_FORMAT, SPLIT_DATA_FORMAT,
+};
+use crate::context::format::FORMAT_KEY;
 use crate::data_dir::{
     DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, random_nonzero_id,
-    restrict_to_owner, write_identity_to_node_file,
+    replace_file_durably, restrict_to_owner, write_identity_to_node_file,
 };
 use crate::meta::Cluster;
 use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};
 
-/// The ids under which a restore uploads days to cold storage.
+/// What a restore creates. All parts must agree on it, apart from their number.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RestoreTarget<'a> {
+    /// The subset of the shards to restore.
+    pub part: RestorePart,
+    /// The restrictions that apply to the restored cluster, such as those of a restore drill.
+    pub mode: RestoreMode,
+    /// Distinguishes this restore in parts from others of the same backup.
+    pub name: &'a str,
+}
+
+/// The ids of a restore.
 #[derive(Clone, Copy, Debug)]
 pub struct RestoreIds {
     /// The id of the new cluster.
@@ -87,21 +102,16 @@ impl RestoreDir {
 
     /// Returns the ids of the restore. They stay the same if it is resumed. The state of the meta
     /// group must be downloaded. Performs blocking I/O.
-    pub fn restore_ids(
-        &self,
-        part: RestorePart,
-        mode: RestoreMode,
-    ) -> Result<RestoreIds, ReplicationError> {
+    pub fn restore_ids(&self, target: RestoreTarget<'_>) -> Result<RestoreIds, ReplicationError> {
         let (store, cluster) = self.install_meta_state()?;
-        self.derive_ids(&store, &cluster, part, mode)
+        self.derive_ids(&store, &cluster, target)
     }
 
     fn derive_ids(
         &self,
         store: &Store,
         original: &Cluster,
-        part: RestorePart,
-        mode: RestoreMode,
+        RestoreTarget { part, mode, name }: RestoreTarget<'_>,
     ) -> Result<RestoreIds, ReplicationError> {
         let path = self.dir.join(RESTORING).join("attempt");
         let stored = fs::read_to_string(&path).ok();
@@ -116,9 +126,38 @@ impl RestoreDir {
         let meta_index = store.meta_table().applied_index_and_raft_state().0;
         let cluster = match u64::from(part.restore_directory_count()) {
             1 => attempt,
-            count => hash_to_nonzero_id(&[original.id, meta_index.0, count, mode as u64]),
+            count => {
+                let mut inputs = vec![original.id, meta_index.0, count, mode as u64];
+                inputs.extend(name.bytes().map(u64::from));
+                hash_to_nonzero_id(&inputs)
+            }
         };
         Ok(RestoreIds { cluster, attempt })
+    }
+
+    /// Stages the state of the meta group for a recovery from cold storage. Performs blocking I/O.
+    pub fn stage_cluster_outline(&self, outline: &ClusterOutline) -> Result<(), StorageError> {
+        let mut records = outline.records.clone();
+        records.push((
+            FORMAT_KEY.to_vec(),
+            RESTORE_DATA_FORMAT.to_string().into_bytes(),
+        ));
+        let mut incoming = self.open_download_staging_area(Subject::Meta)?;
+        MetaTable::stage_snapshot_of_pairs(&mut incoming, &outline.mark, &records)
+    }
+
+    /// Records the backup from which the node downloads its pending day files, or that there is none.
+    pub fn set_source_of_pending_files(
+        &self,
+        source: Option<&[u8]>,
+    ) -> Result<(), ReplicationError> {
+        let path = self.dir.join(SOURCE_FILE);
+        let changed = match source {
+            Some(source) => replace_file_durably(&self.dir, &path, source),
+            None if path.is_file() => fs::remove_file(&path),
+            None => Ok(()),
+        };
+        changed.map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 
     fn complete_state(&self, subject: Subject) -> Result<IncomingState, ReplicationError> {
@@ -160,13 +199,9 @@ impl RestoreDir {
     }
 
     /// Completes the restore: builds the data directory from the downloaded states of the Raft
-    /// groups that `part` selects. Performs blocking I/O.
-    pub fn finish_restore(
-        self,
-        part: RestorePart,
-        mode: RestoreMode,
-    ) -> Result<(), ReplicationError> {
-        let dir = &self.dir;
+    /// groups that `target` selects. Performs blocking I/O.
+    pub fn finish_restore(self, target: RestoreTarget<'_>) -> Result<(), ReplicationError> {
+        let (dir, RestoreTarget { part, mode, .. }) = (&self.dir, target);
         let failed = || ReplicationError::io(dir.display().to_string(), "restore");
         let (store, cluster) = self.install_meta_state()?;
         let member = cluster
@@ -185,13 +220,17 @@ impl RestoreDir {
         {
             shards.insert(
                 shard,
-                ShardLocation::Fetched(self.complete_state(Subject::Shard(shard))?),
+                ShardLocation::Fetched(Box::new(self.complete_state(Subject::Shard(shard))?)),
             );
         }
 
+        let recorded_format = store.meta_table().get(FORMAT_KEY)?;
+        let has_restore_format = recorded_format
+            == Some(RESTORE_DATA_FORMAT.to_string().into_bytes())
+            || dir.join(SOURCE_FILE).try_exists().map_err(failed())?;
         let (node, membership_state) = NewNode {
             original: &cluster,
-            id: self.derive_ids(&store, &cluster, part, mode)?.cluster,
+            id: self.derive_ids(&store, &cluster, target)?.cluster,
             cold_object_list: UPLOADS_FILE,
             member,
             part,
@@ -207,7 +246,9 @@ impl RestoreDir {
                 node,
                 membership: membership_state,
             },
-            if cluster.map.epoch() > model::Epoch(1) {
+            if has_restore_format {
+                RESTORE_DATA_FORMAT
+            } else if cluster.map.epoch() > model::Epoch(1) {
                 SPLIT_DATA_FORMAT
             } else if dir.join(UPLOADS_FILE).try_exists().map_err(failed())? {
                 COLD_DATA_FORMAT

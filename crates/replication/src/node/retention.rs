@@ -79,6 +79,7 @@ impl Replication {
         let context = &self.parts.context;
         let mut warnings = context.retention_warnings.lock().clone();
         warnings.extend(context.cold.warnings.lock().iter().cloned());
+        warnings.extend(context.cold.restore_progress.lock().clone());
         warnings
     }
 

@@ -49,6 +49,7 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
         ));
     };
 
+    super::incomplete_restore::fail_if_restore_is_incomplete(context)?;
     let cluster = context.cluster_state()?;
     let shards = cluster.map.all_shards();
     let reads = shards
@@ -154,12 +155,8 @@ async fn build_cluster_snapshot(
         .check_disk_space_for(size.saturating_mul(2))?;
     for (shard, index) in remote_shards {
         let dir = partial_dir.join("incoming").join(shard.0.to_string());
-        locations.insert(
-            shard,
-            ShardLocation::Fetched(
-                fetch_shard_snapshot_from_replica(local, shard, index, &dir).await?,
-            ),
-        );
+        let state = fetch_shard_snapshot_from_replica(local, shard, index, &dir).await?;
+        locations.insert(shard, ShardLocation::Fetched(Box::new(state)));
     }
 
     let task_local = Arc::clone(local);

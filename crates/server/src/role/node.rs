@@ -12,7 +12,7 @@ use anyhow::Result;
 use api::web::WebSource;
 use api::{Notifications, Readiness, ReadyState, RuntimeInfo, Settings};
 use arc_swap::ArcSwap;
-use backup::BackupScheduler;
+use backup::{BackgroundRestore, BackupScheduler};
 use cardinality::Limiter;
 use cold_storage::ColdStorage;
 use config::LoadedConfig;
@@ -77,6 +77,7 @@ struct RunningNode {
     operator: Operator,
     statefulset: Option<StatefulSet>,
     backups: BackupScheduler,
+    restore: Arc<BackgroundRestore>,
     cold_storage: Arc<ColdStorage>,
     replication: Arc<Replication>,
     restore_guard: Arc<RestoreGuard>,
@@ -308,15 +309,23 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     let usage_meter =
         cardinality::UsageMeter::start_measuring(&replication, stored_samples, &mut registry);
 
+    let cold_storage = ColdStorage::new(
+        Arc::clone(&replication),
+        loaded.isobar.cold_storage.clone().filter(|_| roles.store),
+        config::backup::load_backup_destination,
+        &mut registry,
+    );
+
     let node = Arc::new(RunningNode {
         flags: flags.clone(),
         roles,
-        cold_storage: ColdStorage::new(
+        restore: BackgroundRestore::new(
             Arc::clone(&replication),
-            loaded.isobar.cold_storage.clone().filter(|_| roles.store),
+            Arc::clone(&cold_storage),
             config::backup::load_backup_destination,
             &mut registry,
         ),
+        cold_storage,
         current: ArcSwap::from_pointee(loaded),
         last_valid_rules: parking_lot::Mutex::default(),
         apply_lock: tokio::sync::Mutex::default(),
@@ -477,7 +486,11 @@ async fn serve_until_exit(
         }
         let backups = Box::pin(node.backups.run_scheduled_backup_loop(backup_schedule));
         let cold_storage = Box::pin(node.cold_storage.run());
-        let (never, ..) = tokio::join!(node.run_background_tasks(), backups, cold_storage);
+        let restore = Box::pin(
+            node.restore
+                .run(|| node.current.load().isobar.restore.clone()),
+        );
+        let (never, ..) = tokio::join!(node.run_background_tasks(), backups, cold_storage, restore);
         match never {}
     };
     let resized = OptionFuture::from(

@@ -11,7 +11,10 @@ use crate::codec::{Reader, encode_checksummed_record};
 /// the chunks of a series.
 pub fn fuzz_decoders(data: &[u8]) {
     let block = encode_checksummed_record(VERSION, data);
-    let _ = layout::FileDirectory::decode(&block, 145);
+    if let Ok(directory) = layout::FileDirectory::decode(&block, 145) {
+        let _ = directory.sample_byte_range();
+    }
+    let _ = crate::ColdInventory::decode(&block);
     let _ = layout::RecordBlock::decode(&block, 0..3);
     let _ = layout::decode_series_table_page(data);
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use model::TenantId;
 use roaring::RoaringBitmap;
 
+use super::blocks::BlockWindow;
 use super::layout::{FileDirectory, PAGE_SERIES};
 use super::{DayFile, ShardFiles};
 use crate::StorageError;
@@ -25,10 +26,14 @@ pub(super) struct OwnedSeries {
 impl ShardFiles {
     /// Takes the shard's range of placement keys from its loaded `head`.
     pub(crate) fn set_owned_series(&self, head: &Head) {
-        *self.owned.lock() = head.range.map(|(first, last)| {
+        self.set_owned_range(head.range, &head.tenants);
+    }
+
+    pub(crate) fn set_owned_range(&self, range: Option<(u64, u64)>, tenants: &[TenantId]) {
+        *self.owned.lock() = range.map(|(first, last)| {
             Arc::new(OwnedSeries {
                 keys: first..=last,
-                tenants: head.tenants.clone(),
+                tenants: tenants.to_vec(),
             })
         });
     }
@@ -37,7 +42,7 @@ impl ShardFiles {
 impl DayFile {
     /// Returns whether the file is inherited, and can be rewritten without a download.
     pub(crate) fn needs_trimming(&self) -> bool {
-        self.record.inherited.is_some() && self.record.cold.is_none()
+        self.record.inherited.is_some() && self.has_local_samples()
     }
 
     /// Distinguishes the shards that share this file, in the keys of cached search results.
@@ -78,9 +83,9 @@ impl DayFile {
         };
         let tenant = (owned.tenants.get(tenant as usize))
             .ok_or_else(|| self.report_corruption(&"it has a tenant that the shard lacks"))?;
-        let mut visible = RoaringBitmap::new();
+        let (mut visible, mut window) = (RoaringBitmap::new(), BlockWindow::default());
         for (page, (_, record)) in directory.pages.iter().enumerate() {
-            let entries = self.load_series_table_page(directory, *record)?;
+            let entries = self.load_series_table_page(&mut window, *record)?;
             let mut first = (page * PAGE_SERIES) as u32;
             for source in entries.chunk_by(|a, b| a.location.0 == b.location.0) {
                 let end = first + source.len() as u32;

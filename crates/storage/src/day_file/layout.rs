@@ -2,7 +2,9 @@
 //! directory that locates them.
 
 use std::ops::Range;
+use std::sync::Arc;
 
+use super::blocks::BlockTable;
 use super::{SeriesLocation, VERSION};
 use crate::codec::{
     DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_signed_varint,
@@ -92,6 +94,15 @@ impl RecordBlock {
         )
     }
 
+    /// Returns one record without copying it, since a label index has megabytes.
+    pub(super) fn into_record(mut self, record: u32) -> Vec<u8> {
+        let position = record.wrapping_sub(self.first_record) as usize;
+        let bytes = self.records.get(position).cloned().unwrap_or_default();
+        self.contents.truncate(bytes.end);
+        self.contents.drain(..bytes.start);
+        self.contents
+    }
+
     pub(super) fn decompressed_len(&self) -> usize {
         self.contents.len()
     }
@@ -160,37 +171,31 @@ pub(super) struct TenantEntry {
     pub(super) min_time: i64,
 }
 
+/// For each page of the series table, the source (a target's series) and slot (the index within it)
+/// of its first series, and the number of the record that holds the page.
+pub(super) type TablePages = Vec<((u32, u32), u32)>;
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct FileDirectory {
     pub(super) shard: u32,
     pub(super) day: i64,
-    /// For each block of the day file, the number of the first record after it and the byte offset
-    /// at which it ends.
-    pub(super) block_ends: Vec<(u32, u64)>,
+    pub(super) blocks: BlockTable,
     pub(super) n_series: u32,
-    /// For each page of the series table, the source (a target's series) and slot (the index within
-    /// it) of its first series, and the number of the record that holds the page.
-    pub(super) pages: Vec<((u32, u32), u32)>,
+    pub(super) pages: Arc<TablePages>,
     /// The tenants that have series in the day file, in ascending order of their numbers.
     pub(super) tenants: Vec<TenantEntry>,
 }
 
 impl FileDirectory {
-    /// Returns the index of the block that contains `record`.
-    pub(super) fn block_index_of(&self, record: u32) -> usize {
-        self.block_ends.partition_point(|(end, _)| *end <= record)
-    }
-
-    /// Returns the range of record numbers and the byte range of a block.
-    pub(super) fn record_and_byte_ranges_of_block(
-        &self,
-        block_index: usize,
-    ) -> Option<(Range<u32>, Range<u64>)> {
-        let end = self.block_ends.get(block_index)?;
-        let start = block_index
-            .checked_sub(1)
-            .map_or((0, 0), |before| self.block_ends[before]);
-        Some((start.0..end.0, start.1..end.1))
+    /// Returns the offsets of the blocks of samples, or `None` if they share a block with other records.
+    pub(super) fn sample_byte_range(&self) -> Option<Range<u64>> {
+        let start_of_record = |record: u32| {
+            let block = self.blocks.iter_from_record(record).next()?;
+            (block.records.start == record).then_some(block.bytes.start)
+        };
+        // Each series has one record, and the series table follows the last of them.
+        let (_, table) = self.pages.first()?;
+        Some(start_of_record(table.checked_sub(self.n_series)?)?..start_of_record(*table)?)
     }
 
     pub(super) fn find_tenant(&self, number: u32) -> Option<&TenantEntry> {
@@ -206,14 +211,9 @@ impl FileDirectory {
         put_varint(&mut out, self.shard.into());
         put_signed_varint(&mut out, self.day);
 
-        put_varint(&mut out, self.block_ends.len() as u64);
-        for (records, bytes) in (0..).map_while(|at| self.record_and_byte_ranges_of_block(at)) {
-            put_varint(&mut out, records.len() as u64);
-            put_varint(&mut out, bytes.end - bytes.start);
-        }
-
+        self.blocks.encode_into(&mut out);
         put_varint(&mut out, self.n_series.into());
-        for ((source, slot), record) in &self.pages {
+        for ((source, slot), record) in self.pages.iter() {
             [source, slot, record]
                 .into_iter()
                 .for_each(|number| put_varint(&mut out, (*number).into()));
@@ -235,30 +235,17 @@ impl FileDirectory {
         let mut directory = Self {
             shard: reader.read_varint32("shard")?,
             day: reader.read_signed_varint()?,
+            blocks: BlockTable::decode_from(&mut reader, offset)?,
+            n_series: reader.read_varint32("series")?,
             ..Self::default()
         };
 
-        let mut end = (0u32, 0u64);
-        for _ in 0..reader.read_count(2)? {
-            end = (
-                end.0.saturating_add(reader.read_varint32("records")?),
-                end.1.saturating_add(reader.read_varint()?),
-            );
-            directory.block_ends.push(end);
-        }
-        if end.1 != offset {
-            return Err(reader.invalid_field("block lengths"));
-        }
-
-        directory.n_series = reader.read_varint32("series")?;
         for _ in 0..(directory.n_series as usize).div_ceil(PAGE_SERIES) {
             let first = (
                 reader.read_varint32("source")?,
                 reader.read_varint32("slot")?,
             );
-            directory
-                .pages
-                .push((first, reader.read_varint32("record")?));
+            Arc::make_mut(&mut directory.pages).push((first, reader.read_varint32("record")?));
         }
 
         while !reader.is_empty() {
@@ -274,6 +261,6 @@ impl FileDirectory {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        size_of_val(&*self.block_ends) + size_of_val(&*self.pages) + size_of_val(&*self.tenants)
+        self.blocks.memory_bytes() + size_of_val(&**self.pages) + size_of_val(&*self.tenants)
     }
 }

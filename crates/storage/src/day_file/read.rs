@@ -7,8 +7,11 @@ use model::TimeRange;
 use model::seam::{SeriesData, Windows};
 use roaring::RoaringBitmap;
 
+use super::blocks::{Block, BlockWindow};
 use super::fetch::{ColdBlockReader, FetchPlan};
-use super::layout::{self, FileDirectory, PAGE_SERIES, RecordBlock, TRAILER_BYTES, TableEntry};
+use super::layout::{
+    self, FileDirectory, PAGE_SERIES, RecordBlock, TRAILER_BYTES, TableEntry, TablePages,
+};
 use super::samples::{ChunkScratch, Timeline};
 use super::{DayFile, LoadedIndex, SeriesIdentity, SeriesLocation, VERSION};
 use crate::StorageError;
@@ -36,7 +39,9 @@ impl DayFile {
             .map_err(|error| self.report_corruption(&format!("directory: {error}")))
     }
 
+    /// Callers must not keep the result, so that the cache bounds the memory of all directories.
     pub(super) fn get_or_load_block_directory(&self) -> Result<Arc<FileDirectory>, StorageError> {
+        self.fail_if_pending()?;
         self.shard
             .cache
             .indexes
@@ -51,60 +56,34 @@ impl DayFile {
             })
     }
 
-    pub(super) fn locate_block(
-        &self,
-        directory: &FileDirectory,
-        block: usize,
-    ) -> Result<(Range<u32>, Range<u64>), StorageError> {
-        directory
-            .record_and_byte_ranges_of_block(block)
-            .ok_or_else(|| self.report_corruption(&"a record is missing"))
-    }
-
-    /// Reads a block of the day file, and requests readahead of the next `readahead_blocks` blocks.
-    fn read_block(
-        &self,
-        directory: &FileDirectory,
-        block_index: usize,
-        readahead_blocks: usize,
-    ) -> Result<RecordBlock, StorageError> {
-        let (records, Range { start, end }) = self.locate_block(directory, block_index)?;
-        let readahead_bytes = directory
-            .record_and_byte_ranges_of_block(block_index + readahead_blocks)
-            .map_or(0, |(_, bytes)| bytes.end - end);
-        RecordBlock::decode(
-            &self.read_at(
-                self.local_offset(start),
-                (end - start) as usize,
-                readahead_bytes,
-            )?,
-            records,
-        )
-        .map_err(|error| self.report_corruption(&format!("block at offset {start}: {error}")))
+    /// Reads a block of the local file, and requests readahead of the following `readahead_bytes`.
+    fn read_block(&self, block: &Block, readahead_bytes: u64) -> Result<RecordBlock, StorageError> {
+        let Range { start, end } = block.bytes;
+        let len = (end - start) as usize;
+        let bytes = self.read_at(self.local_offset(start), len, readahead_bytes)?;
+        RecordBlock::decode(&bytes, block.records.clone())
+            .map_err(|error| self.report_corruption(&format!("block at offset {start}: {error}")))
     }
 
     /// Reads a record that has a block of the day file to itself.
     fn read_single_record_block(
         &self,
-        directory: &FileDirectory,
+        window: &mut BlockWindow,
         record: u32,
     ) -> Result<Vec<u8>, StorageError> {
-        Ok(self
-            .read_block(directory, directory.block_index_of(record), 0)?
-            .get(record)
-            .unwrap_or_default()
-            .to_vec())
+        let block = self.read_block(&window.locate(self, record)?[0], 0)?;
+        Ok(block.into_record(record))
     }
 
     /// Loads the page of the series table that is the record `record`.
     pub(super) fn load_series_table_page(
         &self,
-        directory: &FileDirectory,
+        window: &mut BlockWindow,
         record: u32,
     ) -> Result<Arc<Vec<TableEntry>>, StorageError> {
         let key = (self.record.id.hash, record.into());
         self.shard.cache.blocks.get_or_load(key, || {
-            let bytes = self.read_single_record_block(directory, record)?;
+            let bytes = self.read_single_record_block(window, record)?;
             let entries = layout::decode_series_table_page(&bytes);
             let entries = entries.map_err(|error| self.report_corruption(&error))?;
             let bytes = size_of_val(&*entries);
@@ -122,8 +101,11 @@ impl DayFile {
             .collect())
     }
 
-    /// Returns the timestamp of a tenant's oldest sample.
+    /// Returns the timestamp of a tenant's oldest sample, or the start of the day if the file is pending.
     pub(crate) fn min_time(&self, tenant: u32) -> Result<Option<i64>, StorageError> {
+        if self.is_pending() {
+            return Ok(Some(self.day.saturating_mul(crate::head::DAY_MS)));
+        }
         Ok(self
             .get_or_load_block_directory()?
             .find_tenant(tenant)
@@ -140,8 +122,9 @@ impl DayFile {
             return Ok(None);
         };
         let load = || {
-            let mut index = SealedIndex::open(self.read_single_record_block(&directory, record)?)
-                .map_err(|error| self.report_corruption(&error))?;
+            let bytes = self.read_single_record_block(&mut BlockWindow::default(), record)?;
+            let mut index =
+                SealedIndex::open(bytes).map_err(|error| self.report_corruption(&error))?;
             self.hide_series_of_other_shards(&directory, tenant, &mut index)?;
             Ok(LoadedIndex {
                 index,
@@ -173,11 +156,11 @@ impl DayFile {
         let size = self.record.id.size;
         let (offset, until) = (offset.min(size), offset.saturating_add(len).min(size));
 
-        let first_block =
-            (directory.block_ends).partition_point(|(_, end)| self.local_offset(*end) <= offset);
-        let whole_start = first_block
-            .checked_sub(1)
-            .map_or(0, |before| directory.block_ends[before].1);
+        let first = directory
+            .blocks
+            .iter_from_offset(self.whole_offset(offset))
+            .next();
+        let whole_start = first.map_or(directory.blocks.end_offset(), |block| block.bytes.start);
         let start = self.local_offset(whole_start);
         let mut bounds = vec![start];
         // A skeleton has one more block at its end, and the blocks that it lacks are empty.
@@ -216,12 +199,11 @@ impl DayFile {
 #[derive(Debug, Default)]
 struct BlockCursor {
     block: Option<Arc<RecordBlock>>,
-    /// The indexes of the day file blocks that were read consecutively, up to and including
-    /// `block`.
-    sequential_run: Range<usize>,
-    /// The index of the first block that has not been requested from the disk yet, by a read or by
-    /// readahead.
-    requested_until: usize,
+    window: BlockWindow,
+    /// The number of blocks that were read consecutively before `block`, and the offset of its end.
+    sequential_run: (usize, u64),
+    /// The offset up to which the file has been requested from the disk, by a read or by readahead.
+    requested_until: u64,
     cold: ColdBlockReader,
 }
 
@@ -229,45 +211,49 @@ impl BlockCursor {
     fn read_day_file_record(
         &mut self,
         file: &Arc<DayFile>,
-        directory: &Arc<FileDirectory>,
         record: u32,
     ) -> Result<&[u8], StorageError> {
-        if self
-            .block
-            .as_ref()
-            .is_none_or(|block| block.get(record).is_none())
-        {
-            let block_index = directory.block_index_of(record);
-            if block_index != self.sequential_run.end {
-                (self.sequential_run.start, self.requested_until) = (block_index, 0);
-            }
-            self.sequential_run.end = block_index + 1;
+        if (self.block.as_ref()).is_none_or(|block| block.get(record).is_none()) {
+            self.block = Some(self.load_block(file, record)?);
+        }
+        let found = self.block.as_ref().and_then(|block| block.get(record));
+        Ok(found.unwrap_or_default())
+    }
 
-            let (records, bytes) = file.locate_block(directory, block_index)?;
-            let key = (file.record.id.hash, records.start.into());
-            self.block = Some(file.shard.cache.blocks.get_or_load(key, || {
+    fn load_block(
+        &mut self,
+        file: &Arc<DayFile>,
+        record: u32,
+    ) -> Result<Arc<RecordBlock>, StorageError> {
+        let blocks = self.window.locate(file, record)?;
+        let Block { records, bytes } = &blocks[0];
+        let (mut run, end) = self.sequential_run;
+        run += 1;
+        if bytes.start != end {
+            (run, self.requested_until) = (0, 0);
+        }
+        self.sequential_run = (run, bytes.end);
+
+        let key = (file.record.id.hash, records.start.into());
+        file.shard.cache.blocks.get_or_load(key, || {
+            let block = if file.record.cold.is_some_and(|cold| cold.lacks(bytes.start)) {
+                self.cold.read_block(file, &blocks[0])?
+            } else if bytes.end <= self.requested_until {
+                file.read_block(&blocks[0], 0)?
+            } else {
                 // Read ahead at most half as many blocks as were read sequentially, which bounds
                 // the wasted I/O.
-                let readahead_blocks = if block_index < self.requested_until {
-                    0
-                } else {
-                    ((block_index - self.sequential_run.start) / 2).min(MAX_READAHEAD_BLOCKS)
-                };
-                self.requested_until = self.requested_until.max(block_index + readahead_blocks + 1);
-                let block = if file.record.cold.is_some_and(|cold| cold.lacks(bytes.start)) {
-                    self.cold.read_block(file, directory, block_index)?
-                } else {
-                    file.read_block(directory, block_index, readahead_blocks)?
-                };
-                let bytes = block.memory_bytes();
-                Ok((block, bytes))
-            })?);
-        }
-        Ok(self
-            .block
-            .as_ref()
-            .and_then(|block| block.get(record))
-            .unwrap_or_default())
+                let ahead = (run / 2).min(MAX_READAHEAD_BLOCKS).min(blocks.len() - 1);
+                self.requested_until = blocks[ahead].bytes.end;
+                file.read_block(&blocks[0], self.requested_until - bytes.end)?
+            };
+            let bytes = block.memory_bytes();
+            Ok((block, bytes))
+        })
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.window.memory_bytes() + self.block.as_ref().map_or(0, |block| block.memory_bytes())
     }
 }
 
@@ -276,7 +262,9 @@ impl BlockCursor {
 #[derive(Debug)]
 pub(crate) struct DayReader {
     pub(crate) file: Arc<DayFile>,
-    directory: Arc<FileDirectory>,
+    n_series: u32,
+    pages: Arc<TablePages>,
+    table_window: BlockWindow,
     page: Option<(usize, Arc<Vec<TableEntry>>)>,
     /// A range of series that the day file (the samples of one day) is known not to contain. It
     /// saves lookups, because under series churn most series of a long query are absent from most
@@ -292,13 +280,13 @@ pub(crate) struct DayReader {
 }
 
 impl DayReader {
-    /// The approximate memory use of a day file reader, in bytes.
-    pub(crate) const MEMORY: u64 = 64 << 10;
-
     pub(crate) fn new(file: &Arc<DayFile>) -> Result<Self, StorageError> {
+        let directory = file.get_or_load_block_directory()?;
         Ok(Self {
             file: Arc::clone(file),
-            directory: file.get_or_load_block_directory()?,
+            n_series: directory.n_series,
+            pages: Arc::clone(&directory.pages),
+            table_window: BlockWindow::default(),
             page: None,
             absent: Range::default(),
             next_position: 0,
@@ -307,6 +295,16 @@ impl DayReader {
             timeline: None,
             scratch: ChunkScratch::default(),
         })
+    }
+
+    /// Returns the bytes that the reader keeps in memory, whether or not a cache has them too.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let page = self.page.as_ref().map_or(&[][..], |(_, entries)| entries);
+        let timeline = self.timeline.as_ref().map(|(_, it)| it.memory_bytes());
+        let table = size_of_val(&**self.pages) + size_of_val(page);
+        let cursors = self.series_cursor.memory_bytes() + self.timeline_cursor.memory_bytes();
+        let samples = timeline.unwrap_or(0) + self.scratch.memory_bytes();
+        (size_of::<Self>() + table + self.table_window.memory_bytes() + cursors + samples) as u64
     }
 
     /// Returns the settings for reading the samples of a cold file.
@@ -320,23 +318,27 @@ impl DayReader {
         locations: impl IntoIterator<Item = SeriesLocation>,
         plan: &mut FetchPlan,
     ) -> Result<(), StorageError> {
-        let mut blocks = Vec::new();
+        let mut records = Vec::new();
         for location in locations {
-            let record = self.find_series_record_number(location)?;
-            blocks.extend(record.map(|record| self.directory.block_index_of(record)));
+            records.extend(self.find_series_record_number(location)?);
         }
-        plan.add_blocks(&self.file, &self.directory, blocks);
-        Ok(())
+        plan.add_records(&self.file, records)
+    }
+
+    /// Returns whether the file has samples of a series, without reading them.
+    pub(crate) fn has_series(&mut self, location: SeriesLocation) -> Result<bool, StorageError> {
+        Ok(self.find_series_record_number(location)?.is_some())
     }
 
     pub(crate) fn series_count(&self) -> u32 {
-        self.directory.n_series
+        self.n_series
     }
 
     fn load_series_table_page(&mut self, page_index: usize) -> Result<&[TableEntry], StorageError> {
         let Self {
             file,
-            directory,
+            pages,
+            table_window,
             page,
             ..
         } = self;
@@ -344,10 +346,10 @@ impl DayReader {
             .as_ref()
             .is_none_or(|(loaded_index, _)| *loaded_index != page_index)
         {
-            let Some((_, record)) = directory.pages.get(page_index).copied() else {
+            let Some((_, record)) = pages.get(page_index).copied() else {
                 return Ok(&[]);
             };
-            let entries = file.load_series_table_page(directory, record)?;
+            let entries = file.load_series_table_page(table_window, record)?;
             *page = Some((page_index, entries));
         }
         Ok(page.as_ref().map_or(&[], |(_, entries)| entries))
@@ -378,7 +380,7 @@ impl DayReader {
             return Ok(None);
         }
 
-        let pages = &self.directory.pages;
+        let pages = &self.pages;
         let next_page = pages
             .partition_point(|(first, _)| *first <= (location.0, location.1))
             .max(1);
@@ -406,7 +408,8 @@ impl DayReader {
         Ok(None)
     }
 
-    /// Returns a series' share of the compressed size of its block, in bytes.
+    /// Returns a series' share of the compressed size of its block, in bytes. In a cold file, whose
+    /// samples are not read, all series of a block have the same.
     pub(crate) fn compressed_series_bytes(
         &mut self,
         location: SeriesLocation,
@@ -414,19 +417,14 @@ impl DayReader {
         let Some(record) = self.find_series_record_number(location)? else {
             return Ok(0);
         };
-        let record_bytes = self
-            .series_cursor
-            .read_day_file_record(&self.file, &self.directory, record)?
-            .len() as u64;
-        let block_bytes = self
-            .series_cursor
-            .block
-            .as_ref()
-            .map_or(0, |block| block.decompressed_len()) as u64;
-        let (_, stored) = self
-            .file
-            .locate_block(&self.directory, self.directory.block_index_of(record))?;
-        Ok((record_bytes * (stored.end - stored.start)).div_ceil(block_bytes.max(1)))
+        let cursor = &mut self.series_cursor;
+        let Block { records, bytes } = cursor.window.locate(&self.file, record)?[0].clone();
+        let (mut share, mut total) = (1, records.len());
+        if self.file.record.cold.is_none() {
+            share = cursor.read_day_file_record(&self.file, record)?.len();
+            total = (cursor.block.as_ref()).map_or(0, |block| block.decompressed_len());
+        }
+        Ok((share as u64 * (bytes.end - bytes.start)).div_ceil(total.max(1) as u64))
     }
 
     /// Estimates how many bytes of the day file the series with the given `ordinals` occupy, from
@@ -443,16 +441,16 @@ impl DayReader {
             return Ok(size);
         }
 
-        let directory = Arc::clone(&self.directory);
+        let directory = self.file.get_or_load_block_directory()?;
+        let blocks = Vec::from_iter(directory.blocks.iter_from_record(0));
         let mut selected = 0.0;
         let mut total = 0.0;
         for page in 0..directory.pages.len() {
             for (ordinal, entry) in
                 ((page * PAGE_SERIES) as u32..).zip(self.load_series_table_page(page)?)
             {
-                let Some((records, bytes)) = directory
-                    .record_and_byte_ranges_of_block(directory.block_index_of(entry.record))
-                else {
+                let position = blocks.partition_point(|block| block.records.end <= entry.record);
+                let Some(Block { records, bytes }) = blocks.get(position) else {
                     continue;
                 };
                 let share = (bytes.end - bytes.start) as f64 / records.len() as f64;
@@ -480,14 +478,13 @@ impl DayReader {
         };
         let Self {
             file,
-            directory,
             series_cursor: series,
             timeline_cursor: timelines,
             timeline,
             scratch,
             ..
         } = self;
-        let mut reader = Reader::new(series.read_day_file_record(file, directory, record)?);
+        let mut reader = Reader::new(series.read_day_file_record(file, record)?);
 
         let timeline_record = reader
             .read_varint32("timeline")
@@ -495,11 +492,8 @@ impl DayReader {
         let (_, timeline) = match timeline {
             Some(cached) if cached.0 == timeline_record => cached,
             _ => {
-                let decoded = Timeline::decode(timelines.read_day_file_record(
-                    file,
-                    directory,
-                    timeline_record,
-                )?);
+                let decoded =
+                    Timeline::decode(timelines.read_day_file_record(file, timeline_record)?);
                 timeline.insert((
                     timeline_record,
                     decoded.map_err(|error| file.report_corruption(&error))?,

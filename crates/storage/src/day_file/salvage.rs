@@ -45,6 +45,9 @@ pub(crate) fn verify_and_salvage_day_file(
     repair: bool,
 ) -> Result<Option<SalvagedRecord>, StorageError> {
     let file = open_day_file(kv, recorded);
+    if file.is_pending() {
+        return Ok(None);
+    }
     let mut offsets = (0..file.record.id.size.max(1)).step_by(STEP_BYTES as usize);
     let mut reason = match offsets.try_for_each(|offset| {
         file.read_checksum_verified_bytes(offset, STEP_BYTES)
@@ -158,6 +161,7 @@ pub(crate) fn find_day_files_missing_from_database(
                 sequence: 0,
                 cold,
                 inherited: None,
+                pending: None,
             };
             // A file with a corrupt directory is salvaged afterwards.
             let directory = open_day_file(kv, (shard, day, record)).read_block_directory();

@@ -186,7 +186,27 @@ pub(super) struct ChunkScratch {
     numbers: Vec<i64>,
 }
 
+impl ChunkScratch {
+    pub(super) fn memory_bytes(&self) -> usize {
+        (self.timestamps.capacity() + self.numbers.capacity()) * size_of::<i64>()
+    }
+}
+
 impl Timeline {
+    pub(super) fn memory_bytes(&self) -> usize {
+        let bytes_of_chunk = |chunk: &TimeChunk| {
+            let in_windows = (chunk.in_windows.as_ref()).map_or(0, |(runs, timestamps)| {
+                2 * runs.capacity() + timestamps.capacity()
+            });
+            let at_boundaries = (chunk.at_boundaries.as_ref()).map_or(0, |rows| {
+                2 * (rows.runs.capacity() + rows.omitted.capacity()) + rows.timestamps.capacity()
+            });
+            let words = chunk.timestamps.capacity() + in_windows + at_boundaries;
+            size_of::<TimeChunk>() + chunk.encoded.len() + words * size_of::<i64>()
+        };
+        self.0.iter().map(bytes_of_chunk).sum()
+    }
+
     pub(super) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(record);
         let mut remaining_rows = reader.read_varint()? as usize;

@@ -5,11 +5,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::layout::{FileDirectory, TRAILER_BYTES};
+use super::layout::{FileDirectory, TRAILER_BYTES, decode_day_file_trailer};
 use super::{DayFile, FileId, FileRecord, VERSION};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, decode_checksummed_record, encode_checksummed_record};
-use crate::cold::{ColdError, ColdObject, ColdRead, PART_BYTES};
+use crate::cold::{ColdAccess, ColdError, ColdObject, ColdRead, PART_BYTES};
 use crate::kv::Files;
 
 /// The size of the block that ends a skeleton: version, checksum and a [`ColdRecord`].
@@ -77,14 +77,19 @@ impl ColdRecord {
     pub(super) fn local_offset(&self, offset: u64) -> u64 {
         offset - (offset.clamp(self.gap.0, self.gap.1) - self.gap.0)
     }
+
+    /// Converts an offset in the skeleton to one in the whole file.
+    pub(super) fn whole_offset(&self, offset: u64) -> u64 {
+        offset + u64::from(offset >= self.gap.0) * (self.gap.1 - self.gap.0)
+    }
 }
 
 impl FileDirectory {
     /// Returns the offsets at which the checksummed blocks of a whole file of `size` bytes end,
     /// from the first one that ends after `offset`. The directory and the trailer are blocks too.
     pub(super) fn block_ends_after(&self, offset: u64, size: u64) -> impl Iterator<Item = u64> {
-        let first = self.block_ends.partition_point(|(_, end)| *end <= offset);
-        let ends = self.block_ends[first..].iter().map(|(_, end)| *end);
+        let blocks = self.blocks.iter_from_offset(offset);
+        let ends = blocks.map(|block| block.bytes.end);
         ends.chain([size - TRAILER_BYTES as u64, size])
             .filter(move |end| *end > offset)
     }
@@ -97,29 +102,67 @@ impl FileDirectory {
         self.block_ends_after(before, size).next().unwrap_or(size)
     }
 
-    /// Verifies the checksums of `bytes`, which must be the whole blocks in `range` of a file of
-    /// `size` bytes.
-    pub(super) fn verify_blocks(
-        &self,
-        bytes: &[u8],
-        range: &Range<u64>,
-        size: u64,
-    ) -> Result<(), String> {
-        if bytes.len() as u64 != range.end - range.start {
-            return Err("has the wrong size".to_owned());
-        }
-        let mut rest = bytes;
-        let mut start = range.start;
-        let ends = self.block_ends_after(start, size);
-        for end in ends.take_while(|end| *end <= range.end) {
-            let block;
-            (block, rest) = rest.split_at((end - start) as usize);
-            decode_checksummed_record(VERSION, block)
-                .map_err(|error| format!("is corrupt at offset {start} of the file: {error}"))?;
-            start = end;
-        }
-        Ok(())
+    /// Returns the offsets at which the blocks in `range` of a file of `size` bytes begin and end.
+    pub(super) fn block_bounds(&self, range: &Range<u64>, size: u64) -> Vec<u64> {
+        let ends = self.block_ends_after(range.start, size);
+        let ends = ends.take_while(|end| *end <= range.end);
+        [range.start].into_iter().chain(ends).collect()
     }
+
+    /// Writes the skeleton of the file that `object` is a copy of to the new file `name`, and returns
+    /// its id and its last block. `read` returns verified blocks of the part with the given number.
+    pub(super) fn write_skeleton(
+        &self,
+        object: &ColdObject,
+        (files, name): (&dyn Files, &str),
+        mut read: impl FnMut(u64, Range<u64>) -> Result<Vec<u8>, ColdError>,
+    ) -> Result<(FileId, ColdRecord), ColdError> {
+        let gap = self.sample_byte_range().ok_or_else(|| {
+            StorageError::corrupt(object.part_key(0), "its samples begin within a block")
+        })?;
+        let cold = ColdRecord {
+            whole: object.file,
+            owner: object.owner,
+            nonce: object.nonce,
+            gap: (gap.start, gap.end),
+        };
+
+        let mut hasher = Xxh3::new();
+        let mut size = 0;
+        let mut append = |bytes: &[u8]| {
+            hasher.update(bytes);
+            size += bytes.len() as u64;
+            let appended = files.append(name, bytes);
+            appended.map_err(|error| StorageError::from_io_error(format!("write {name}"), &error))
+        };
+        for kept in [0..gap.start, gap.end..object.file.size] {
+            for part in 0..object.file.size.div_ceil(PART_BYTES) {
+                let [start, end] = [part, part + 1].map(|it| self.part_start(it, object.file.size));
+                let range = start.max(kept.start)..end.min(kept.end);
+                if !range.is_empty() {
+                    append(&read(part, range)?)?;
+                }
+            }
+        }
+        let mut last_block = Vec::new();
+        cold.encode_into(&mut last_block);
+        append(&encode_checksummed_record(VERSION, &last_block))?;
+        let hash = hasher.digest128();
+        Ok((FileId { hash, size }, cold))
+    }
+}
+
+/// Verifies the checksums of `bytes`, which must be the blocks between the offsets `bounds`.
+pub(super) fn verify_blocks(bytes: &[u8], bounds: &[u64]) -> Result<(), String> {
+    let position = |offset: u64| (offset - bounds[0]) as usize;
+    if bytes.len() != position(bounds[bounds.len() - 1]) {
+        return Err("has the wrong size".to_owned());
+    }
+    for block in bounds.windows(2) {
+        decode_checksummed_record(VERSION, &bytes[position(block[0])..position(block[1])])
+            .map_err(|error| format!("is corrupt at offset {} of the file: {error}", block[0]))?;
+    }
+    Ok(())
 }
 
 impl DayFile {
@@ -128,11 +171,15 @@ impl DayFile {
         self.record.cold.map_or(self.record.id, |cold| cold.whole)
     }
 
+    pub(crate) fn shard_of_object(&self) -> model::ShardId {
+        self.record.inherited.unwrap_or(self.shard.shard)
+    }
+
     /// Returns the object that has the samples, if the file is cold.
     pub(crate) fn cold_object(&self) -> Option<ColdObject> {
         self.record.cold.map(|cold| ColdObject {
             owner: cold.owner,
-            shard: self.record.inherited.unwrap_or(self.shard.shard),
+            shard: self.shard_of_object(),
             day: self.day,
             file: cold.whole,
             nonce: cold.nonce,
@@ -150,43 +197,14 @@ impl DayFile {
         &self,
         object: &ColdObject,
         name: &str,
-    ) -> Result<FileRecord, StorageError> {
+    ) -> Result<FileRecord, ColdError> {
+        let read = |_, range: Range<u64>| {
+            Ok(self.read_checksum_verified_bytes(range.start, range.end - range.start)?)
+        };
         let directory = self.get_or_load_block_directory()?;
-        let start_of_record = |record: u32| {
-            let block = directory.record_and_byte_ranges_of_block(directory.block_index_of(record));
-            block.and_then(|(records, bytes)| (records.start == record).then_some(bytes.start))
-        };
-        // Each series has one record, and the series table follows the last of them.
-        let gap = directory.pages.first().and_then(|(_, table)| {
-            start_of_record(table.checked_sub(directory.n_series)?).zip(start_of_record(*table))
-        });
-        let cold = ColdRecord {
-            whole: self.record.id,
-            owner: object.owner,
-            nonce: object.nonce,
-            gap: gap.ok_or_else(|| self.report_corruption(&"its samples begin within a block"))?,
-        };
-
-        let mut hasher = Xxh3::new();
-        let mut size = 0;
-        let mut append = |bytes: &[u8]| {
-            hasher.update(bytes);
-            size += bytes.len() as u64;
-            let appended = self.shard.files.append(name, bytes);
-            appended.map_err(|error| StorageError::from_io_error(format!("write {name}"), &error))
-        };
-        for (start, end) in [(0, cold.gap.0), (cold.gap.1, cold.whole.size)] {
-            for offset in (start..end).step_by(PART_BYTES as usize) {
-                append(&self.read_checksum_verified_bytes(offset, PART_BYTES.min(end - offset))?)?;
-            }
-        }
-        let mut last_block = Vec::new();
-        cold.encode_into(&mut last_block);
-        append(&encode_checksummed_record(VERSION, &last_block))?;
-
-        let hash = hasher.digest128();
+        let (id, cold) = directory.write_skeleton(object, (&*self.shard.files, name), read)?;
         Ok(FileRecord {
-            id: FileId { hash, size },
+            id,
             cold: Some(cold),
             ..self.record
         })
@@ -219,9 +237,9 @@ impl DayFile {
         part: u64,
     ) -> Result<Vec<u8>, ColdError> {
         let (directory, range) = (self.get_or_load_block_directory()?, self.part_range(part)?);
-        self.download_part(object, part, |bytes| {
-            directory.verify_blocks(bytes, &range, object.file.size)
-        })
+        let bounds = directory.block_bounds(&range, object.file.size);
+        drop(directory);
+        self.download_part(object, part, |bytes| verify_blocks(bytes, &bounds))
     }
 
     /// Passes the parts of `object` to `receive` in order, and fails instead of passing the last one
@@ -244,4 +262,49 @@ impl DayFile {
         }
         Ok(())
     }
+}
+
+/// Writes the skeleton of `object`, whose parts have the sizes `parts`, to the new file `name`. It
+/// downloads no samples.
+pub(crate) fn download_skeleton(
+    access: &ColdAccess,
+    (object, parts): (&ColdObject, &[u64]),
+    target: (&dyn Files, &str),
+) -> Result<(), ColdError> {
+    let size = object.file.size;
+    let bad = |part: u64, problem: String| ColdError::BadObject {
+        key: object.part_key(part),
+        problem,
+    };
+    let read = |range: Range<u64>| {
+        let (mut bytes, mut start) = (Vec::new(), 0);
+        for (part, len) in (0..).zip(parts) {
+            let within = |offset: u64| offset.clamp(start, start + len) - start;
+            let (key, range) = (
+                object.part_key(part),
+                within(range.start)..within(range.end),
+            );
+            let reads = (!range.is_empty()).then_some(ColdRead {
+                key,
+                range: Some(range),
+            });
+            access.read_from_bucket(reads.as_slice(), None, |_, received| {
+                bytes.extend_from_slice(&received);
+                Ok(())
+            })?;
+            start += len;
+        }
+        Ok::<_, ColdError>(bytes)
+    };
+
+    let end = size.saturating_sub(TRAILER_BYTES as u64);
+    let corrupt = |error: DecodeError| bad(end / PART_BYTES, format!("is corrupt: {error}"));
+    let offset = decode_day_file_trailer(&read(end..size)?).map_err(corrupt)?;
+    let directory = FileDirectory::decode(&read(offset..end)?, offset).map_err(corrupt)?;
+    let written = directory.write_skeleton(object, target, |part, range| {
+        let (bounds, bytes) = (directory.block_bounds(&range, size), read(range)?);
+        verify_blocks(&bytes, &bounds).map_err(|problem| bad(part, problem))?;
+        Ok(bytes)
+    });
+    written.map(drop)
 }

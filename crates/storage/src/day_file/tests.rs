@@ -210,6 +210,7 @@ fn format_md_example_matches_writer_and_reader() {
             sequence: 0,
             cold: None,
             inherited: None,
+            pending: None,
         },
     );
     let bytes = file.read_checksum_verified_bytes(0, u64::MAX).unwrap();

@@ -105,7 +105,7 @@ impl BlockWriter {
     fn end_block(&mut self) {
         if !self.block.is_empty() {
             self.append_bytes(&layout::encode_compressed_checksummed_block(&self.block));
-            self.directory.block_ends.push((self.records, self.size));
+            self.directory.blocks.push(self.records, self.size);
             self.block.clear();
         }
     }
@@ -362,7 +362,7 @@ impl DayWriter {
                 0,
             );
             let (source, slot, _) = page[0].entry.location;
-            output.directory.pages.push(((source, slot), record));
+            Arc::make_mut(&mut output.directory.pages).push(((source, slot), record));
         }
 
         for (number, (index, min_time)) in std::mem::take(&mut self.tenants) {

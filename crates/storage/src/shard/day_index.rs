@@ -4,6 +4,8 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use model::Failure;
+use model::seam::QueryBudget;
 use parking_lot::Mutex;
 
 use super::days::{PART_INDEX, PART_LOCATIONS};
@@ -11,8 +13,9 @@ use super::{Shard, keys};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, decode_checksummed_record};
 use crate::day_file::{DayFile, DayReader, LoadedIndex, SeriesLocation};
-use crate::index::SealedIndex;
+use crate::index::{SealedIndex, SeriesIndex as _};
 use crate::kv::Family;
+use crate::memory_charge::MemoryCharge;
 
 const LOCATIONS_VERSION: u8 = 1;
 
@@ -31,6 +34,11 @@ impl DayIndex {
             loaded,
             file: Some(file),
         }))
+    }
+
+    /// Charges the index to a query for as long as it uses it, which may outlast the cache's entry.
+    pub(super) fn charge_memory(&self, budget: &Arc<QueryBudget>) -> Result<MemoryCharge, Failure> {
+        MemoryCharge::new(budget, self.loaded.index.memory_bytes() as u64)
     }
 
     pub(super) fn label_index(&self) -> &SealedIndex<Vec<u8>> {

@@ -55,6 +55,8 @@ pub(crate) struct Days {
     last_changes: Mutex<LastChanges>,
     /// The newest day with a cold file, or `i64::MIN`. Every write reads it.
     newest_cold_day: AtomicI64,
+    /// The same for pending files.
+    newest_pending_day: AtomicI64,
 }
 
 /// The index of the last log entry that changed each day's readable data, as far as this process
@@ -133,8 +135,9 @@ impl Days {
             replaced: Mutex::default(),
             last_changes: Mutex::default(),
             newest_cold_day: AtomicI64::default(),
+            newest_pending_day: AtomicI64::default(),
         };
-        days.update_newest_cold_day(&days.stored.read());
+        days.update_newest_remote_days(&days.stored.read());
         Ok(days)
     }
 
@@ -157,7 +160,7 @@ impl Days {
                 .lock()
                 .extend(std::mem::replace(&mut day_state.file, file))
         });
-        self.update_newest_cold_day(&self.stored.read());
+        self.update_newest_remote_days(&self.stored.read());
     }
 
     /// Records that the pages of a day and their index were deleted.
@@ -185,10 +188,18 @@ impl Days {
         Some(self.newest_cold_day.load(Ordering::Relaxed)).filter(|day| *day != i64::MIN)
     }
 
-    fn update_newest_cold_day(&self, stored: &BTreeMap<i64, Day>) {
-        let files = stored.values().filter_map(|day| day.file.as_ref());
-        let newest = files.rev().find(|file| file.record.cold.is_some());
-        (self.newest_cold_day).store(newest.map_or(i64::MIN, |file| file.day), Ordering::Relaxed);
+    pub(super) fn newest_pending_day(&self) -> Option<i64> {
+        Some(self.newest_pending_day.load(Ordering::Relaxed)).filter(|day| *day != i64::MIN)
+    }
+
+    fn update_newest_remote_days(&self, stored: &BTreeMap<i64, Day>) {
+        let newest = |is_wanted: fn(&DayFile) -> bool| {
+            let mut files = stored.values().filter_map(|day| day.file.as_ref());
+            (files.rfind(|file| is_wanted(file))).map_or(i64::MIN, |file| file.day)
+        };
+        let cold = newest(|file| file.record.cold.is_some());
+        self.newest_cold_day.store(cold, Ordering::Relaxed);
+        (self.newest_pending_day).store(newest(DayFile::is_pending), Ordering::Relaxed);
     }
 
     /// Returns the current day files, and the replaced ones that are not released yet.
@@ -330,7 +341,7 @@ impl Days {
         self.replaced
             .lock()
             .extend(old.into_values().filter_map(|day| day.file));
-        self.update_newest_cold_day(&stored);
+        self.update_newest_remote_days(&stored);
     }
 
     pub(super) fn remove(&self, day: i64) {
@@ -393,7 +404,7 @@ impl Shard {
             .filter(|_| stored.has_pages);
         families
             .map(|family| self.disk_bytes_with_prefix(family, &prefix))
-            .chain(stored.file.map(|file| file.record.id.size))
+            .chain(stored.file.map(|file| file.disk_bytes()))
             .sum()
     }
 
@@ -401,7 +412,7 @@ impl Shard {
         self.days
             .day_files()
             .iter()
-            .map(|file| file.record.id.size)
+            .map(|file| file.disk_bytes())
             .sum()
     }
 

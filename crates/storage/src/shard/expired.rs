@@ -92,6 +92,16 @@ impl Shard {
                     Err(error @ StorageError::Corrupt { .. }) => {
                         tracing::error!(shard = %self.id, day = format_day_as_date(*day), %error, "failed to find expired series");
                     }
+                    // The leader proposes no such entry during a restore.
+                    Err(error)
+                        if self
+                            .days
+                            .get(*day)
+                            .file
+                            .is_some_and(|file| file.is_pending()) =>
+                    {
+                        tracing::error!(shard = %self.id, %error, "failed to find expired series");
+                    }
                     result => result?,
                 }
             }
@@ -111,7 +121,7 @@ impl Shard {
         let mut in_pages = self.disk_bytes_of_day(day);
         let mut bytes = 0;
 
-        if let Some(file) = self.days.get(day).file {
+        if let Some(file) = self.days.get(day).file.filter(|file| !file.is_pending()) {
             in_pages = in_pages.saturating_sub(file.record.id.size);
             bytes += DayReader::new(&file)?.estimate_series_disk_bytes(
                 &expired_series_in_day_file(&file, &tenants, floors)?,

@@ -48,6 +48,8 @@ pub(crate) enum StateKind {
     Preparation = 11,
     /// An exemplar that arrived out of order, in the format of [`Self::Exemplar`].
     LateExemplar = 12,
+    /// The files from which the file of a day was trimmed. One record per day, at most.
+    Origin = 13,
 }
 
 fn sortable_day_bytes(day: i64) -> [u8; 4] {

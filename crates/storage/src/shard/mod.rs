@@ -18,8 +18,11 @@ mod compact;
 mod day_index;
 mod days;
 mod expired;
+mod inventory;
 mod keys;
 mod load;
+mod origins;
+mod pending;
 mod persist;
 mod read;
 mod repair;
@@ -58,6 +61,7 @@ use write::planner::Planner;
 pub use compact::cold_files::DayFileHandle;
 pub use compact::scrub::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
+pub use inventory::{ColdFile, ColdInventory};
 pub(crate) use keys::{
     PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key,
 };

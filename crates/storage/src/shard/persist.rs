@@ -617,7 +617,14 @@ pub(super) fn encode_retired_source_ids(head: &Head) -> Vec<u8> {
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_series_retention_floors(head: &Head) -> Vec<u8> {
+/// Encodes the record of the retired sources for a head that has no sources.
+pub(super) fn encode_next_source_id(head: &Head) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_varint(&mut out, head.sources.next_id.into());
+    encode_checksummed_record(STATE_VERSION, &out)
+}
+
+pub(super) fn encode_series_retention_floors(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     head.series_floors.encode_into(&mut out);
     encode_checksummed_record(STATE_VERSION, &out)
@@ -666,7 +673,7 @@ fn encode_exemplar(numbered: &NumberedExemplar) -> Vec<u8> {
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_tombstone(tombstone: &Tombstone) -> Vec<u8> {
+pub(super) fn encode_tombstone(tombstone: &Tombstone) -> Vec<u8> {
     let mut out = Vec::new();
     put_signed_varint(&mut out, tombstone.range.after);
     put_signed_varint(&mut out, tombstone.range.until);

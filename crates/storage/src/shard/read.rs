@@ -5,6 +5,7 @@ mod active;
 mod cardinality;
 mod histograms;
 pub(super) mod label_queries;
+mod open_files;
 pub(super) mod page_cache;
 pub(super) mod presence;
 pub(super) mod samples;

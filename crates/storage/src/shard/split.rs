@@ -114,7 +114,7 @@ impl Shard {
     /// and for trimming the largest of these in both children.
     pub fn estimate_split_bytes(&self) -> u64 {
         let files = self.days.day_files().into_iter();
-        let largest = files.filter(|file| file.record.cold.is_none());
+        let largest = files.filter(|file| file.has_local_samples());
         let largest = largest.map(|file| file.record.id.size).max().unwrap_or(0);
         (self.resource_usage().0).saturating_sub(self.day_file_bytes()) + 4 * largest
     }

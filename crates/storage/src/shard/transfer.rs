@@ -1,6 +1,7 @@
 //! Exports a shard's state as a snapshot for another node, and installs snapshots from other nodes.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use model::{ReplicaId, ShardId};
@@ -11,7 +12,8 @@ use super::{Shard, State, load, persist};
 use crate::StorageError;
 use crate::codec::{Reader, decode_checksummed_record, encode_checksummed_record, put_varint};
 use crate::day_file::{
-    DayFile, FileRecord, cold_temp_file_name, day_file_name, shard_file_name_prefix,
+    DayFile, FileRecord, cold_temp_file_name, day_file_name, restored_temp_file_name,
+    shard_file_name_prefix,
 };
 use crate::kv::{Batch, Family, Kv, key_prefix_exclusive_upper_bound};
 use crate::transfer::{
@@ -33,17 +35,19 @@ impl Shard {
     ) -> Result<(), StorageError> {
         // Send the large day files first and only then capture the rest of the shard's state, so
         // that the snapshot's Raft log index is still recent when the transfer ends.
-        let record_of = |file: &DayFile| record_for_receiver(file, known_hashes);
+        let record_of =
+            |file: &DayFile| record_for_receiver(file, self.origin_of(file)?, known_hashes);
         let mut sent = HashSet::new();
         for file in self
             .stored_days()
             .into_iter()
             .filter_map(|day| self.days.get(day).file)
         {
-            if !send_day_file_of_snapshot(&file, known_hashes, sink)? {
+            let record = record_of(&file)?;
+            if !send_day_file_of_snapshot((&file, &record), known_hashes, sink)? {
                 return Ok(());
             }
-            sent.insert(record_of(&file).id);
+            sent.insert((record.id, record.pending));
         }
 
         // Block flushes and compaction while the cursors are created, so that all of them see the
@@ -53,7 +57,9 @@ impl Shard {
         let flush_guard = self.flush_lock.lock();
         let mark = self.durable_raft_state();
         let days = self.stored_days();
-        let files = self.days.day_files();
+        let with_record = |file: Arc<DayFile>| Ok((record_of(&file)?, file));
+        let files = self.days.day_files().into_iter().map(with_record);
+        let files = files.collect::<Result<Vec<_>, StorageError>>()?;
         let [mut state, mut pages, mut index] =
             FAMILIES.map(|family| self.kv.open_uncached_cursor(family));
         drop((flush_guard, maintenance));
@@ -83,12 +89,10 @@ impl Shard {
         // snapshot. With a piece per day, the cost of a transfer would grow with the retention
         // period.
         packer.begin_column_family_section(Family::Index);
-        files.iter().for_each(|file| {
-            packer.add_key_value_to_snapshot(
-                &keys::day_file_key(file.day, self.id),
-                &record_of(file).encode(),
-            )
-        });
+        for (record, file) in &files {
+            let key = keys::day_file_key(file.day, self.id);
+            packer.add_key_value_to_snapshot(&key, &record.encode());
+        }
 
         packer.begin_column_family_section(Family::State);
         let prefix = self.id.0.to_be_bytes();
@@ -105,16 +109,14 @@ impl Shard {
         }
         state.check_iteration_error()?;
 
-        files
-            .iter()
-            .filter(|file| !sent.contains(&record_of(file).id))
-            .try_for_each(|file| packer.send_day_file(file))?;
-        packer.send_day_file_list(
-            &files
-                .iter()
-                .map(|file| record_of(file).id)
-                .collect::<Vec<_>>(),
-        );
+        let mut ids = Vec::new();
+        for (record, file) in files.iter().filter(|(record, _)| record.pending.is_none()) {
+            if !sent.contains(&(record.id, None)) {
+                packer.send_day_file((file, record))?;
+            }
+            ids.push(record.id);
+        }
+        packer.send_day_file_list(&ids);
         packer.finish_snapshot();
         Ok(())
     }
@@ -127,7 +129,7 @@ impl Shard {
         // them.
         let is_suspect = self.first_corruption_message().is_some();
         for file in self.days.day_files() {
-            if incoming.has_complete_day_file(file.record.id) {
+            if file.is_pending() || incoming.has_complete_day_file(file.record.id) {
                 continue;
             }
             if is_suspect && let Err(error) = send_day_file(&file, &HashSet::new(), &mut |_| true) {
@@ -279,6 +281,9 @@ pub(crate) fn replace_shard_records_with_snapshot(
                 StorageError::corrupt("state from another node", error.to_string())
             })?;
             let (path, record) = incoming.resolve_staged_day_file(record)?;
+            if record.pending.is_some() {
+                return Ok(record.encode());
+            }
             let name = day_file_name(shard, day, record.id);
             kv.day_files()
                 .import_by_hard_link(&path, &name)
@@ -300,7 +305,8 @@ pub(crate) fn remove_shard_data(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i
     let removed = files
         .list_file_names(&shard_file_name_prefix(shard))
         .and_then(|names| names.iter().try_for_each(|name| files.remove(name)))
-        .and_then(|()| files.remove(&cold_temp_file_name(shard)));
+        .and_then(|()| files.remove(&cold_temp_file_name(shard)))
+        .and_then(|()| files.remove(&restored_temp_file_name(shard)));
     removed.map_err(|error| {
         StorageError::from_io_error(format!("remove the day files of shard {shard}"), &error)
     })?;
@@ -405,7 +411,6 @@ fn replace_replica_id_in_raft_state(
 #[cfg(test)]
 mod tests {
     use std::path::Path;
-    use std::sync::Arc;
 
     use model::{LogIndex, TimeRange};
     use prometheus_client::registry::Registry;

@@ -13,10 +13,11 @@ use super::{FILE, IncomingState, PIECE_BYTES, PieceSink, VERSION, partially_rece
 use crate::StorageError;
 use crate::codec::{encode_checksummed_record, put_varint};
 use crate::cold::PART_BYTES;
-use crate::day_file::{DayFile, FileId, FileRecord, SUFFIX};
+use crate::day_file::{DayFile, FileId, FileRecord, Origin, SUFFIX};
 use crate::kv::Files;
 
 const PARTIAL_SUFFIX: &str = ".part";
+const DEFERRED_FILE: &str = "DEFERRED";
 /// Among the hashes that a receiver knows, this one requests skeletons for cold days. Any other
 /// receiver, such as a backup, gets whole files. Earlier versions ignore it.
 pub const ACCEPTS_SKELETONS: u128 = u128::from_le_bytes(*b"isobar skeletons");
@@ -41,25 +42,41 @@ fn encode_file_piece(id: FileId, offset: u64, bytes: &[u8]) -> Vec<u8> {
     encode_checksummed_record(VERSION, &body)
 }
 
-/// Returns the record of `file` as a receiver with `known_hashes` gets it.
-pub(crate) fn record_for_receiver(file: &DayFile, known_hashes: &HashSet<u128>) -> FileRecord {
+/// Returns the record of `file` as a receiver with `known_hashes` gets it. `origin` is that of the file.
+pub(crate) fn record_for_receiver(
+    file: &DayFile,
+    origin: Option<Origin>,
+    known_hashes: &HashSet<u128>,
+) -> Result<FileRecord, StorageError> {
     if known_hashes.contains(&ACCEPTS_SKELETONS) {
-        return file.record;
+        return Ok(file.record);
     }
-    FileRecord {
-        id: file.whole_id(),
+    file.fail_if_pending()?;
+    let own = (file.whole_id(), file.record.inherited);
+    let ancestors = origin.into_iter().flat_map(|origin| origin.ancestors);
+    let mut candidates = [own]
+        .into_iter()
+        .chain(ancestors.map(|(id, shard)| (id, Some(shard))));
+    let known = candidates.find(|(id, _)| known_hashes.contains(&id.hash));
+    let (id, inherited) = known.unwrap_or(own);
+    Ok(FileRecord {
+        id,
         cold: None,
+        inherited,
         ..file.record
-    }
+    })
 }
 
-/// Sends the file that [`record_for_receiver`] names. Returns false if the receiver accepts no more
-/// data.
+/// Sends the file that `record`, from [`record_for_receiver`], names. Returns false if the receiver
+/// accepts no more data.
 pub(crate) fn send_day_file_of_snapshot(
-    file: &DayFile,
+    (file, record): (&DayFile, &FileRecord),
     known_hashes: &HashSet<u128>,
     sink: &mut PieceSink<'_>,
 ) -> Result<bool, StorageError> {
+    if record.pending.is_some() || known_hashes.contains(&record.id.hash) {
+        return Ok(true);
+    }
     let needs_whole = !known_hashes.contains(&ACCEPTS_SKELETONS);
     let Some(object) = file.cold_object().filter(|_| needs_whole) else {
         return send_day_file(file, known_hashes, sink);
@@ -150,6 +167,46 @@ impl IncomingState {
                 .map_err(|error| self.io_error("link a day file into", &error))?;
             self.files.insert(id.hash);
         }
+        Ok(())
+    }
+
+    /// Stages the file `id`, or its skeleton, by linking that of `other`, unless it is staged already.
+    pub fn link_day_file_from(&mut self, other: &Self, id: FileId) -> Result<(), StorageError> {
+        for suffix in [SKELETON_SUFFIX, SUFFIX] {
+            let name = format!("{:032x}{suffix}", id.hash);
+            if self.has_complete_day_file(id) {
+                break;
+            }
+            match std::fs::hard_link(other.dir.join(&name), self.dir.join(&name)) {
+                Ok(()) => _ = self.files.insert(id.hash),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(self.io_error("link a day file into", &error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the snapshot be installed without the `files` that are not staged. They are then pending,
+    /// each in the backup's directory of the given group.
+    pub fn defer_day_files(&mut self, files: &[(FileId, u64)]) -> Result<(), StorageError> {
+        self.deferred = files.iter().map(|(id, group)| (id.hash, *group)).collect();
+        let lines = files
+            .iter()
+            .map(|(id, group)| format!("{:032x} {group}\n", id.hash));
+        self.write_atomically(DEFERRED_FILE, String::from_iter(lines).as_bytes())
+    }
+
+    pub(super) fn load_deferred_day_files(&mut self) -> io::Result<()> {
+        let text = match std::fs::read_to_string(self.dir.join(DEFERRED_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            text => text?,
+        };
+        let parse = |line: &str| {
+            let (hash, group) = line.split_once(' ')?;
+            Some((u128::from_str_radix(hash, 16).ok()?, group.parse().ok()?))
+        };
+        let deferred = text.lines().map(parse).collect::<Option<_>>();
+        self.deferred = deferred.ok_or_else(|| io::Error::other("DEFERRED is invalid"))?;
         Ok(())
     }
 

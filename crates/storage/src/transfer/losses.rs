@@ -181,7 +181,9 @@ impl LossFilter {
         for (key, value) in records {
             if let Some((shard, day)) = parse_day_file_key(key) {
                 self.file_records += 1;
-                if !incoming.has_complete_day_file(FileRecord::decode(value).ok()?.id) {
+                let id = FileRecord::decode(value).ok()?.id;
+                if !incoming.has_complete_day_file(id) && !incoming.deferred.contains_key(&id.hash)
+                {
                     self.losses.push(format!(
                         "shard {shard}: the day file of {}",
                         format_day_as_date(day)

@@ -135,6 +135,7 @@ impl BackupSource for BackupClient {
                 (Some(id), Ok(groups)) => Ok(BackupPlan {
                     cluster_id: id.to_owned(),
                     groups,
+                    may_share_day_files: json["data"]["mayShareDayFiles"] == true,
                 }),
                 _ => Err(self.failure_with_server_url(
                     Code::Invalid,

@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use model::ShardId;
+
 use crate::cold::{ColdError, ColdObject};
 use crate::day_file::{DayFile, FileRecord, cold_temp_file_name, format_day_as_date};
 use crate::kv::{Batch, Family};
@@ -32,6 +34,11 @@ impl DayFileHandle {
         self.0.whole_id()
     }
 
+    /// Returns the shard in the key of the file's object, which siblings share.
+    pub fn shard_of_object(&self) -> ShardId {
+        self.0.shard_of_object()
+    }
+
     /// Returns the object that has the samples, if the file is cold.
     pub fn cold_object(&self) -> Option<ColdObject> {
         self.0.cold_object()
@@ -55,14 +62,15 @@ impl DayFileHandle {
 }
 
 impl Shard {
-    /// Returns the shard's day files, oldest first.
+    /// Returns the shard's day files except the pending ones, oldest first.
     pub fn day_file_handles(&self) -> Vec<DayFileHandle> {
-        (self.days.day_files().into_iter().map(DayFileHandle)).collect()
+        let files = self.days.day_files().into_iter();
+        (files.filter(|file| !file.is_pending()).map(DayFileHandle)).collect()
     }
 
-    /// Returns whether the file of `day` is cold.
-    pub fn is_day_cold(&self, day: i64) -> bool {
-        (self.days.get(day).file).is_some_and(|file| file.record.cold.is_some())
+    /// Returns whether the file of `day` is cold or pending.
+    pub fn lacks_samples_of_day(&self, day: i64) -> bool {
+        (self.days.get(day).file).is_some_and(|file| !file.has_local_samples())
     }
 
     /// Returns whether any day file is cold.
@@ -112,7 +120,8 @@ impl Shard {
             return Err(model::Failure::internal(message).into());
         }
         file.probe_object(object)?;
-        self.swap_day_file(file, |name| Ok(file.write_skeleton(object, name)?))
+        let name = cold_temp_file_name(self.id);
+        self.swap_day_file(file, &name, |name| file.write_skeleton(object, name))
     }
 
     /// Replaces a skeleton by the whole file from the bucket. Returns false if the day's file has
@@ -124,7 +133,7 @@ impl Shard {
         let Some(object) = file.cold_object() else {
             return Ok(false);
         };
-        self.swap_day_file(file, |name| {
+        self.swap_day_file(file, &cold_temp_file_name(self.id), |name| {
             file.download_object(&object, |bytes| {
                 let appended = self.files.files.append(name, bytes);
                 appended.map_err(|error| io_error("write", name, &error))
@@ -137,15 +146,16 @@ impl Shard {
         })
     }
 
-    fn swap_day_file(
+    /// Replaces `old` by the file that `write` creates under the temporary `name`.
+    pub(in crate::shard) fn swap_day_file(
         &self,
         old: &Arc<DayFile>,
+        name: &str,
         write: impl FnOnce(&str) -> Result<FileRecord, ColdError>,
     ) -> Result<bool, ColdError> {
-        let name = cold_temp_file_name(self.id);
-        let remove = || (self.files.files.remove(&name)).map_err(|e| io_error("remove", &name, &e));
+        let remove = || (self.files.files.remove(name)).map_err(|e| io_error("remove", name, &e));
         remove()?;
-        let swapped = write(&name).and_then(|record| Ok(self.commit_swap(old, &name, record)?));
+        let swapped = write(name).and_then(|record| Ok(self.commit_swap(old, name, record)?));
         let removed = remove();
         let is_swapped = swapped?;
         removed?;

@@ -153,21 +153,24 @@ impl Shard {
         &self,
         file: &Arc<DayFile>,
     ) -> Result<Option<DayRewrite>, StorageError> {
-        if self.has_deleted_series(file)? || self.has_expired_series(file)? {
+        if !file.is_pending()
+            && (self.has_deleted_series(file)? || self.has_expired_series(file)?)
+        {
             self.begin_day_file_rewrite(file.day, false)
         } else {
             Ok(None)
         }
     }
 
+    /// Returns whether the file has deleted samples, or is pending and may have some.
     pub(super) fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
         let pending = file.record.sequence + 1..=self.durable.lock().0;
         let mut tombstones = Vec::clone(&self.state.read().head.tombstones);
         tombstones.retain(|t| {
             pending.contains(&t.index) && ranges_overlap(t.range, time_range_of_day(file.day))
         });
-        if tombstones.is_empty() {
-            return Ok(false);
+        if tombstones.is_empty() || file.is_pending() {
+            return Ok(!tombstones.is_empty());
         }
         let mut reader = DayReader::new(file)?;
         for ordinal in file.owned_ordinals()? {
@@ -224,7 +227,7 @@ impl Shard {
             .days
             .day_files()
             .iter()
-            .filter(|file| !unused.remove(&file.name))
+            .filter(|file| !unused.remove(&file.name) && !file.is_pending())
         {
             let error = file.report_corruption(&"it is missing");
             tracing::error!(%error,  "queries of this day will fail on this replica");

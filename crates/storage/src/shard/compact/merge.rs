@@ -221,6 +221,7 @@ impl Shard {
             self.kv.drop_range(Family::Pages, &from, &until)?;
             self.kv.drop_range(Family::Index, &from, &until)?;
             self.days.remove(day);
+            self.remove_origin(day)?;
             maintenance.files.clear_day_file_progress(day);
             self.stored_page_time_spans().clear_day_time_spans(day);
             self.invalidate_page_label_indexes(|indexed_day| indexed_day == day);

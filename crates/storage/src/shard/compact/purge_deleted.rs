@@ -25,7 +25,7 @@ pub(in crate::shard) type EvictedRefs = HashMap<(u32, u32), u64>;
 impl Shard {
     /// Rewrites the pages and day files that hold samples covered by durable tombstones, then drops
     /// those tombstones. Deleted samples that are still in memory need a flush and another call. A
-    /// corrupt page or a cold file is left unchanged, and the tombstones are then kept. Runs
+    /// corrupt page or a cold or pending file is left unchanged, and the tombstones are then kept. Runs
     /// exclusively with other cleanups and with compaction.
     pub fn purge_deleted_samples(&self) -> Result<CleanupStats, StorageError> {
         let mut maintenance = self.maintenance.lock();
@@ -116,7 +116,7 @@ impl Shard {
         stats: &mut CleanupStats,
     ) -> Result<(), StorageError> {
         let Some(rewrite) = self.begin_day_file_rewrite_if_samples_removed(file)? else {
-            let is_waiting = file.record.cold.is_some() && self.has_deleted_series(file)?;
+            let is_waiting = !file.has_local_samples() && self.has_deleted_series(file)?;
             stats.cold_files += u64::from(is_waiting);
             return Ok(());
         };

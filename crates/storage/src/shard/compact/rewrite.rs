@@ -63,6 +63,8 @@ pub(super) struct DayRewrite {
     writer: DayWriter,
     space: Reservation,
     expired_samples: u64,
+    /// The previous file, as long as the new one differs from it only by the series of other shards.
+    trimmed: Option<Arc<DayFile>>,
 }
 
 impl Shard {
@@ -94,6 +96,9 @@ impl Shard {
         drop(state);
 
         let mut file = self.days.get(day).file;
+        if file.as_ref().is_some_and(|file| file.is_pending()) {
+            return Ok(None);
+        }
         if let Some(cold) = file.take_if(|file| file.record.cold.is_some())
             && !is_wholly_deleted(&cold, &tombstones)?
         {
@@ -125,6 +130,7 @@ impl Shard {
                 indexed.insert((*source, *slot), (tenant, Arc::clone(&index), ordinal));
             }
         }
+        let trimmed = file.clone().filter(|_| is_shared && !with_pages);
         let previous = match file {
             Some(file) => Some((
                 SeriesScan::new(&file, &file.tenant_numbers()?)?,
@@ -148,6 +154,7 @@ impl Shard {
             writer: DayWriter::new(&self.files, day)?,
             space,
             expired_samples: 0,
+            trimmed,
         }))
     }
 }
@@ -217,6 +224,7 @@ impl DayRewrite {
                     )
             }) {
                 self.expired_samples += data.timestamps.len() as u64;
+                self.trimmed = None;
             } else {
                 let bytes = self.writer.add_series(&series, &data)?;
                 self.space
@@ -287,7 +295,9 @@ impl DayRewrite {
         {
             let mut part = SeriesData::default();
             series = scan.next(&mut part)?;
+            let stored = part.timestamps.len();
             remove_deleted_samples(&self.tombstones, series_ref, *sequence + 1, &mut part);
+            self.trimmed.take_if(|_| part.timestamps.len() < stored);
             parts.push((Precedence::for_in_order_samples(LogIndex(0)), part));
         }
 
@@ -369,6 +379,7 @@ impl DayRewrite {
             sequence,
             writer,
             expired_samples,
+            trimmed,
             ..
         } = self;
         let record = writer.finish_day_file()?.map(|id| FileRecord {
@@ -376,12 +387,16 @@ impl DayRewrite {
             sequence,
             cold: None,
             inherited: None,
+            pending: None,
         });
         let key = day_file_key(day, shard.id);
         let mut batch = Batch::default();
         match record {
             Some(record) => batch.put(Family::Index, key.clone(), record.encode()),
             None => batch.delete(Family::Index, key.clone()),
+        }
+        if let Some((record, inherited)) = record.zip(trimmed) {
+            shard.add_origin_to_batch(record.id, &inherited, &mut batch)?;
         }
         shard.kv.write(batch)?;
         shard.days.set_day_file(

@@ -120,7 +120,7 @@ impl Shard {
                 .try_for_each(|family| self.kv.evict_from_caches(*family, &prefix, &until))?;
         }
 
-        let file = day.and_then(|day| self.days.get(day).file);
+        let file = (day.and_then(|day| self.days.get(day).file)).filter(|file| !file.is_pending());
         let (first_family, mut key) = match from {
             None => (0, prefix.clone()),
             Some(CheckedUpTo::Record(family, key)) => (family, key),

@@ -5,7 +5,6 @@ use model::seam::SelectRequest;
 use model::{Failure, TimeRange};
 use roaring::RoaringBitmap;
 
-use super::samples::MemoryCharge;
 use super::selection::{
     Presence, SampleLocation, clip_time_range_to_retention, corrupt_label_index_error,
     is_day_within_range, locate_head_series_and_check_samples_in_range, may_have_deleted_samples,
@@ -13,6 +12,7 @@ use super::selection::{
 };
 use crate::head::{Head, day_number_of_timestamp};
 use crate::index::{LabelTable, SeriesIndex as _};
+use crate::memory_charge::MemoryCharge;
 use crate::shard::Shard;
 use crate::shard::compact::merge::head_has_unflushed_samples_of_day;
 
@@ -45,8 +45,8 @@ impl Shard {
 
         let (table, candidates) = self.find_candidate_series(request, range)?;
         let locations = candidates.iter().map(|(location, _)| *location);
-        let mut samples =
-            self.sample_reader(locations, request, MemoryCharge::new(&request.budget, 0)?)?;
+        let charge = MemoryCharge::new(&request.budget, 0)?;
+        let mut samples = (self.sample_reader(locations, request, charge)?).without_cold_samples();
         drop(selection);
 
         let start = range.after.saturating_add(1);

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use model::seam::{SelectRequest, Terms};
 use model::{Failure, StringSet, TimeRange};
 
-use super::samples::MemoryCharge;
 use super::sealed_labels::{select_unexpired_series, split_day_files_into_spans};
 use super::selection::{
     Presence, SampleLocation, check_head_series_has_samples_in_range, clip_time_range_to_retention,
@@ -19,6 +18,7 @@ use super::selection::{
 use crate::day_file::DayFile;
 use crate::head::{Tombstone, day_number_of_timestamp};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, TermsWithSeries};
+use crate::memory_charge::MemoryCharge;
 use crate::retention::SeriesFloors;
 use crate::shard::day_index::DayIndex;
 use crate::shard::{SERIES_PER_LOCK, Shard};
@@ -120,6 +120,8 @@ impl Shard {
             }
         };
 
+        self.fail_if_days_are_pending(search.range, &request.budget)?;
+
         // Decide whether the head must be searched, and only then list the days that have a label
         // index. In the reverse order, a day whose file and index are written between the two steps
         // would be missed.
@@ -131,6 +133,7 @@ impl Shard {
             self.label_indexes_of_day(day, search.tenant)?
                 .into_iter()
                 .try_for_each(|sealed| {
+                    let _charge = sealed.charge_memory(&request.budget)?;
                     search.collect_from_label_index(&Index::Day(day, sealed), found)
                 })
         };
@@ -386,6 +389,7 @@ impl LabelSearch<'_> {
             charge,
         )?;
         samples.skip_day_files(&self.exhausted_files);
+        let mut samples = samples.without_cold_samples();
         for (location, term_index, floor) in uncertain {
             self.request.budget.check_cancellation_and_limits()?;
             has_samples[term_index] =

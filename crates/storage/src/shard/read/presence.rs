@@ -1,7 +1,8 @@
 //! Determines which series have undeleted samples in a range.
 //!
 //! Indexes are consulted first: the head's index has the time of each series' newest sample, and a
-//! completed day's index lists the series of that day. Samples are read only if neither decides it.
+//! completed day's index lists the series of that day. Samples are read only if neither decides it,
+//! and never from cold storage.
 
 use std::sync::Arc;
 
@@ -10,11 +11,11 @@ use model::seam::{Projection, QueryBudget, SelectRequest};
 use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
-use super::samples::MemoryCharge;
 use super::selection::{SampleLocation, SelectedSeries, corrupt_label_index_error};
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::index::SeriesIndex;
+use crate::memory_charge::MemoryCharge;
 use crate::shard::Shard;
 
 impl Shard {
@@ -42,8 +43,8 @@ impl Shard {
                 .iter()
                 .filter(|series| !series.has_samples_for_certain)
                 .flat_map(SelectedSeries::all_sample_locations);
-            let mut samples = self.sample_reader(unconfirmed.copied(), request, charge)?;
-            // The reads may wait for cold storage.
+            let samples = self.sample_reader(unconfirmed.copied(), request, charge)?;
+            let mut samples = samples.without_cold_samples();
             drop(selection);
             let mut kept = Vec::with_capacity(selected.len());
             for series in selected {
@@ -143,11 +144,11 @@ impl Shard {
         };
         let charge = MemoryCharge::new(&request.budget, 0);
         let locations = candidates.iter().map(|(.., location)| *location);
-        let Ok(mut samples) =
-            charge.and_then(|charge| self.sample_reader(locations, &request, charge))
+        let Ok(samples) = charge.and_then(|charge| self.sample_reader(locations, &request, charge))
         else {
             return deleted;
         };
+        let mut samples = samples.without_cold_samples();
 
         let full_deletions: Vec<&Tombstone> = tombstones
             .iter()

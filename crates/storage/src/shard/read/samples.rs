@@ -9,19 +9,21 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::seam::{QueryBudget, SelectRequest, SeriesData, Windows};
+use model::seam::{SelectRequest, SeriesData, Windows};
 use model::{Failure, Histogram, LogIndex, TimeRange, is_stale};
 
+use super::open_files::{LazyFile, files_in_range, plan_fetch};
 use super::page_cache::StoredPages;
 use super::selection::{
     SampleLocation, SelectedSeries, clip_time_range_to_retention, ranges_overlap, time_range_of_day,
 };
-use crate::day_file::{DayFile, DayReader, FetchPlan};
+use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{ClosedTile, LazyPage, OpenSamples, SealedPage, Source};
 use crate::head::tile::Tile;
+use crate::memory_charge::MemoryCharge;
 use crate::page::{
     PageScratch, Precedence, SharedPage, merge_samples_by_precedence, page_bitmask_for_series_slot,
 };
@@ -107,41 +109,6 @@ impl SourceSnapshot {
     }
 }
 
-/// Memory charged to a query's budget, released on drop.
-pub(in crate::shard) struct MemoryCharge {
-    pub(super) budget: Arc<QueryBudget>,
-    bytes: u64,
-}
-
-impl MemoryCharge {
-    pub(in crate::shard) fn new(budget: &Arc<QueryBudget>, bytes: u64) -> Result<Self, Failure> {
-        let charge = Self {
-            budget: Arc::clone(budget),
-            bytes,
-        };
-        charge.budget.charge_memory(bytes)?;
-        Ok(charge)
-    }
-
-    fn set_bytes_charged_to_budget(&mut self, base: u64, bytes: u64) -> Result<(), Failure> {
-        let total = base + bytes;
-        if total > self.bytes {
-            let additional = total - self.bytes;
-            self.bytes = total;
-            return self.budget.charge_memory(additional);
-        }
-        self.budget.release_memory(self.bytes - total);
-        self.bytes = total;
-        Ok(())
-    }
-}
-
-impl Drop for MemoryCharge {
-    fn drop(&mut self) {
-        self.budget.release_memory(self.bytes);
-    }
-}
-
 /// Accounts for decoded samples in the query's memory budget. Only the largest series read so far
 /// is charged, because the caller reuses its buffers.
 struct DecodedBytes {
@@ -170,49 +137,10 @@ impl DecodedBytes {
         let sample_bytes = if data.starts.is_empty() { 16 } else { 24 };
         self.current +=
             ((data.timestamps.len() - first_row) * sample_bytes + sizes.sum::<usize>()) as u64;
-        if self.current > self.charge.bytes {
-            self.charge.set_bytes_charged_to_budget(0, self.current)
+        if self.current > self.charge.bytes() {
+            self.charge.set_bytes(self.current)
         } else {
             Ok(())
-        }
-    }
-}
-
-/// A day file in the queried range, opened lazily on the first read.
-struct LazyFile {
-    file: Arc<DayFile>,
-    reader: Option<DayReader>,
-}
-
-impl LazyFile {
-    /// Returns whether the day file must be read: its day is within retention and, if `windows` is
-    /// set, overlaps one of the windows.
-    fn is_needed_by_query(&self, floor: i64, windows: Option<&Windows>) -> bool {
-        let day = time_range_of_day(self.file.day);
-        day.until >= floor
-            && windows.is_none_or(|windows| {
-                !windows.has_gaps() || windows.overlaps_range(day.after + 1, day.until)
-            })
-    }
-
-    fn get_or_open_day_file_reader(
-        &mut self,
-        charge: &mut MemoryCharge,
-    ) -> Result<&mut DayReader, Failure> {
-        match &mut self.reader {
-            Some(reader) => Ok(reader),
-            unopened => {
-                charge.budget.fail_if_blocking_is_forbidden()?;
-                charge.set_bytes_charged_to_budget(
-                    charge.bytes,
-                    DayReader::MEMORY.min(self.file.record.id.size),
-                )?;
-                let reader = unopened.insert(DayReader::new(&self.file)?);
-                if self.file.record.cold.is_some() {
-                    reader.cold_block_reader().budget = Some(Arc::clone(&charge.budget));
-                }
-                Ok(reader)
-            }
         }
     }
 }
@@ -254,6 +182,10 @@ pub(in crate::shard) struct SampleReader<'a> {
     /// The days in the queried range that have pages in the database.
     days: Vec<i64>,
     files: Vec<LazyFile>,
+    /// The cold files whose samples are not read. See [`SampleReader::without_cold_samples`].
+    listed_files: Vec<LazyFile>,
+    /// Held once the reader needs room in the cache of cold storage.
+    cache_use: Option<Arc<()>>,
     decoded: DecodedBytes,
     range: TimeRange,
     sources: HashMap<u32, SourceSnapshot>,
@@ -357,10 +289,9 @@ impl Shard {
             stored,
             groups,
             days,
-            files: files
-                .into_iter()
-                .map(|file| LazyFile { file, reader: None })
-                .collect(),
+            files: files.into_iter().map(LazyFile::new).collect(),
+            listed_files: Vec::new(),
+            cache_use: None,
             decoded: DecodedBytes {
                 charge: MemoryCharge::new(&request.budget, 0)?,
                 current: 0,
@@ -382,42 +313,45 @@ impl SampleReader<'_> {
     }
 
     /// Caches the cold blocks of a prefix of `series`, and returns its length. It is the longest
-    /// that takes at most a quarter of the cache, which other queries use too.
+    /// that takes at most this reader's share of the cache.
     pub(super) fn prefetch_cold_blocks(
         &mut self,
         mut series: &[SelectedSeries],
         windows: Option<&Windows>,
     ) -> Result<usize, Failure> {
-        if self
-            .files
-            .iter()
-            .all(|lazy| lazy.file.record.cold.is_none())
-        {
+        if !self.files.iter().any(LazyFile::is_cold) {
             return Ok(usize::MAX);
         }
-        let max_bytes = self.shard.files.cold.cache.capacity() / 4;
+        let cold = &self.shard.files.cold;
+        self.cache_use = Some(Arc::clone(&cold.cache_users));
         loop {
-            let mut plan = FetchPlan::default();
-            for file in (self.files.iter_mut()).filter(|lazy| lazy.file.record.cold.is_some()) {
-                self.charge.budget.check_cancellation_and_limits()?;
-                let locations: Vec<_> = (series.iter())
-                    .filter(|s| s.newest.is_none() && file.is_needed_by_query(s.floor, windows))
-                    .flat_map(SelectedSeries::all_sample_locations)
-                    .map(|location| location.to_source_slot_ref_tuple())
-                    .collect();
-                if !locations.is_empty() {
-                    file.get_or_open_day_file_reader(&mut self.charge)?
-                        .plan_fetch(locations, &mut plan)?;
+            // Without a plan, the blocks of a series are fetched one after the other.
+            let max_bytes = match series.len() {
+                ..=1 => cold.cache.capacity() / 4,
+                _ => cold.cache_share(),
+            };
+            match plan_fetch(
+                &mut self.files,
+                (series, windows),
+                max_bytes,
+                &mut self.charge,
+            )? {
+                Some(plan) => plan.fetch(Some(&self.charge.budget))?,
+                None if series.len() > 1 => {
+                    series = &series[..series.len() / 2];
+                    continue;
                 }
-            }
-            if plan.bytes <= max_bytes {
-                plan.fetch(Some(&self.charge.budget))?;
-            } else if series.len() > 1 {
-                series = &series[..series.len() / 2];
-                continue;
+                None => {}
             }
             return Ok(series.len());
         }
+    }
+
+    /// Makes the reader download nothing. A series that a cold file lists then counts as having
+    /// samples throughout that day, unless they are deleted.
+    pub(super) fn without_cold_samples(mut self) -> Self {
+        self.listed_files = self.files.extract_if(.., |file| file.is_cold()).collect();
+        self
     }
 
     /// Leaves the day files `skipped`, which must be sorted by day, out of all later reads.
@@ -440,6 +374,13 @@ impl SampleReader<'_> {
             after: self.range.after.max(floor.saturating_sub(1)),
             ..self.range
         };
+        let tombstones = self.tombstones.get(&location.reference);
+        for file in files_in_range(&mut self.listed_files, range) {
+            let tombstones = tombstones.map_or(&[][..], Vec::as_slice);
+            if file.may_have_samples(&mut self.charge, (location, range), tombstones)? {
+                return Ok(true);
+            }
+        }
         let mut data = SeriesData::default();
 
         if !self.tombstones.contains_key(&location.reference) {
@@ -464,8 +405,9 @@ impl SampleReader<'_> {
                 .iter_mut()
                 .filter(|file| file.is_needed_by_query(floor, None))
             {
-                file.get_or_open_day_file_reader(&mut self.charge)?
-                    .read_samples(location.to_source_slot_ref_tuple(), range, None, &mut data)?;
+                file.read(&mut self.charge, |reader| {
+                    reader.read_samples(location.to_source_slot_ref_tuple(), range, None, &mut data)
+                })?;
                 if has_non_stale_sample(&data) {
                     return Ok(true);
                 }
@@ -607,13 +549,14 @@ impl SampleReader<'_> {
             .filter(|file| file.is_needed_by_query(floor, windows))
         {
             let previous_len = out.timestamps.len();
-            file.get_or_open_day_file_reader(&mut self.charge)?
-                .read_samples(
+            file.read(&mut self.charge, |reader| {
+                reader.read_samples(
                     location.to_source_slot_ref_tuple(),
                     file_range,
                     windows,
                     out,
-                )?;
+                )
+            })?;
             self.decoded
                 .charge_samples_to_memory_budget(out, previous_len)?;
             if windows.is_some() && !out.histograms.is_empty() {
@@ -662,8 +605,9 @@ impl SampleReader<'_> {
 
         for file in files_in_range(&mut self.files, range) {
             let mut part = SeriesData::default();
-            file.get_or_open_day_file_reader(&mut self.charge)?
-                .read_samples(location.to_source_slot_ref_tuple(), range, None, &mut part)?;
+            file.read(&mut self.charge, |reader| {
+                reader.read_samples(location.to_source_slot_ref_tuple(), range, None, &mut part)
+            })?;
             for (_, range) in tombstones
                 .iter()
                 .filter(|(index, _)| file.file.record.sequence < *index)
@@ -746,10 +690,10 @@ impl SampleReader<'_> {
                 .nth(open.page.series_position_of_slot(location.slot)?)
         });
         let mut bytes = in_pages.map(|series| series.bytes as u64).sum();
-        for file in &mut self.files {
-            bytes += file
-                .get_or_open_day_file_reader(&mut self.charge)?
-                .compressed_series_bytes(location.to_source_slot_ref_tuple())?;
+        for file in self.files.iter_mut().chain(&mut self.listed_files) {
+            bytes += file.read(&mut self.charge, |reader| {
+                reader.compressed_series_bytes(location.to_source_slot_ref_tuple())
+            })?;
         }
         Ok(bytes)
     }
@@ -775,9 +719,9 @@ impl SampleReader<'_> {
         self.group
             .spare_scratch
             .extend(self.group.pages.drain(..).rev().map(|open| open.scratch));
-        let base = self.charge.bytes - self.group.bytes;
+        let base = self.charge.bytes() - self.group.bytes;
         self.group.bytes = 0;
-        self.charge.set_bytes_charged_to_budget(base, 0)?;
+        self.charge.set_bytes(base)?;
 
         for day in &self.days {
             self.stored.visit_stored_pages_in_range(
@@ -817,18 +761,10 @@ impl SampleReader<'_> {
                 open.page.max_time(),
             )
         });
-        self.charge
-            .set_bytes_charged_to_budget(base, self.group.bytes)?;
+        self.charge.set_bytes(base + self.group.bytes)?;
         self.group.loaded = Some((group_key, slots));
         Ok(())
     }
-}
-
-/// Returns those of `files`, which are sorted by day, whose day overlaps `range`.
-fn files_in_range(files: &mut [LazyFile], range: TimeRange) -> impl Iterator<Item = &mut LazyFile> {
-    let day_of = |lazy: &LazyFile| time_range_of_day(lazy.file.day);
-    let earlier = files.partition_point(|lazy| day_of(lazy).until <= range.after);
-    (files[earlier..].iter_mut()).take_while(move |lazy| day_of(lazy).after < range.until)
 }
 
 fn read_series_from_page(

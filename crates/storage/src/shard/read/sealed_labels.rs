@@ -16,12 +16,15 @@ use super::selection::corrupt_label_index_error;
 use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
 use crate::index::{IndexError, SeriesIndex};
+use crate::memory_charge::MemoryCharge;
 use crate::retention::SeriesFloors;
 use crate::shard::Shard;
 use crate::shard::day_index::DayIndex;
 
 /// The number of days in a span.
 const SPAN_DAYS: i64 = 32;
+/// The memory of a found name or value besides its text: its entry in the set, and its witness.
+const TERM_BYTES: u64 = 32;
 
 /// The label names or values of the matching series in the day files of one span.
 pub(super) struct SpanLabels {
@@ -108,11 +111,13 @@ fn search_span(
 ) -> Result<SpanLabels, Failure> {
     let mut found = StringSet::default();
     let mut witnesses = Vec::new();
+    let mut charge = MemoryCharge::new(&request.budget, 0)?;
     for file in span {
         request.budget.check_cancellation_and_limits()?;
         let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? else {
             continue;
         };
+        let _index_charge = index.charge_memory(&request.budget)?;
         let labels = index.label_index();
         let mut new = select_unexpired_series(labels, request, floors.zip(Some(file.day)))
             .and_then(|matching| {
@@ -130,6 +135,12 @@ fn search_span(
         let locations = index.series_locations(new.series)?;
         witnesses.extend(locations.into_iter().map(|(.., reference)| reference));
         found.extend(new.terms.iter());
+        charge.add_bytes(
+            new.terms
+                .iter()
+                .map(|term| term.len() as u64 + TERM_BYTES)
+                .sum(),
+        )?;
     }
 
     Ok(SpanLabels {

@@ -19,6 +19,7 @@ use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::index::SeriesIndex as _;
+use crate::memory_charge::MemoryCharge;
 use crate::shard::Shard;
 use crate::shard::day_index::DayIndex;
 
@@ -28,19 +29,35 @@ struct SeriesUnion<'n> {
     positions: HashMap<(u32, u32), usize>,
     /// The only labels that are needed, or `None` for all.
     names: Option<&'n [String]>,
+    charge: MemoryCharge,
+    /// The number of series whose memory is charged.
+    charged: usize,
 }
 
 impl<'n> SeriesUnion<'n> {
-    fn new(series: Vec<SelectedSeries>, names: Option<&'n [String]>) -> Self {
+    fn new(
+        series: Vec<SelectedSeries>,
+        (request, names): (&SelectRequest, Option<&'n [String]>),
+    ) -> Result<Self, Failure> {
         let positions = (0..)
             .zip(&series)
             .map(|(at, s)| ((s.location.source, s.location.slot), at))
             .collect();
-        Self {
+        Ok(Self {
             series,
             positions,
             names,
-        }
+            charge: MemoryCharge::new(&request.budget, 0)?,
+            charged: 0,
+        })
+    }
+
+    /// Charges the series that were added since the last call. With churn, a year has millions.
+    fn charge_new_series(&mut self) -> Result<(), Failure> {
+        let new = &self.series[std::mem::replace(&mut self.charged, self.series.len())..];
+        let labels: usize = new.iter().map(|it| it.labels.as_bytes().len()).sum();
+        let entries = new.len() * (size_of::<SelectedSeries>() + size_of::<((u32, u32), usize)>());
+        self.charge.add_bytes((labels + entries) as u64)
     }
 
     /// Returns the selected series whose samples are stored at `location`, adding it if needed, and
@@ -65,6 +82,7 @@ impl<'n> SeriesUnion<'n> {
         has_samples: impl Fn(u64) -> bool,
     ) -> Result<(), Failure> {
         request.budget.check_cancellation_and_limits()?;
+        let _index_charge = index.charge_memory(&request.budget)?;
         let ids = index
             .label_index()
             .select_series(&request.matchers)
@@ -100,7 +118,8 @@ impl<'n> SeriesUnion<'n> {
                 true
             }),
         };
-        visited.map_err(|e| corrupt_label_index_error(&e))
+        visited.map_err(|e| corrupt_label_index_error(&e))?;
+        self.charge_new_series()
     }
 }
 
@@ -136,7 +155,7 @@ impl Shard {
         (range, mut days): (TimeRange, Vec<i64>),
         tombstones: &[Tombstone],
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        let mut union = SeriesUnion::new(series, names);
+        let mut union = SeriesUnion::new(series, (request, names))?;
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
         let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
@@ -147,6 +166,7 @@ impl Shard {
         for files in files.chunk_by(|a, b| is_covered(a) && is_covered(b)) {
             let is_covered = is_covered(&files[0]);
             let cached = self.matching_series_in_day_files(files, (request, names), tenant)?;
+            let _charge = MemoryCharge::new(&request.budget, size_of_val(&**cached) as u64)?;
             for cached in cached.iter() {
                 let (series, is_new) = union.get_or_insert_series(cached.location);
                 series.has_samples_for_certain = series.has_samples_for_certain
@@ -156,6 +176,7 @@ impl Shard {
                     series.labels = cached.labels.clone();
                 }
             }
+            union.charge_new_series()?;
         }
 
         for day in days {
@@ -197,7 +218,7 @@ impl Shard {
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
 
         Ok(self.files.cache.blocks.get_or_load(key, || {
-            let mut union = SeriesUnion::new(Vec::new(), names);
+            let mut union = SeriesUnion::new(Vec::new(), (request, names))?;
             for file in files {
                 if let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? {
                     union.add_matching_series(&index, request, |_| false)?;

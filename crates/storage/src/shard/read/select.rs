@@ -12,8 +12,9 @@ use model::seam::{
 use model::{Exemplar, Failure, Labels, MetricMetadata, StringSet, TenantId, TimeRange};
 
 use super::histograms::{read_day_by_day, set_reset_hints};
-use super::samples::{MemoryCharge, SampleReader};
+use super::samples::SampleReader;
 use super::selection::{SelectedSeries, clip_time_range_to_retention};
+use crate::memory_charge::MemoryCharge;
 use crate::shard::Shard;
 
 /// A view of a shard for queries.

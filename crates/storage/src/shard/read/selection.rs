@@ -319,6 +319,7 @@ impl Shard {
             )
         };
 
+        self.fail_if_days_are_pending(range, &request.budget)?;
         let mut ids = index
             .read_lock_index_with_query_budget(&request.budget)?
             .select_series(&request.matchers)

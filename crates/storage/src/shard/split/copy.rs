@@ -176,7 +176,7 @@ impl Shard {
     }
 
     fn link_day_file(&self, preparation: &Preparation, day: i64) -> Result<(), StorageError> {
-        let Some(file) = self.days.get(day).file else {
+        let Some(file) = self.days.get(day).file.filter(|file| !file.is_pending()) else {
             return Ok(());
         };
         let links =
@@ -299,6 +299,7 @@ impl Shard {
             StateKind::LateExemplar,
             StateKind::Fences,
             StateKind::SeriesFloors,
+            StateKind::Origin,
         ] {
             let prefix = keys::shard_state_key_prefix(self.id, kind);
             for_each_key_with_prefix(&*self.kv, Family::State, &prefix, |key, value| {

@@ -1,7 +1,7 @@
 //! Tests of cold day files, with a bucket in memory. Cells are 32 KiB here, and parts 64 KiB.
 
+use std::any::Any;
 use std::collections::HashSet;
-use std::sync::mpsc::{Receiver, channel};
 
 use model::Code;
 use parking_lot::Mutex;
@@ -10,7 +10,9 @@ use super::day_files::{
     FIRST_DAY_START, node_with_day_files, read_all_samples, verify_day_checksums,
 };
 use super::*;
-use crate::cold::{CELL_BYTES, ColdBucket, ColdError, ColdObject, ColdRead, ColdResponse};
+use crate::cold::{
+    CELL_BYTES, ColdBucket, ColdError, ColdObject, ColdRead, ColdResponder, ColdResponse,
+};
 use crate::salvage::salvage_key_value_store;
 use crate::transfer::ACCEPTS_SKELETONS;
 use crate::{DayFileHandle, IncomingState, Subject};
@@ -31,23 +33,23 @@ impl MemoryBucket {
         let mut requests = self.requests.lock();
         *requests += 1;
         if (self.fails_from.lock()).is_some_and(|first| *requests > first) {
-            return Err("injected failure".to_owned());
+            return Err(ColdError::Unavailable("injected failure".to_owned()));
         }
-        Ok(self.parts.lock().get(&read.key).map(|part| {
-            let range = read.range.clone().unwrap_or(0..part.len() as u64);
-            let clamp = |offset: u64| part.len().min(offset as usize);
-            part[clamp(range.start)..clamp(range.end)].to_vec().into()
-        }))
+        let parts = self.parts.lock();
+        let part = parts.get(&read.key).ok_or_else(|| ColdError::BadObject {
+            key: read.key.clone(),
+            problem: "is missing".to_owned(),
+        })?;
+        let range = read.range.clone().unwrap_or(0..part.len() as u64);
+        let clamp = |offset: u64| part.len().min(offset as usize);
+        Ok(part[clamp(range.start)..clamp(range.end)].to_vec().into())
     }
 }
 
 impl ColdBucket for MemoryBucket {
-    fn start_reads(&self, reads: Vec<ColdRead>) -> Receiver<(usize, ColdResponse)> {
-        let (sender, receiver) = channel();
-        for (position, read) in reads.iter().enumerate().rev() {
-            sender.send((position, self.respond(read))).unwrap();
-        }
-        receiver
+    fn start_read(&self, read: ColdRead, responder: ColdResponder) -> Box<dyn Any> {
+        responder.respond(self.respond(&read));
+        Box::new(())
     }
 }
 
@@ -183,6 +185,32 @@ fn cold_days_return_the_same_samples_with_one_request_per_cell() {
     let metric = vec![Matcher::equal("__name__", "m3")];
     assert_eq!(cold.node.query_samples(metric, TimeRange::ALL).len(), 1);
     assert_eq!(cold.requests(), 3);
+}
+
+#[test]
+fn a_query_is_charged_for_each_day_that_it_reads_and_limited_in_its_downloads() {
+    let query = |cold: &ColdNode, budget| {
+        let matchers = vec![Matcher::equal("__name__", "m3")];
+        let mut request = build_series_select_request(matchers, TimeRange::ALL);
+        request.budget = budget;
+        sample_counts(&cold.node, &request).map(|_| request.budget)
+    };
+    let [(few, _), (mut many, _)] = [1, 6].map(ColdNode::with_cold_days);
+    let [small, large] = [&few, &many].map(|cold| query(cold, QueryBudget::unlimited()).unwrap());
+    assert!(large.peak_bytes() > small.peak_bytes() + 5 * 4096);
+
+    many.restart_with_empty_cache();
+    let limits = model::seam::QueryLimits {
+        cold_bytes: large.cold_reads().1 - 1,
+        ..model::seam::QueryLimits::from_memory_limit(0)
+    };
+    let budget = QueryBudget::new_with_yield_hook(limits, None, |_| ());
+    let failure = query(&many, budget).unwrap_err();
+    assert!(
+        failure.message.contains("max_query_cold_bytes"),
+        "{failure}"
+    );
+    assert_eq!(many.requests(), 0);
 }
 
 #[test]
@@ -447,6 +475,39 @@ fn a_restore_installs_the_skeletons_that_have_replaced_its_staged_files() {
     }
     let is_staged = ids.iter().map(|id| incoming.has_complete_day_file(*id));
     assert_eq!(Vec::from_iter(is_staged), [false, false, true]);
+}
+
+#[test]
+fn pending_days_fail_their_readers_until_concurrent_downloads_have_completed_them() {
+    const DAYS: i64 = 8;
+    let original = node_with_day_files(DAYS, 10 * STEP_MS);
+    let files = original.shard.day_file_handles();
+    let ids = Vec::from_iter(files.iter().map(|file| (file.whole_id(), 3)));
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let hashes = Vec::from_iter(ids.iter().map(|(id, _)| id.hash));
+    let mut records = IncomingState::open(dirs[0].path(), Subject::Shard(ShardId(3))).unwrap();
+    records.defer_day_files(&ids).unwrap();
+    let records = stage_snapshot(&original, dirs[0].path(), &hashes);
+    let mut restored = install_on_new_node(&records, &Arc::default());
+    restored.restart();
+    let failure = restored.try_read_all().unwrap_err();
+    assert!(failure.is_from_incomplete_restore(), "{failure}");
+
+    let downloads = stage_snapshot(&original, dirs[1].path(), &[]);
+    let shard = &restored.node.shard;
+    let pending = shard.pending_day_files();
+    assert_eq!(pending.len(), DAYS as usize);
+    std::thread::scope(|scope| {
+        for (file, _) in &pending {
+            scope.spawn(|| assert!(shard.complete_pending_file(file, &downloads).unwrap()));
+        }
+    });
+    shard.flush_completed_files().unwrap();
+    restored.restart();
+    assert_eq!(
+        restored.try_read_all().unwrap(),
+        read_all_samples(&original)
+    );
 }
 
 #[test]

@@ -324,6 +324,10 @@ impl<'a> SampleLookup<'a> {
         (first, last): (i64, i64),
     ) -> Option<(&SeriesData, u64)> {
         let file = self.shard.days.get(day).file?;
+        if file.is_pending() {
+            self.shard.files.cold.unchecked_samples.inc();
+            return None;
+        }
         if self
             .files
             .get(&day)

@@ -32,7 +32,8 @@ impl Shard {
 
     /// Returns whether `batch` needs [`Shard::fetch_cold_blocks_for_write`] before it is planned.
     pub fn may_write_to_cold_days(&self, batch: &ShardBatch) -> bool {
-        let Some(newest_cold) = self.days.newest_cold_day() else {
+        let Some(newest_cold) = (self.days.newest_cold_day()).max(self.days.newest_pending_day())
+        else {
             return false;
         };
         let floats = batch.samples.iter().map(|sample| sample.timestamp);
@@ -42,7 +43,8 @@ impl Shard {
         oldest.is_some_and(|oldest| self.days_near(oldest)[0] <= newest_cold)
     }
 
-    /// Caches the samples that the series of `batch` have on the cold days near its own. Blocks.
+    /// Caches the samples that the series of `batch` have on the cold days near its own. Fails if
+    /// one of those days is pending. Blocks.
     pub fn fetch_cold_blocks_for_write(&self, batch: &ShardBatch) -> Result<(), Failure> {
         let locations: Vec<Option<SeriesLocation>> = {
             let head = &self.state.read().head;
@@ -65,7 +67,7 @@ impl Shard {
 
         let mut plan = FetchPlan::default();
         for (day, locations) in by_day {
-            if let Some(file) = self.days.get(day).file.filter(|f| f.record.cold.is_some()) {
+            if let Some(file) = self.days.get(day).file.filter(|f| !f.has_local_samples()) {
                 DayReader::new(&file)?.plan_fetch(locations, &mut plan)?;
             }
         }
