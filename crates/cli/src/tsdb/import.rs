@@ -4,7 +4,8 @@
 //! A `source` (`blocks` or `remote`) is read in windows of two hours, oldest first, and target by
 //! target within a window. Memory use therefore does not depend on the size of the source, the
 //! samples of a series arrive in order, and one timestamp is enough to resume. `dry_run`, `send`
-//! and `verify` all read the source this way.
+//! and `verify` all read the source this way, and `jobs` alternates between the last two. Blocks are
+//! `files` in a directory or a `bucket`.
 //!
 //! Before anything is written, a planning pass rejects label `collisions` and samples that the
 //! `retention` would drop, and a second pass rejects corrupt samples.
@@ -18,16 +19,20 @@
 mod batches;
 mod block;
 mod blocks;
+mod bucket;
 mod catalog;
 mod checkpoint;
 pub(super) mod client;
 mod collisions;
 mod dry_run;
 mod entries;
+mod files;
 mod isolated_samples;
+mod jobs;
 mod label_policy;
 mod merge;
 mod merge_check;
+mod prepare;
 mod progress;
 mod remote;
 mod retention;
@@ -35,27 +40,22 @@ mod selection;
 mod send;
 mod source;
 mod target_replicas;
+mod tenants;
 mod verify;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use model::time::{self, format_rfc3339};
-use model::{Matcher, TimeRange};
+use model::{Matcher, TimeRange, time};
 use promql::quote::escape_for_terminal;
-use tokio::runtime::Runtime;
+use replication::SizeLimit;
 
 use crate::backfill::parse_timestamp_flag;
-use batches::BatchPipeline;
-use checkpoint::Checkpoint;
-use client::{Client, Endpoint, Limits};
+use client::Limits;
 use label_policy::LabelPolicy;
-use retention::RetentionCheck;
 use selection::Selection;
-use source::{Purpose, Source};
 use verify::{Verdict, VerificationScope};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -94,6 +94,17 @@ struct Import {
     /// Import only the blocks of this tenant of Thanos Receive, without the tenant label.
     #[arg(long = "source.tenant", value_name = "NAME")]
     source_tenant: Option<String>,
+    /// Import every tenant of Mimir or Thanos Receive into the tenant of the same name.
+    #[arg(long = "all-tenants", conflicts_with = "source_tenant")]
+    all_tenants: bool,
+    /// Header that names the tenant for the server, with --all-tenants.
+    #[arg(
+        long = "tenant-header",
+        value_name = "NAME",
+        default_value = "X-Scope-OrgID",
+        requires = "all_tenants"
+    )]
+    tenant_header: String,
     /// External label that names the tenant of a block.
     #[arg(
         long = "source.tenant-label",
@@ -130,7 +141,7 @@ struct Import {
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
     concurrency: u8,
     /// How long a request is retried while a server is unavailable.
-    #[arg(long = "retry-timeout", value_name = "DURATION", default_value = "10m", value_parser = parse_duration_flag)]
+    #[arg(long = "retry-timeout", value_name = "DURATION", default_value = "30m", value_parser = parse_duration_flag)]
     retry_timeout: Duration,
     /// As --header, for the remote read endpoint.
     #[arg(long = "source.header", value_name = "NAME=VALUE")]
@@ -138,8 +149,23 @@ struct Import {
     /// As --http.config.file, for the remote read endpoint.
     #[arg(long = "source.http.config.file", value_name = "FILE")]
     source_http_config: Option<PathBuf>,
-    /// A Prometheus data directory, snapshot or block, a directory of Thanos or Mimir blocks, or a
-    /// remote read URL.
+    /// Read the blocks from the bucket that this file describes, in the format of Thanos.
+    #[arg(long = "source.objstore.config-file", value_name = "FILE")]
+    source_objstore_config: Option<PathBuf>,
+    /// Disk space for the blocks of a bucket that are being read.
+    #[arg(long = "source.buffer-size", value_name = "SIZE", default_value = "20GiB", value_parser = parse_size_flag)]
+    buffer_bytes: u64,
+    /// Directory for those blocks.
+    #[arg(long = "source.buffer-dir", value_name = "DIR", default_value = ".")]
+    buffer_dir: PathBuf,
+    /// A Prometheus data directory, snapshot or block, a directory of Thanos or Mimir blocks,
+    /// s3://BUCKET/PREFIX, or a remote read URL. With --source.objstore.config-file, an optional
+    /// directory in that bucket.
+    #[arg(
+        required_unless_present = "source_objstore_config",
+        default_value = "",
+        hide_default_value = true
+    )]
     source: String,
 }
 
@@ -155,6 +181,13 @@ fn parse_match_flag(text: &str) -> Result<Selector, String> {
 fn parse_duration_flag(text: &str) -> Result<Duration, String> {
     let ms = time::parse_duration(text).map_err(|error| error.to_string())?;
     Ok(Duration::from_millis(ms.unsigned_abs()))
+}
+
+fn parse_size_flag(text: &str) -> Result<u64, &'static str> {
+    match text.parse() {
+        Ok(SizeLimit::Bytes(bytes)) => Ok(bytes),
+        _ => Err("expected a size, such as 50GiB"),
+    }
 }
 
 impl Import {
@@ -199,6 +232,11 @@ impl Import {
                 "--source.tenant selects blocks; for remote read, use --source.header".to_owned(),
             );
         }
+        if self.is_remote_read_source()
+            && (self.all_tenants || self.source_objstore_config.is_some())
+        {
+            return Err("--all-tenants and --source.objstore.config-file select blocks, not a remote read URL".to_owned());
+        }
         let start = self.start.unwrap_or(i64::MIN);
         let end = self.end.unwrap_or(i64::MAX);
         if end < start {
@@ -230,7 +268,7 @@ pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
         .series_and_time_selection_from_flags()
         .map_err(|error| (2, error));
     match result.and_then(|selection| {
-        import_and_verify_samples(&command, selection).map_err(|error| (1, error))
+        prepare::import_and_verify_samples(&command, &selection).map_err(|error| (1, error))
     }) {
         Ok(Verdict::Equal) => ExitCode::SUCCESS,
         Ok(Verdict::Missing) => ExitCode::FAILURE,
@@ -241,137 +279,4 @@ pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
             ExitCode::from(code)
         }
     }
-}
-
-fn import_and_verify_samples(command: &Import, selection: Selection) -> Result<Verdict, String> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build();
-    let runtime = runtime.map_err(|error| format!("starting: {error}"))?;
-    if command.dry_run {
-        let (mut source, _) = open_import_source(
-            command,
-            selection,
-            &command.build_label_policy(None),
-            &runtime,
-        )?;
-        let plan = source.plan_import_time_windows(&mut RetentionCheck::default())?;
-        source.check_samples_are_decodable(Purpose::Read)?;
-        return dry_run::run_tsdb_import_dry_run(&mut *source, &plan).map(|()| Verdict::Equal);
-    }
-
-    let http_config =
-        crate::connection::http_config_file_for(&command.server, command.http_config.as_deref());
-    let endpoint = Endpoint::new(
-        http_config.as_deref(),
-        &command.headers,
-        command.retry_timeout,
-    )?;
-    let client = Arc::new(Client::new(endpoint, &command.server));
-    let limits = runtime.block_on(client.fetch_limits_without_retry())?;
-    let pipeline = BatchPipeline::new(
-        &runtime,
-        command.concurrency.into(),
-        limits.max_request_bytes,
-    );
-
-    let policy = command.build_label_policy(Some(&limits));
-    let identity = format!(
-        "{} {:?} {} {} {}",
-        command.server,
-        command.headers,
-        command.skip_expired,
-        selection.import_checkpoint_identity(),
-        policy.progress_file_identity()
-    );
-    let (mut source, omissions) = open_import_source(command, selection, &policy, &runtime)?;
-    let scope = command.build_import_verification_scope(omissions);
-    if command.verify_only {
-        let plan = source.plan_import_time_windows(&mut RetentionCheck::default())?;
-        source.check_samples_are_decodable(Purpose::Read)?;
-        return verify::verify_import(&mut *source, &plan, &pipeline, &client, scope);
-    }
-
-    let checkpoint = Checkpoint::new(
-        command.progress_file.clone(),
-        &format!("{identity} {}", source.source_id_for_progress_file()),
-    );
-    let imported_until = checkpoint.load_imported_until()?;
-    if let Some(imported_until) = imported_until {
-        eprintln!(
-            "resuming after {}, as recorded in {checkpoint}",
-            format_rfc3339(imported_until)
-        );
-    }
-
-    let mut retention_check = if command.skip_expired {
-        RetentionCheck::default()
-    } else {
-        RetentionCheck::new(limits.retention.clone(), imported_until)
-    };
-    let plan = source.plan_import_time_windows(&mut retention_check)?;
-    retention_check.fail_if_retention_drops_samples()?;
-    source.check_samples_are_decodable(Purpose::Write).map_err(|error| {
-        format!(
-            "{}. Nothing was written. --match, --start and --end can leave out a part of the source",
-            error.trim_end_matches('.')
-        )
-    })?;
-
-    let remaining_plan = imported_until.map_or_else(
-        || plan.clone(),
-        |imported_until| plan.windows_after_timestamp(imported_until),
-    );
-    send::import_time_windows(
-        &mut *source,
-        &remaining_plan,
-        &pipeline,
-        &client,
-        &limits.retention,
-        &checkpoint,
-    )?;
-    let verdict = verify::verify_import(&mut *source, &plan, &pipeline, &client, scope)?;
-    // Keep the import's progress file if the server has samples from another sender, so that a
-    // rerun with --live-since only has to verify. If samples are missing, remove it, because a
-    // rerun has to send them again.
-    if verdict != Verdict::OtherSender {
-        checkpoint.remove_progress_file()?;
-    }
-    Ok(verdict)
-}
-
-/// Opens the import source: TSDB blocks or a remote read endpoint. Also returns descriptions of the
-/// source data that will not be imported.
-fn open_import_source(
-    command: &Import,
-    selection: Selection,
-    policy: &LabelPolicy,
-    runtime: &Runtime,
-) -> Result<(Box<dyn Source>, Vec<String>), String> {
-    if command.is_remote_read_source() {
-        let config = command.source_http_config.as_deref();
-        let endpoint = Endpoint::new(config, &command.source_headers, command.retry_timeout)?;
-        let replica_labels = policy.configured_replica_labels();
-        let source = remote::RemoteRead::new(
-            endpoint,
-            &command.source,
-            selection,
-            replica_labels,
-            runtime.handle().clone(),
-        );
-        return Ok((Box::new(source), Vec::new()));
-    }
-
-    let source_catalog = catalog::find_blocks(command.source.as_ref(), policy, selection.range)?;
-    for note in &source_catalog.notes {
-        eprintln!("{}", escape_for_terminal(note));
-    }
-    for omission in &source_catalog.omissions {
-        eprintln!("warning: {}", escape_for_terminal(omission));
-    }
-    Ok((
-        Box::new(blocks::BlockSource::new(source_catalog.blocks, selection)),
-        source_catalog.omissions,
-    ))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
@@ -13,6 +12,7 @@ use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
 
 use super::catalog::{Block, prefix_error_with_path};
+use super::files::{Files, OpenFile};
 use super::label_policy::LabelPolicy;
 use super::merge::SeriesReplicas;
 use super::selection::{Relabeled, Selection, format_series};
@@ -24,7 +24,7 @@ const MAX_OPEN_SEGMENTS: usize = 32;
 pub(super) struct OpenBlock {
     block: Block,
     index_path: PathBuf,
-    index: Index<File>,
+    index: Index<OpenFile>,
     tombstones: Tombstones,
     segments: Segments,
     entry: SeriesEntry,
@@ -42,9 +42,9 @@ impl OpenBlock {
     pub(super) fn new(block: &Block) -> Result<Self, String> {
         let index_path = block.dir.join("index");
         let path = block.dir.join("tombstones");
-        let file = File::open(&index_path).map_err(prefix_error_with_path(&index_path))?;
+        let file = block.files.open(&index_path)?;
         let index = Index::open(file).map_err(prefix_error_with_path(&index_path))?;
-        let tombstones = match std::fs::read(&path) {
+        let tombstones = match block.files.read(&path) {
             Ok(bytes) => Tombstones::parse(&bytes).map_err(prefix_error_with_path(&path))?,
             // Thanos and Mimir do not upload the tombstones file, so it may be missing.
             Err(error) if error.kind() == ErrorKind::NotFound => Tombstones::default(),
@@ -56,6 +56,7 @@ impl OpenBlock {
             index,
             tombstones,
             segments: Segments {
+                files: block.files.clone(),
                 directory: block.dir.join("chunks"),
                 open: BTreeMap::new(),
             },
@@ -207,8 +208,9 @@ impl OpenBlock {
 
 /// The chunk files of a block.
 struct Segments {
+    files: Files,
     directory: PathBuf,
-    open: BTreeMap<u32, (PathBuf, Segment<File>)>,
+    open: BTreeMap<u32, (PathBuf, Segment<OpenFile>)>,
 }
 
 impl Segments {
@@ -230,7 +232,7 @@ impl Segments {
                 let path = self
                     .directory
                     .join(format!("{:06}", u64::from(chunk.segment) + 1));
-                let file = File::open(&path).map_err(prefix_error_with_path(&path))?;
+                let file = self.files.open(&path)?;
                 let segment = Segment::open(file).map_err(prefix_error_with_path(&path))?;
                 vacant.insert((path, segment))
             }

@@ -180,6 +180,16 @@ impl Source for BlockSource {
         range: TimeRange,
         emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
+        // The files of past blocks make room for those of the window.
+        for state in &mut self.blocks {
+            if state
+                .range
+                .and_then(|it| intersect_ranges(it, range))
+                .is_none()
+            {
+                state.open = None;
+            }
+        }
         for group in self
             .blocks
             .chunk_by_mut(|a, b| a.block.external == b.block.external)
@@ -206,7 +216,6 @@ impl Source for BlockSource {
                     .and_then(|selected| intersect_ranges(selected, range))
                     .is_none()
                 {
-                    *open = None;
                     continue;
                 }
                 let opened = open.take().map_or_else(|| OpenBlock::new(block), Ok)?;
@@ -231,8 +240,12 @@ impl Source for BlockSource {
         Ok(())
     }
 
-    fn take_sample_merge_report(&mut self) -> MergeReport {
-        std::mem::take(&mut self.report)
+    fn close_files(&mut self) {
+        self.blocks.iter_mut().for_each(|state| state.open = None);
+    }
+
+    fn replace_merge_report(&mut self, report: MergeReport) -> MergeReport {
+        std::mem::replace(&mut self.report, report)
     }
 }
 

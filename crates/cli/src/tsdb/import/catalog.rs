@@ -10,18 +10,20 @@ use formats::tsdb::Meta;
 use model::time::{format_duration, format_rfc3339};
 use model::{Labels, TimeRange};
 
+use super::files::Files;
 use super::label_policy::{LabelPolicy, REPLICA_LABELS};
 use super::selection::format_series;
 use super::source::intersect_ranges;
 
-const META: &str = "meta.json";
-const DELETION_MARK: &str = "deletion-mark.json";
+pub(super) const META: &str = "meta.json";
+pub(super) const DELETION_MARK: &str = "deletion-mark.json";
 /// How many levels of subdirectories are searched for blocks that the import would miss.
-const MAX_PREFIX_DEPTH: usize = 4;
+pub(super) const MAX_PREFIX_DEPTH: usize = 4;
 
 /// A block to import.
 #[derive(Clone, Debug)]
 pub(super) struct Block {
+    pub(super) files: Files,
     pub(super) dir: PathBuf,
     pub(super) meta: Meta,
     /// The block's external labels, without replica labels and internal ones.
@@ -52,20 +54,7 @@ pub(super) fn prefix_error_with_path<E: Display>(path: &Path) -> impl Fn(E) -> S
     move |error| format!("{}: {error}", path.display())
 }
 
-fn path_exists(path: &Path) -> Result<bool, String> {
-    path.try_exists().map_err(prefix_error_with_path(path))
-}
-
-/// Returns the paths in `dir`, sorted.
-fn sorted_dir_entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
-    let listed =
-        std::fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    let mut paths: Vec<PathBuf> = listed.map_err(prefix_error_with_path(dir))?;
-    paths.sort();
-    Ok(paths)
-}
-
-fn file_name_of_path(path: &Path) -> String {
+pub(super) fn file_name_of_path(path: &Path) -> String {
     path.file_name()
         .unwrap_or_default()
         .to_string_lossy()
@@ -74,23 +63,23 @@ fn file_name_of_path(path: &Path) -> String {
 
 /// Whether `dir` is a block. Unfinished blocks, which have a suffix such as `.tmp-for-creation`
 /// after their ID, do not count.
-fn is_block_dir(dir: &Path) -> Result<bool, String> {
+fn is_block_dir(files: &Files, dir: &Path) -> Result<bool, String> {
     let name = file_name_of_path(dir);
     let is_id = name.len() == 26
         && name
             .bytes()
             .all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
-    Ok(dir.is_dir() && (is_id || !name.contains(".tmp") && path_exists(&dir.join(META))?))
+    Ok(files.is_dir(dir) && (is_id || !name.contains(".tmp") && files.exists(&dir.join(META))?))
 }
 
-fn list_block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
-    if path_exists(&source.join(META))? || path_exists(&source.join("index"))? {
+pub(super) fn list_block_dirs(files: &Files, source: &Path) -> Result<Vec<PathBuf>, String> {
+    if files.exists(&source.join(META))? || files.exists(&source.join("index"))? {
         return Ok(vec![source.to_owned()]);
     }
 
     let mut dirs = Vec::new();
-    for dir in sorted_dir_entries(source)? {
-        if is_block_dir(&dir)? {
+    for dir in files.entries(source)? {
+        if is_block_dir(files, &dir)? {
             dirs.push(dir);
         }
     }
@@ -99,6 +88,7 @@ fn list_block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
 
 /// Finds the blocks of `source` that overlap `range`.
 pub(super) fn find_blocks(
+    files: &Files,
     source: &Path,
     policy: &LabelPolicy,
     range: TimeRange,
@@ -109,19 +99,27 @@ pub(super) fn find_blocks(
     let mut newest_block_end = None;
     let mut has_other_tenants = false;
 
-    let dirs = list_block_dirs(source)?;
+    let dirs = list_block_dirs(files, source)?;
     for dir in &dirs {
-        let mark = read_deletion_mark(source, dir)?;
+        let mark = read_deletion_mark(files, source, dir)?;
         // Deleting a block removes its `meta.json` first, so a marked block without that file is
         // partly deleted.
-        if mark.is_some() && !path_exists(&dir.join(META))? {
+        if mark.is_some() && !files.exists(&dir.join(META))? {
             catalog.notes.push(format!(
                 "skipping block {}: it is marked for deletion",
                 file_name_of_path(dir)
             ));
             continue;
         }
-        let block = read_block_meta(dir, policy)?;
+        // Thanos and Mimir ignore such a block too, and nobody can move it out of their bucket.
+        if matches!(files, Files::Bucket(_)) && !files.exists(&dir.join(META))? {
+            let name = file_name_of_path(dir);
+            (catalog.notes).push(format!(
+                "warning: skipping block {name}: its upload is unfinished"
+            ));
+            continue;
+        }
+        let block = read_block_meta(files, dir, policy)?;
         if !policy.is_tenant_selected(&block.meta) {
             has_other_tenants = true;
             continue;
@@ -172,12 +170,16 @@ pub(super) fn find_blocks(
     catalog.add_external_label_notes();
 
     let head_omission = match newest_block_end {
+        _ if matches!(files, Files::Bucket(_)) => None,
         Some(newest) if newest > range.until => out_of_order_samples_warning(source)?,
         _ => wal_only_samples_warning(source, newest_block_end)?,
     };
-    let nested = subdirectories_with_blocks(source, &dirs)?;
+    let nested = subdirectories_with_blocks(files, source, &dirs)?;
     if dirs.is_empty() {
         return Err(no_blocks_error(source, head_omission, &nested));
+    }
+    if let Files::Bucket(bucket) = files {
+        bucket.check_buffer_fits(&catalog.blocks)?;
     }
     catalog.omissions.extend(head_omission);
     if !nested.is_empty() {
@@ -190,24 +192,28 @@ pub(super) fn find_blocks(
 }
 
 /// Returns the text of the block's deletion mark, if it has one.
-fn read_deletion_mark(source: &Path, dir: &Path) -> Result<Option<String>, String> {
+fn read_deletion_mark(files: &Files, source: &Path, dir: &Path) -> Result<Option<String>, String> {
     // Mimir also keeps a copy of each deletion mark in the `markers` directory.
     let global_mark = source
         .join("markers")
         .join(format!("{}-{DELETION_MARK}", file_name_of_path(dir)));
     for path in [dir.join(DELETION_MARK), global_mark] {
-        if path_exists(&path)? {
-            return std::fs::read_to_string(&path)
-                .map(Some)
+        if files.exists(&path)? {
+            return (files.read(&path))
+                .map(|text| Some(String::from_utf8_lossy(&text).into_owned()))
                 .map_err(prefix_error_with_path(&path));
         }
     }
     Ok(None)
 }
 
-fn read_block_meta(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
+pub(super) fn read_block_meta(
+    files: &Files,
+    dir: &Path,
+    policy: &LabelPolicy,
+) -> Result<Block, String> {
     let path = dir.join(META);
-    let json = std::fs::read(&path).map_err(|error| {
+    let json = files.read(&path).map_err(|error| {
         format!(
             "{}: {error}; if the block is an unfinished upload, move it out of the directory",
             path.display()
@@ -217,6 +223,7 @@ fn read_block_meta(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
     let labels = Labels::from_pairs(&meta.labels).map_err(prefix_error_with_path(&path))?;
 
     Ok(Block {
+        files: files.clone(),
         dir: dir.to_owned(),
         external: labels.filter_labels_by_name(|name| policy.is_external_label_imported(name)),
         replica: labels.filter_labels_by_name(|name| policy.is_block_replica_label(name)),
@@ -374,13 +381,13 @@ impl Catalog {
 /// Returns the warning for a data directory whose WAL has samples after `newest`, the end of its
 /// blocks.
 fn wal_only_samples_warning(source: &Path, newest: Option<i64>) -> Result<Option<String>, String> {
-    let wal = source.join("wal");
-    if !path_exists(&wal)? {
+    let (files, wal) = (Files::Local, source.join("wal"));
+    if !files.exists(&wal)? {
         return Ok(None);
     }
 
     let mut last_write = None;
-    for path in sorted_dir_entries(&wal)? {
+    for path in files.entries(&wal)? {
         let file = path.metadata().map_err(prefix_error_with_path(&path))?;
         if file.len() > 0 {
             last_write = last_write.max(Some(
@@ -412,11 +419,11 @@ fn wal_only_samples_warning(source: &Path, newest: Option<i64>) -> Result<Option
 /// Returns the warning for a data directory whose head has out-of-order samples, which can be older
 /// than the end of its blocks.
 fn out_of_order_samples_warning(source: &Path) -> Result<Option<String>, String> {
-    let log = source.join("wbl");
-    if !path_exists(&log)? {
+    let (files, log) = (Files::Local, source.join("wbl"));
+    if !files.exists(&log)? {
         return Ok(None);
     }
-    for path in sorted_dir_entries(&log)? {
+    for path in files.entries(&log)? {
         if path
             .metadata()
             .map_err(prefix_error_with_path(&path))?
@@ -434,36 +441,40 @@ fn out_of_order_samples_warning(source: &Path) -> Result<Option<String>, String>
 
 /// Returns the names of the directories in `source` that hold further blocks, such as a tenant's
 /// directory or a Thanos prefix.
-fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<String>, String> {
+fn subdirectories_with_blocks(
+    files: &Files,
+    source: &Path,
+    blocks: &[PathBuf],
+) -> Result<Vec<String>, String> {
     // In a Prometheus data directory, these subdirectories hold only links to the same blocks.
-    let link_dirs: &[&str] = if path_exists(&source.join("wal"))? {
+    let link_dirs: &[&str] = if files.exists(&source.join("wal"))? {
         &["snapshots", "thanos"]
     } else {
         &[]
     };
 
     let mut nested = Vec::new();
-    for dir in sorted_dir_entries(source)? {
+    for dir in files.entries(source)? {
         let is_other = blocks.binary_search(&dir).is_err()
             && !link_dirs.contains(&file_name_of_path(&dir).as_str());
-        if is_other && contains_blocks(&dir, MAX_PREFIX_DEPTH)? {
+        if is_other && contains_blocks(files, &dir, MAX_PREFIX_DEPTH)? {
             nested.push(file_name_of_path(&dir));
         }
     }
     Ok(nested)
 }
 
-fn contains_blocks(dir: &Path, depth: usize) -> Result<bool, String> {
+pub(super) fn contains_blocks(files: &Files, dir: &Path, depth: usize) -> Result<bool, String> {
     // Skip `lost+found`, because only root can list it.
     if depth == 0
-        || !dir.is_dir()
+        || !files.is_dir(dir)
         || file_name_of_path(dir).contains(".tmp")
         || file_name_of_path(dir) == "lost+found"
     {
         return Ok(false);
     }
-    for entry in sorted_dir_entries(dir)? {
-        if is_block_dir(&entry)? || contains_blocks(&entry, depth - 1)? {
+    for entry in files.entries(dir)? {
+        if is_block_dir(files, &entry)? || contains_blocks(files, &entry, depth - 1)? {
             return Ok(true);
         }
     }
@@ -476,7 +487,7 @@ fn no_blocks_error(source: &Path, head: Option<String>, nested: &[String]) -> St
         Some(head) => format!("; {head}"),
         None if nested.is_empty() => String::new(),
         None => format!(
-            "; these subdirectories have some, import each on its own: {}",
+            "; these subdirectories have some, import each on its own, or with --all-tenants: {}",
             nested.join(", ")
         ),
     };

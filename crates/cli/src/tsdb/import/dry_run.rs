@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
 
+use super::merge::MergeReport;
 use super::progress::Progress;
 use super::selection::format_series;
 use super::source::{Plan, Source, time_range_covering_both};
@@ -86,7 +87,10 @@ pub(super) fn run_tsdb_import_dry_run(source: &mut dyn Source, plan: &Plan) -> R
         format_rfc3339(range.until)
     );
     println!("common labels: {}", format_series(&common_labels));
-    for omission in source.take_sample_merge_report().into_omission_messages() {
+    for omission in source
+        .replace_merge_report(MergeReport::default())
+        .into_omission_messages()
+    {
         eprintln!("warning: {omission}");
     }
     Ok(())

@@ -120,7 +120,7 @@ impl LabelPolicy {
     }
 
     /// Returns the tenant of a block, or an empty string if it has none.
-    fn tenant_of_block<'a>(&self, meta: &'a Meta) -> &'a str {
+    pub(super) fn tenant_of_block<'a>(&self, meta: &'a Meta) -> &'a str {
         meta.labels
             .get(&self.tenant_label)
             .or_else(|| meta.labels.get(MIMIR_TENANT_LABEL))

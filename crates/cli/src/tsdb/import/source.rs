@@ -14,6 +14,8 @@ use super::retention::RetentionCheck;
 /// aligned, so none crosses midnight UTC.
 pub(super) const WINDOW_MS: i64 = 2 * super::HOUR_MS;
 
+pub(super) const DAY_MS: i64 = 24 * super::HOUR_MS;
+
 /// The maximum number of windows that a chunk or a remote read may span: about a century.
 const MAX_WINDOWS: i64 = 500_000;
 
@@ -46,11 +48,14 @@ pub(super) trait Source {
     /// unless every selected sample can be decoded.
     fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String>;
 
-    /// Returns the statistics about samples that were dropped while merging replicas and
-    /// overlapping blocks since the last call.
-    fn take_sample_merge_report(&mut self) -> MergeReport {
+    /// Exchanges the statistics about samples that were dropped while merging replicas and
+    /// overlapping blocks, to which the following reads add.
+    fn replace_merge_report(&mut self, _report: MergeReport) -> MergeReport {
         MergeReport::default()
     }
+
+    /// Closes the files that are kept open between windows.
+    fn close_files(&mut self) {}
 
     /// Passes each series that is selected for import to `emit`, with its samples in `range`,
     /// grouped by target.
@@ -75,15 +80,15 @@ pub(super) struct Plan {
     pub(super) windows: Vec<Window>,
 }
 
-impl Plan {
-    /// Returns the import plan that remains for the samples after `timestamp`.
-    pub(super) fn windows_after_timestamp(&self, timestamp: i64) -> Self {
-        let mut windows = self.windows.clone();
-        windows.retain(|window| window.range.until > timestamp);
-        if let Some(first) = windows.first_mut() {
-            first.range.after = first.range.after.max(timestamp);
-        }
-        Self { windows }
+impl Window {
+    pub(super) fn day(&self) -> i64 {
+        self.range.until.div_euclid(DAY_MS)
+    }
+
+    /// Returns the part of the window after `timestamp`, if there is one.
+    pub(super) fn after(mut self, timestamp: i64) -> Option<Self> {
+        self.range.after = self.range.after.max(timestamp);
+        (self.range.until > timestamp).then_some(self)
     }
 }
 

@@ -16,22 +16,22 @@ use promql::quote::escape_for_terminal;
 
 use super::batches::BatchPipeline;
 use super::client::Client;
+use super::merge::MergeReport;
 use super::progress::Progress;
 use super::selection::format_series;
-use super::source::{NOTHING_SELECTED, Plan, Source};
+use super::source::{DAY_MS, NOTHING_SELECTED, Source};
 
-const DAY_MS: i64 = 24 * super::HOUR_MS;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The result of an import, from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Verdict {
     /// The server has every sample of the imported data, except that from `--live-since` on it may
     /// have another sender's samples instead.
     Equal,
+    /// The server has every imported sample, but the import left out some selected samples.
+    Incomplete,
     /// Before `--live-since`, the server has samples that differ from those of the imported data.
     OtherSender,
     Missing,
-    /// The server has every imported sample, but the import left out some selected samples.
-    Incomplete,
 }
 
 /// The information that the result of an import's verification depends on, apart from the
@@ -81,58 +81,61 @@ impl VerificationTotals {
     }
 }
 
-pub(super) fn verify_import(
-    source: &mut dyn Source,
-    plan: &Plan,
-    pipeline: &BatchPipeline<'_>,
-    client: &Arc<Client>,
-    mut scope: VerificationScope,
-) -> Result<Verdict, String> {
-    let mut progress = Progress::new("verifying", plan);
-    let mut days = BTreeMap::<i64, VerificationTotals>::new();
-    let mut expired = 0;
-    // Discard the statistics of merging replicas that were collected while writing the samples,
-    // because verification counts the same samples again.
-    source.take_sample_merge_report();
+/// What an import has verified so far.
+#[derive(Debug, Default)]
+pub(super) struct Verified {
+    days: BTreeMap<i64, VerificationTotals>,
+    expired: u64,
+    merge_report: MergeReport,
+}
 
-    for window in &plan.windows {
-        progress.begin_import_time_window(window);
+impl Verified {
+    pub(super) fn verify_window(
+        &mut self,
+        (source, range): (&mut dyn Source, TimeRange),
+        (pipeline, client): (&BatchPipeline<'_>, &Arc<Client>),
+        progress: &mut Progress,
+    ) -> Result<(), String> {
         // Fetch the server's retention cutoff again for each time window, because retention keeps
         // deleting samples during a long import.
         let retention = pipeline.runtime.block_on(client.fetch_limits())?.retention;
-        let day = window.range.until.div_euclid(DAY_MS);
+        let day = range.until.div_euclid(DAY_MS);
         let request = |batch| verify_imported_series_batch(Arc::clone(client), batch);
-        expired += pipeline.send_time_window_in_batches(
-            source,
-            window.range,
-            &retention,
-            &mut progress,
-            request,
-            |tally| days.entry(day).or_default().add_verification_totals(&tally),
-        )?;
-    }
-    progress.finish_progress_report();
-    if days.is_empty() && expired == 0 {
-        return Err(NOTHING_SELECTED.to_owned());
+        let days = &mut self.days;
+        let on_result = |tally| days.entry(day).or_default().add_verification_totals(&tally);
+
+        // Only this pass counts the merged samples, because the one that sends sees the same ones.
+        source.replace_merge_report(std::mem::take(&mut self.merge_report));
+        self.expired += pipeline
+            .send_time_window_in_batches(source, range, &retention, progress, request, on_result)?;
+        self.merge_report = source.replace_merge_report(MergeReport::default());
+        Ok(())
     }
 
-    let total = print_daily_verification_results(&days, scope.live_since);
-    let merge_report = source.take_sample_merge_report();
-    if merge_report.deduplicated > 0 {
-        println!(
-            "{} samples were left out in favour of another replica's.",
-            merge_report.deduplicated
-        );
+    pub(super) fn print_verdict(self, mut scope: VerificationScope) -> Result<Verdict, String> {
+        let Self {
+            days,
+            expired,
+            merge_report,
+        } = self;
+        if days.is_empty() && expired == 0 {
+            return Err(NOTHING_SELECTED.to_owned());
+        }
+        let total = print_daily_verification_results(&days, scope.live_since);
+        if merge_report.deduplicated > 0 {
+            println!(
+                "{} samples were left out in favour of another replica's.",
+                merge_report.deduplicated
+            );
+        }
+        (scope.omissions).extend(merge_report.into_omission_messages());
+        if expired > 0 {
+            (scope.omissions).push(format!(
+                "{expired} samples are older than the server's retention"
+            ));
+        }
+        Ok(print_import_verification_verdict(&total, &scope))
     }
-    scope
-        .omissions
-        .extend(merge_report.into_omission_messages());
-    if expired > 0 {
-        scope.omissions.push(format!(
-            "{expired} samples are older than the server's retention"
-        ));
-    }
-    Ok(print_import_verification_verdict(&total, &scope))
 }
 
 async fn verify_imported_series_batch(
