@@ -1,17 +1,21 @@
-//! A bucket in memory that records requests, and can delay or fail them. It has the part of the XML
-//! API that S3 and Google Cloud Storage share, and checks no credentials.
+//! A bucket that records requests, and can delay, throttle or fail them. It has the part of the XML
+//! API that S3 and Google Cloud Storage share, and checks no signatures.
 
+mod conditions;
+mod link;
 mod objects;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use http_body::Body as _;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::{Value, json};
 
+pub use self::conditions::Conditions;
+use self::conditions::{Admission, Gate};
 use self::objects::{Objects, percent_decode, requested_range};
 use crate::mock_http::{BackgroundServer, RecordedRequest, TestResponse, http_response};
 
@@ -54,22 +58,26 @@ pub enum Fault {
     LateRequest,
 }
 
-/// A request that the bucket has served.
+/// A request that the bucket has responded to.
 #[derive(Clone, Debug)]
 pub struct BucketRequest {
     /// The HTTP method.
     pub method: String,
     /// The key of the object.
     pub key: String,
+    /// The size of the request body.
+    pub request_bytes: usize,
     /// The size of the response body.
     pub response_bytes: usize,
+    /// Whether the [`Conditions`] have kept it from being served.
+    pub was_hindered: bool,
 }
 
 #[derive(Debug, Default)]
 struct State {
     objects: Objects,
     requests: Vec<BucketRequest>,
-    delay: Duration,
+    gate: Gate,
     is_unreachable: bool,
     fault: Option<(Operation, Fault)>,
     victim: Option<String>,
@@ -85,7 +93,7 @@ pub struct MockBucket {
 }
 
 impl MockBucket {
-    /// Starts an empty bucket on a free port.
+    /// Starts an empty bucket in memory, on a free port.
     pub fn start() -> Result<Self> {
         let mut bucket = Self {
             address: String::new(),
@@ -94,6 +102,18 @@ impl MockBucket {
         };
         let handle = bucket.clone();
         bucket.address = BackgroundServer::start(move |request| handle.respond(request))?.address;
+        Ok(bucket)
+    }
+
+    /// Starts an empty bucket that keeps its objects in `dir`, behind a link that limits the bandwidth.
+    pub fn start_on_disk(dir: &Path) -> Result<Self> {
+        std::fs::create_dir_all(dir)?;
+        let mut bucket = Self::start()?;
+        bucket.state().objects = Objects::on_disk(dir);
+        let state = Arc::clone(&bucket.state);
+        bucket.address = link::start(&bucket.address, move |bytes| {
+            state.lock().gate.time_on_link(bytes)
+        })?;
         Ok(bucket)
     }
 
@@ -109,9 +129,24 @@ impl MockBucket {
         }})
     }
 
-    /// Delays each response by `delay`.
-    pub fn set_delay(&self, delay: Duration) {
-        self.state().delay = delay;
+    /// Replaces the conditions under which requests are served.
+    pub fn set_conditions(&self, conditions: Conditions) {
+        self.state().gate.conditions = conditions;
+    }
+
+    /// Stores an object.
+    pub fn insert(&self, key: &str, bytes: Vec<u8>) -> Result<()> {
+        self.state().objects.insert(key, bytes)
+    }
+
+    /// Deletes the objects whose keys begin with `prefix`.
+    pub fn delete_below(&self, prefix: &str) -> Result<()> {
+        let objects = &mut self.state().objects;
+        let mut keys = objects.sizes().into_keys();
+        keys.try_for_each(|key| match key.starts_with(prefix) {
+            true => objects.remove(&key),
+            false => Ok(()),
+        })
     }
 
     /// Sets whether the bucket closes connections instead of serving their requests.
@@ -127,6 +162,14 @@ impl MockBucket {
     /// Returns the requests that were served since the previous call.
     pub fn take_requests(&self) -> Vec<BucketRequest> {
         std::mem::take(&mut self.state().requests)
+    }
+
+    /// Like [`Self::take_requests`], but returns only those for the parts of cold day files.
+    pub fn take_day_file_requests(&self) -> Vec<BucketRequest> {
+        let mut requests = self.take_requests();
+        let is_part = |(_, part): (&str, &str)| part.parse::<u32>().is_ok();
+        requests.retain(|request| request.key.rsplit_once('.').is_some_and(is_part));
+        requests
     }
 
     /// Returns the size of each object, by key.
@@ -157,7 +200,7 @@ impl MockBucket {
     )]
     fn respond(&self, request: &RecordedRequest) -> Result<TestResponse> {
         ensure!(!self.is_unreachable(), "the bucket is unreachable");
-        let delay = self.state().delay;
+        let (delay, admission) = self.state().gate.admit(request);
         std::thread::sleep(delay);
 
         let path = request
@@ -165,16 +208,27 @@ impl MockBucket {
             .strip_prefix("/mock")
             .context("another bucket")?;
         let key = percent_decode(path.trim_start_matches('/'));
-        let response = self.apply_with_fault(request, &key);
+        let response = match admission {
+            Admission::Served => self.apply_with_fault(request, &key)?,
+            Admission::Rejected(status, code) => {
+                http_response(status, &[], format!("<Error><Code>{code}</Code></Error>"))
+            }
+            Admission::Stalled => http_response(500, &[], ""),
+        };
         self.state().requests.push(BucketRequest {
             method: request.method.clone(),
             key,
+            request_bytes: request.body.len(),
             response_bytes: response.size_hint().lower() as usize,
+            was_hindered: admission != Admission::Served,
         });
+        if admission == Admission::Stalled {
+            std::thread::sleep(conditions::STALL);
+        }
         Ok(response)
     }
 
-    fn apply_with_fault(&self, request: &RecordedRequest, key: &str) -> TestResponse {
+    fn apply_with_fault(&self, request: &RecordedRequest, key: &str) -> Result<TestResponse> {
         let mut state = self.state();
         let active = state.fault;
         let operation = Operation::of_request(request, key);
@@ -184,7 +238,7 @@ impl MockBucket {
 
         state.victim.get_or_insert_with(|| access_key(request));
         let response = match fault {
-            Fault::Error => return http_response(500, &[], ""),
+            Fault::Error => return Ok(http_response(500, &[], "")),
             Fault::LateResponse => Some(state.objects.apply(request, key)),
             Fault::LateRequest => None,
         };

@@ -125,7 +125,8 @@ pub(super) fn check_restored_node_holds_notifications(production: &mut Productio
     let mut document = production.config.document.clone();
     document["scrape_configs"] = json!([]);
 
-    let restored = RestoredNode::start_from_backup_and_verify(production, &[], document)?;
+    let restored =
+        RestoredNode::start_from_backup_and_verify(production, &["--background"], document)?;
 
     let is_held = restored
         .api
@@ -182,6 +183,10 @@ impl RestoredNode {
 
         let started_ms = now_ms();
         production.await_progress_and_verify_workloads()?;
+        eventually("the past days have arrived", || {
+            ensure!(api.scrape_node_metric_value("isobar_restore_pending_files")? == 0.0);
+            Ok(())
+        })?;
         sleep_until_ms(started_ms + RETENTION_INTERVAL_MS + 2_000);
         production
             .verify_workload_data(&api, as_of_ms)

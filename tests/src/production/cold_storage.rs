@@ -1,11 +1,13 @@
-//! Cold storage for the oldest days of the history, and an outage of its bucket.
+//! Cold storage for the oldest days of the history, an outage of its bucket, and the commands that read it.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use testkit::bucket::MockBucket;
+use testkit::bucket::{Conditions, MockBucket};
 use testkit::eventually;
+use testkit::node::binary_path;
 
 use super::client::Api;
 use super::config::Config;
@@ -27,7 +29,8 @@ pub(super) fn configure_cold_storage(config: &mut Config, bucket: &MockBucket) -
     Ok(())
 }
 
-/// Makes the bucket unreachable while a cold day waits for a rewrite, and restarts all nodes.
+/// Makes the bucket unreachable while a cold day waits for a rewrite, and restarts all nodes. The
+/// bucket returns throttled.
 pub(super) fn interrupt_bucket(production: &mut Production) -> Result<()> {
     let bucket = production.bucket.clone();
     let api = production.random_node_api();
@@ -57,6 +60,10 @@ pub(super) fn interrupt_bucket(production: &mut Production) -> Result<()> {
         Ok(())
     })?;
 
+    bucket.set_conditions(Conditions {
+        throttle_every: Some(4),
+        ..Conditions::default()
+    });
     bucket.set_unreachable(false);
     let date = format!("/{}_", history::date_of_oldest_day(production.start_day));
     eventually("the rewritten day's object is replaced", || {
@@ -72,5 +79,33 @@ pub(super) fn interrupt_bucket(production: &mut Production) -> Result<()> {
             "its old object is not deleted"
         );
         Ok(())
-    })
+    })?;
+    production.await_progress_and_verify_workloads()?;
+    ensure!(bucket.take_requests().iter().any(|it| it.was_hindered));
+    bucket.set_conditions(Conditions::default());
+    verify_objects_and_attempt_recovery(production)
+}
+
+/// Checks that the bucket has all objects of its manifest, and that a running cluster is not recovered.
+fn verify_objects_and_attempt_recovery(production: &Production) -> Result<()> {
+    let status = Api::for_node(&production.cluster, 0).cluster_status()?;
+    let id = status["id"].as_str().context("an id")?;
+    let file = production.config.file_path("bucket.yml");
+    let run = |args: &[&str]| -> Result<String> {
+        let mut command = Command::new(binary_path());
+        command
+            .args(["tsdb", "cold"])
+            .args(args)
+            .arg(format!("--cluster={id}"));
+        let output = command.arg("--objstore.config-file").arg(&file).output()?;
+        Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+    };
+    let verified = run(&["verify", "--read"])?;
+    ensure!(verified.contains("day files are intact"), "{verified}");
+
+    let dir = tempfile::tempdir()?;
+    let path = format!("--storage.tsdb.path={}", dir.path().display());
+    let recovered = run(&["recover", &path, &format!("--confirm={id}")])?;
+    ensure!(recovered.contains("may still be running"), "{recovered}");
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod block_writer;
 mod buckets;
+mod from_bucket;
 mod history;
 mod size_limit;
 mod support;

@@ -6,7 +6,6 @@
 
 mod cluster;
 mod queries;
-mod report;
 
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
@@ -14,12 +13,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use benches::generate::{HistoryGenerator, WorkloadShape};
 use benches::options::Options;
+use benches::report::Report;
 use benches::send::send_write_requests;
+use testkit::bucket::Conditions;
 use testkit::disk_usage_bytes;
 
 use cluster::Cluster;
 use queries::{Queries, Response, send_query};
-use report::Report;
 
 const DAY_S: i64 = 86_400;
 /// The length of history for which the limits of disk space are defined.
@@ -113,8 +113,13 @@ fn report_requests_without_samples(
     cluster.bucket.take_requests();
     cluster.restart_with_empty_caches()?;
     cluster.wait_until_settled();
-    let at_startup = cluster.bucket.take_requests().len();
-    report.add("requests at startup", at_startup as f64, Some(0.0), None);
+    let at_startup = cluster.bucket.take_day_file_requests().len();
+    report.add(
+        "requests for day files at startup",
+        at_startup as f64,
+        Some(0.0),
+        None,
+    );
 
     let responses = send_queries(cluster, &queries.labels())?;
     let requests: usize = responses.iter().map(|labels| labels.requests.len()).sum();
@@ -209,7 +214,10 @@ fn measure(cluster: &mut Cluster, shape: &WorkloadShape, queries: &Queries) -> R
     report.add(name, stored as f64 / replica, Some(1.1), Some(1.02));
 
     println!("measuring requests and times");
-    cluster.bucket.set_delay(BUCKET_DELAY);
+    cluster.bucket.set_conditions(Conditions {
+        delay: BUCKET_DELAY,
+        ..Conditions::default()
+    });
     report_requests_without_samples(cluster, queries, &mut report)?;
     let cold_times = time_queries(cluster, &timed)?;
     let cold_days = (queries.cold_end - queries.start) / DAY_S;

@@ -63,7 +63,7 @@ pub(crate) fn send_query(cluster: &Cluster, path: &str) -> Result<Response> {
     Ok(Response {
         body,
         seconds,
-        requests: cluster.bucket.take_requests(),
+        requests: cluster.bucket.take_day_file_requests(),
     })
 }
 

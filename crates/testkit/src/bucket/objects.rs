@@ -1,62 +1,126 @@
 //! The objects of the mock bucket, and the requests that read and change them.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 
+use anyhow::Result;
 use bytes::Bytes;
 use jiff::Timestamp;
 
 use crate::mock_http::{RecordedRequest, TestResponse, http_response};
 
-/// The bytes and the modification time of each object, by key.
+#[derive(Debug)]
+enum Content {
+    Memory(Bytes),
+    File(PathBuf),
+}
+
+#[derive(Debug)]
+struct Object {
+    content: Content,
+    size: usize,
+    modified: Timestamp,
+}
+
+impl Object {
+    fn read(&self, range: Range<usize>) -> Result<Bytes> {
+        match &self.content {
+            Content::Memory(bytes) => Ok(bytes.slice(range)),
+            Content::File(path) => {
+                let mut bytes = vec![0; range.len()];
+                File::open(path)?.read_exact_at(&mut bytes, range.start as u64)?;
+                Ok(bytes.into())
+            }
+        }
+    }
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Objects(BTreeMap<String, (Bytes, Timestamp)>);
+pub(super) struct Objects {
+    by_key: BTreeMap<String, Object>,
+    /// Where the contents are, unless they are in memory.
+    dir: Option<PathBuf>,
+}
 
 impl Objects {
-    pub(super) fn sizes(&self) -> BTreeMap<String, usize> {
-        self.0
-            .iter()
-            .map(|(key, (bytes, _))| (key.clone(), bytes.len()))
-            .collect()
+    pub(super) fn on_disk(dir: &Path) -> Self {
+        Self {
+            by_key: BTreeMap::new(),
+            dir: Some(dir.to_owned()),
+        }
     }
 
-    pub(super) fn apply(&mut self, request: &RecordedRequest, key: &str) -> TestResponse {
+    pub(super) fn sizes(&self) -> BTreeMap<String, usize> {
+        let objects = self.by_key.iter();
+        objects.map(|(key, it)| (key.clone(), it.size)).collect()
+    }
+
+    pub(super) fn insert(&mut self, key: &str, bytes: Vec<u8>) -> Result<()> {
+        let size = bytes.len();
+        let content = match &self.dir {
+            None => Content::Memory(bytes.into()),
+            Some(dir) => {
+                let path = dir.join(key.replace('/', "%2F"));
+                std::fs::write(&path, bytes)?;
+                Content::File(path)
+            }
+        };
+        let modified = Timestamp::now();
+        let object = Object {
+            content,
+            size,
+            modified,
+        };
+        self.by_key.insert(key.to_owned(), object);
+        Ok(())
+    }
+
+    pub(super) fn remove(&mut self, key: &str) -> Result<()> {
+        if let Some(Content::File(path)) = self.by_key.remove(key).map(|it| it.content) {
+            std::fs::remove_file(path)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply(&mut self, request: &RecordedRequest, key: &str) -> Result<TestResponse> {
         let empty = |status| object_response(status, &[], Bytes::new());
-        match (&*request.method, self.0.get(key)) {
+        Ok(match (&*request.method, self.by_key.get(key)) {
             ("GET", _) if key.is_empty() => object_response(200, &[], self.list(request).into()),
-            ("GET" | "DELETE", None) => empty(404),
-            ("GET", Some((bytes, _))) => match requested_range(request) {
-                None => object_response(200, &[], bytes.clone()),
-                Some((first, _)) if first >= bytes.len() => empty(416),
+            ("GET" | "DELETE", None) => {
+                object_response(404, &[], "<Error><Code>NoSuchKey</Code></Error>".into())
+            }
+            ("GET", Some(object)) => match requested_range(request) {
+                None => object_response(200, &[], object.read(0..object.size)?),
+                Some((first, _)) if first >= object.size => empty(416),
                 Some((first, last)) => {
-                    let last = last.min(bytes.len() - 1);
-                    let range = format!("bytes {first}-{last}/{}", bytes.len());
-                    object_response(206, &[("content-range", &range)], bytes.slice(first..=last))
+                    let last = last.min(object.size - 1);
+                    let range = format!("bytes {first}-{last}/{}", object.size);
+                    let bytes = object.read(first..last + 1)?;
+                    object_response(206, &[("content-range", &range)], bytes)
                 }
             },
-            ("PUT", _) => {
-                let object = (request.body.clone().into(), Timestamp::now());
-                self.0.insert(key.to_owned(), object);
-                empty(200)
-            }
-            ("DELETE", _) => {
-                self.0.remove(key);
-                empty(204)
-            }
+            ("PUT", _) => self
+                .insert(key, request.body.clone())
+                .map(|()| empty(200))?,
+            ("DELETE", _) => self.remove(key).map(|()| empty(204))?,
             _ => empty(405),
-        }
+        })
     }
 
     fn list(&self, request: &RecordedRequest) -> String {
         let prefix = percent_decode(request.query_parameter("prefix").unwrap_or_default());
         let mut contents = String::new();
-        for (key, (bytes, modified)) in self.0.iter().filter(|(key, _)| key.starts_with(&prefix)) {
+        let objects = self.by_key.iter();
+        for (key, Object { size, modified, .. }) in objects.filter(|it| it.0.starts_with(&prefix)) {
             contents += &format!(
-                "<Contents><Key>{key}</Key><Size>{}</Size>\
-                 <LastModified>{modified:.3}</LastModified></Contents>",
-                bytes.len()
+                "<Contents><Key>{key}</Key><Size>{size}</Size>\
+                 <LastModified>{modified:.3}</LastModified></Contents>"
             );
         }
-        format!("<ListBucketResult>{contents}</ListBucketResult>")
+        format!("<ListBucketResult><IsTruncated>false</IsTruncated>{contents}</ListBucketResult>")
     }
 }
 

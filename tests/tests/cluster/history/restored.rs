@@ -99,7 +99,8 @@ fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> 
             ("b", "--part=2/3"),
             ("c", "--part=3/3"),
         ] {
-            run_tsdb_restore_command(&root.join(name), &[part, &backup, &location])?;
+            let id = format!("--restore-id={cluster_name}");
+            run_tsdb_restore_command(&root.join(name), &[part, &id, &backup, &location])?;
         }
         let (mut nodes, _) = three_nodes::start_cluster(&root, &[ADMIN, TWO_SHARDS])?;
         nodes[0].wait_for_some("every shard has three replicas", poll_healthy)?;

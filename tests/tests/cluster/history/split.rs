@@ -25,7 +25,7 @@ fn describe_splits(node: &Node) -> Result<String> {
 }
 
 /// Returns whether the cluster has `count` shards, and has trimmed their day files.
-fn has_shards(node: &Node, count: usize) -> Result<bool> {
+pub(crate) fn has_shards(node: &Node, count: usize) -> Result<bool> {
     let status = fetch_status(node)?;
     let shards = status["shards"].as_array().context("the shards")?;
     ensure!(shards.len() == count && status["splits"] == "", "{status}");
@@ -221,6 +221,43 @@ fn children_share_the_cold_objects_of_their_parent() -> Result<()> {
     })?;
     wait_for_shards(&mut node, 5)?;
     node.verify_results(&history, &expected)
+}
+
+#[test]
+fn backup_after_splits_stores_no_day_again() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (history, bucket) = (History::new(DAYS), dir.path().join("bucket"));
+    let mut node = Deployment::single_node(&dir.path().join("node"), &directory_config(&bucket))?;
+    node.start_with_history(&history)?;
+    // The last day stays on disk, where each child trims its file.
+    let after = SystemClock::new().now_ms() - history.start - 5 * DAY_MS / 2;
+    node.configure_cold_storage(&format!("after: {}s", after / 1000))?;
+    node.wait_for_cold_files(FILES - 2)?;
+    let expected = read_history(&history, node.node())?;
+    let location = format!("file://{}/backups", dir.path().display());
+    let server = format_server_url_flag(node.node());
+    let back_up = ["backup", &server, "--keep=2", &location];
+    node.run_tsdb(&back_up)?;
+
+    request_shards(node.node(), "8")?;
+    wait_for_shards(&mut node, 8)?;
+    let reads = |node: &Node| cold_metric(node, "requests_total{operation=\"get\"}");
+    let before = reads(node.node())?;
+    let output = node.run_tsdb(&back_up)?;
+    ensure!(output.contains(" 0 day files transferred"), "{output}");
+    ensure!(reads(node.node())? == before);
+
+    let restore = |backup: &str| -> Result<()> {
+        let mut restored = Deployment::single_node(&dir.path().join(backup), &Value::Null)?;
+        restored.restore(&[&format!("--backup={backup}"), &location])?;
+        restored.start(&["a"])?;
+        verify_history(&history, restored.node(), &expected)
+    };
+    let list = || node.run_tsdb(&["restore", "--list", &location]);
+    list()?.lines().try_for_each(restore)?;
+    // Pruning the parents' backup keeps the files that the children share.
+    node.run_tsdb(&["backup", &server, "--keep=1", &location])?;
+    restore(list()?.trim())
 }
 
 #[test]

@@ -33,7 +33,9 @@ fn fail_and_crash_at(
 fn an_error_and_a_crash_at_each_kind_of_request_lose_nothing_and_leave_no_object() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (history, bucket) = (History::new(DAYS), MockBucket::start()?);
-    let mut node = Deployment::single_node(dir.path(), &s3_config(&bucket))?;
+    let mut config = s3_config(&bucket);
+    config["config"]["max_retries"] = 1.into();
+    let mut node = Deployment::single_node(dir.path(), &config)?;
     let expected = node.start_with_history(&history)?;
     node.stop()?;
 

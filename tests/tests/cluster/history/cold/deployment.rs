@@ -250,7 +250,7 @@ impl Deployment {
 
     /// Waits until the cluster has had enough collections to delete what it does not need.
     pub(crate) fn wait_for_collections(&mut self) -> Result<()> {
-        // A collection sends up to four such requests, and deletes in its second round.
+        // A collection sends up to five such requests, and deletes in its second round.
         let requests = |node: &Node| cold_metric(node, "requests_total{operation=\"marker\"}");
         let mut nodes = self.nodes.values_mut();
         let first = nodes.next().context("a running node")?;
@@ -261,8 +261,18 @@ impl Deployment {
         };
         let before = total(first)?;
         first.wait_for_some("the collector has run", |first| {
-            Ok((total(first)? >= before + 12.0).then_some(()))
+            Ok((total(first)? >= before + 15.0).then_some(()))
         })
+    }
+
+    /// Returns the flag that names the bucket for `isobar tsdb cold`.
+    pub(crate) fn bucket_flag(&self) -> String {
+        format!("--objstore.config-file={}", self.bucket_file("a").display())
+    }
+
+    pub(crate) fn cluster_id(&self) -> Result<String> {
+        let status = fetch_status(self.node())?;
+        Ok(status["id"].as_str().context("an id")?.to_owned())
     }
 
     /// Removes deleted samples on all nodes. The request gets 503 while cold days still hold some.

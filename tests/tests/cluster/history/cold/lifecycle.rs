@@ -93,7 +93,7 @@ impl Scenario {
         for name in ["a", "b", "c"] {
             ensure!(self.cluster.data_format(name)? == 3, "{name}");
         }
-        ensure!(self.s3.requests_left.load(Ordering::SeqCst) == i64::MAX);
+        ensure!(self.requests()? == 0);
 
         self.cluster.take_node("c")?.stop()?;
         self.cluster.start(&["c"])?;
@@ -114,7 +114,7 @@ impl Scenario {
 
         let node = self.cluster.node();
         let start = self.history.start / 1000;
-        let days = format!("start={start}&end={}.999", start + 2 * 86_400 - 1);
+        let days = format!("start={}&end={}", start + 3600, start + 2 * 86_400 - 3600);
         let values = node.get_api_data(&format!("/api/v1/label/instance/values?{days}"))?;
         ensure!(values.as_array().map(Vec::len) == Some(6), "{values}");
         ensure!(self.requests()? == 0, "requests for label values");

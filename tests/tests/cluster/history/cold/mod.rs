@@ -1,8 +1,10 @@
 //! Tests cold storage.
 
 mod azurite;
+mod background_restore;
 mod changes;
 mod collection;
+mod conditions;
 mod crashes;
 pub(crate) mod deployment;
 mod lifecycle;
@@ -10,4 +12,5 @@ mod mock;
 pub(crate) mod objects;
 mod ownership;
 mod providers;
+mod recovery;
 mod repair;

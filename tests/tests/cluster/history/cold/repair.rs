@@ -57,6 +57,37 @@ fn a_truncated_object_is_reported_stops_no_write_and_is_repaired_from_a_backup()
 }
 
 #[test]
+fn one_command_names_and_repairs_all_bad_objects() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (history, bucket) = (History::new(DAYS), dir.path().join("bucket"));
+    let mut node = Deployment::single_node(dir.path(), &directory_config(&bucket))?;
+    let expected = node.start_with_cold_history(&history)?;
+    let location = format!("file://{}/backups", dir.path().display());
+    node.run_tsdb(&["backup", &format_server_url_flag(node.node()), &location])?;
+    let verify =
+        |flags: &[&str]| node.run_tsdb(&[&["cold", "verify", &node.bucket_flag()], flags].concat());
+    testkit::Wait::default().until_true("the manifest has all files", || {
+        Ok(verify(&[]).is_ok_and(|output| output.contains("all 6 day files exist")))
+    })?;
+
+    let objects = Vec::from_iter(day_objects_in_directory(&bucket)?);
+    let (lost, (corrupt, size)) = (&objects[..4], &objects[4]);
+    (lost.iter()).try_for_each(|(key, _)| std::fs::remove_file(bucket.join(key)))?;
+    std::fs::write(bucket.join(corrupt), vec![0; *size as usize])?;
+    for (key, _) in lost {
+        ensure_error_message_contains(verify(&[]), &format!("{key} is missing"))?;
+    }
+    ensure_error_message_contains(
+        verify(&["--read"]),
+        "5 of 6 day files are missing or corrupt",
+    )?;
+
+    let output = verify(&["--read", &format!("--repair-from={location}")])?;
+    ensure!(output.contains("repaired 5 of 6"), "{output}");
+    node.verify_results_from_bucket(&history, &expected)
+}
+
+#[test]
 fn a_snapshot_keeps_its_objects_without_its_node_until_it_is_released() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (history, bucket) = (History::new(DAYS), dir.path().join("bucket"));

@@ -1,10 +1,12 @@
 //! The table of results, each beside its limit and its target.
+#![allow(clippy::print_stdout, reason = "the table goes to standard output")]
 
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
 
+#[derive(Debug)]
 struct Row {
     name: String,
     value: f64,
@@ -12,12 +14,13 @@ struct Row {
     target: Option<f64>,
 }
 
-#[derive(Default)]
-pub(crate) struct Report(Vec<Row>);
+/// The results of a benchmark.
+#[derive(Debug, Default)]
+pub struct Report(Vec<Row>);
 
 impl Report {
     /// Adds a result that must be at most `limit`, and should be at most `target`.
-    pub(crate) fn add(&mut self, name: &str, value: f64, limit: Option<f64>, target: Option<f64>) {
+    pub fn add(&mut self, name: &str, value: f64, limit: Option<f64>, target: Option<f64>) {
         self.0.push(Row {
             name: name.to_owned(),
             value,
@@ -27,12 +30,12 @@ impl Report {
     }
 
     /// Adds a result that has no limit.
-    pub(crate) fn note(&mut self, name: &str, value: f64) {
+    pub fn note(&mut self, name: &str, value: f64) {
         self.add(name, value, None, None);
     }
 
     /// Prints the table and writes it to `out` as JSON. Fails if a result exceeds its `limit`.
-    pub(crate) fn print_and_check(&self, out: &Path) -> Result<()> {
+    pub fn print_and_check(&self, out: &Path) -> Result<()> {
         println!("\n| | result | limit | target |\n|---|---:|---:|---:|");
         let (mut rows, mut missed) = (Vec::new(), Vec::new());
         for row in &self.0 {
