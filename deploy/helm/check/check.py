@@ -420,6 +420,10 @@ def check_cold_storage(program, isobar):
         flags = {f"--cold-storage.objstore.config-file={file}", "--cold-storage.after=7d"}
         assert (flags <= set(init["args"])) == ("cold-storage" in str(init["volumeMounts"])) == is_enabled, init
         assert "cold-storage" not in str(only(things, "Deployment")), "a frontend gets the credentials of the bucket"
+    things = render(program, *restore, "--set=restore.drill=false,restore.id=second")
+    spec = only(things, "StatefulSet")["spec"]["template"]["spec"]
+    assert {"--background", "--restore-id=second"} <= set(spec["initContainers"][0]["args"]), spec
+    assert "/etc/isobar/restore" in str(spec["containers"]), "the node cannot read the backup"
     assert "cold-storage" not in str(workloads(render(program, *restore, "--set=coldStorage=null")))
     refused(program, "cacheSize", "--set=coldStorage.cacheSize=1Gi")
     refused(program, "need storage nodes", cold, "--values", str(CHART / "ci/standalone-frontend-values.yaml"))

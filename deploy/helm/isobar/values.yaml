@@ -164,7 +164,9 @@ restore:
   objstoreKey: objstore.yml
   # The number of pods that share the shards: normally `replicas`. It must not change when the release is scaled.
   parts: 0
-  # A drill never notifies, forwards samples or backs up.
+  # Any text that distinguishes this restore from earlier ones of the backup. The namespace and the release when empty.
+  id: ""
+  # A drill reads the whole backup before it starts, and never notifies, forwards samples or backs up.
   drill: false
   # Leave out the days whose objects are corrupt or missing.
   skipCorrupt: false

@@ -110,6 +110,19 @@ groups:
     annotations:
       summary: Tenant {{ $labels.held_tenant }} has sent no samples since the restore and gets no notifications
       runbook_url: docs/operate/runbooks.md#isobarnotificationsheld
+  - alert: IsobarRestoreStalled
+    expr: isobar_restore_pending_files > 0 and changes(isobar_restore_pending_files[30m]) == 0
+    for: 30m
+    labels: {severity: ticket}
+    annotations:
+      summary: Node {{ $labels.instance }} has downloaded no day file of the backup for 30 minutes
+      runbook_url: docs/operate/runbooks.md#isobarrestorestalled
+  - alert: IsobarRestoreSkippedDays
+    expr: isobar_restore_skipped_files_total > 0 unless isobar_restore_skipped_files_total == isobar_restore_skipped_files_total offset 1d
+    labels: {severity: ticket}
+    annotations:
+      summary: Node {{ $labels.instance }} has given up day files that the backup has lost
+      runbook_url: docs/operate/runbooks.md#isobarrestoreskippeddays
   - alert: IsobarBackupCorrupt
     expr: increase(isobar_backup_corruptions_total[1d]) > 0
     labels: {severity: ticket}

@@ -403,6 +403,32 @@ tests:
       exp_annotations:
         summary: Node b:9090 lacks space despite cold storage
         runbook_url: docs/operate/runbooks.md#isobarcoldstoragenotmoving
+# A restore progresses for an hour, stalls for an hour, and then gives up its last file.
+- interval: 10m
+  input_series:
+  - {series: 'isobar_restore_pending_files{instance="a:9090"}', values: '7-1x6 1x5 0x160'}
+  - {series: 'isobar_restore_skipped_files_total{instance="a:9090"}', values: '0x12 1x160'}
+  alert_rule_test:
+  - eval_time: 1h
+    alertname: IsobarRestoreStalled
+  - eval_time: 2h
+    alertname: IsobarRestoreStalled
+    exp_alerts:
+    - exp_labels: {instance: 'a:9090', severity: ticket}
+      exp_annotations:
+        summary: Node a:9090 has downloaded no day file of the backup for 30 minutes
+        runbook_url: docs/operate/runbooks.md#isobarrestorestalled
+  - eval_time: 2h
+    alertname: IsobarRestoreSkippedDays
+  - eval_time: 3h
+    alertname: IsobarRestoreSkippedDays
+    exp_alerts:
+    - exp_labels: {instance: 'a:9090', severity: ticket}
+      exp_annotations:
+        summary: Node a:9090 has given up day files that the backup has lost
+        runbook_url: docs/operate/runbooks.md#isobarrestoreskippeddays
+  - eval_time: 27h
+    alertname: IsobarRestoreSkippedDays
 # A stalled collection stays one alert when its lease moves to another node.
 - interval: 10m
   input_series:

@@ -150,6 +150,9 @@ spec:
     {{- if and $stores (.Values.coldStorage).objstoreSecret }}
     - {name: cold-storage, mountPath: /etc/isobar/cold-storage, readOnly: true}
     {{- end }}
+    {{- if $restores }}
+    - {name: restore, mountPath: /etc/isobar/restore, readOnly: true}
+    {{- end }}
     {{- with $own.extraVolumeMounts }}{{ toYaml . | nindent 4 }}{{ end }}
   volumes:
   {{- if not $stores }}

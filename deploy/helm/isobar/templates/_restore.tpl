@@ -19,12 +19,15 @@ args:
 - {{ printf "--backup=%s" $restore.backup | quote }}
 - --pod=$(POD_NAME)
 - --pods={{ int $restore.parts }}
+- {{ printf "--restore-id=%s" ($restore.id | default (printf "%s/%s" $root.Release.Namespace $root.Release.Name)) | quote }}
 {{- if $uploads }}
 - {{ printf "--cold-storage.objstore.config-file=/etc/isobar/cold-storage/%s" $cold.objstoreKey | quote }}
 - --cold-storage.after={{ $cold.after }}
 {{- end }}
 {{- if $restore.drill }}
 - --drill
+{{- else }}
+- --background
 {{- end }}
 {{- if $restore.skipCorrupt }}
 - --skip-corrupt
