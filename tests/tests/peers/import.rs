@@ -583,7 +583,7 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
         &node.address,
         &[args[0], "mimir"],
         1,
-        &["no TSDB blocks", "import each on its own: team"],
+        &["no TSDB blocks", "or with --all-tenants: team"],
     )?;
     run_import(dir, &node.address, &args, 1, &["several tenants"])?;
     std::fs::create_dir(tenant.join("markers"))?;

@@ -117,6 +117,7 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
         .filter(|ha| ha.enabled);
 
     json_success_response(&json!({
+        "tenant": tenant.as_str(),
         "tenancy": state.settings.tenancy_enabled,
         "replicaLabels": ha.iter().flat_map(|ha| ha.replica_labels()).collect::<Value>(),
         "retentionRules": rules.collect::<Value>(),

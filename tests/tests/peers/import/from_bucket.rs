@@ -13,7 +13,7 @@ use crate::import::support::{
 
 const DAY: i64 = 24 * HOUR;
 const DAYS: i64 = 4;
-const TENANTS: [&str; 5] = ["billing", "media", "payroll", "search", "shop"];
+const TENANTS: [&str; 5] = ["billing", "ci.tmp", "payroll", "search", "shop"];
 
 fn upload_directory(dir: &Path, prefix: &str, bucket: &MockBucket) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
@@ -35,7 +35,7 @@ fn start_mimir_bucket(dir: &Path) -> Result<MockBucket> {
             let times = (0..1440).map(|minute| start + day * DAY + minute * MINUTE);
             let samples = Vec::from_iter(times.map(|time| (time, (time as f64).sin())));
             let chunks = Vec::from_iter(samples.chunks(120).map(<[_]>::to_vec));
-            write_thanos_tsdb_block(&dir.join(tenant), &json!({}), &[(tenant, chunks)])?;
+            write_thanos_tsdb_block(&dir.join(tenant), &json!({}), &[("load", chunks)])?;
         }
         upload_directory(&dir.join(tenant), &format!("blocks/{tenant}"), &bucket)?;
     }
@@ -43,6 +43,7 @@ fn start_mimir_bucket(dir: &Path) -> Result<MockBucket> {
         "blocks/deleted/markers/tenant-deletion-mark.json",
         b"{}".to_vec(),
     )?;
+    bucket.insert("blocks/01ARZ3NDEKTSV4RRFFQ69G5FAV/chunks/000001", vec![0])?;
     Ok(bucket)
 }
 
@@ -77,6 +78,7 @@ fn all_tenants_are_imported_from_a_bucket_and_each_day_moves_once() -> Result<()
         1,
         &["do not fit into the buffer"],
     )?;
+    import("--tenant-header=X-Team", 1, &["for the tenant anonymous"])?;
     let texts = [
         "All 5 tenants are verified",
         "deleted: it is marked for deletion",

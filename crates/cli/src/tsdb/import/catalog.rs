@@ -65,11 +65,13 @@ pub(super) fn file_name_of_path(path: &Path) -> String {
 /// after their ID, do not count.
 fn is_block_dir(files: &Files, dir: &Path) -> Result<bool, String> {
     let name = file_name_of_path(dir);
-    let is_id = name.len() == 26
-        && name
-            .bytes()
-            .all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
-    Ok(files.is_dir(dir) && (is_id || !name.contains(".tmp") && files.exists(&dir.join(META))?))
+    Ok(files.is_dir(dir)
+        && (is_block_id(&name) || !name.contains(".tmp") && files.exists(&dir.join(META))?))
+}
+
+fn is_block_id(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_digit() || byte.is_ascii_uppercase();
+    name.len() == 26 && name.bytes().all(is_allowed)
 }
 
 pub(super) fn list_block_dirs(files: &Files, source: &Path) -> Result<Vec<PathBuf>, String> {
@@ -465,12 +467,12 @@ fn subdirectories_with_blocks(
 }
 
 pub(super) fn contains_blocks(files: &Files, dir: &Path, depth: usize) -> Result<bool, String> {
-    // Skip `lost+found`, because only root can list it.
-    if depth == 0
-        || !files.is_dir(dir)
-        || file_name_of_path(dir).contains(".tmp")
-        || file_name_of_path(dir) == "lost+found"
-    {
+    let name = file_name_of_path(dir);
+    let is_unfinished = name
+        .split_once(".tmp")
+        .is_some_and(|(id, _)| is_block_id(id));
+    // Only root can list `lost+found`.
+    if depth == 0 || !files.is_dir(dir) || is_unfinished || name == "lost+found" {
         return Ok(false);
     }
     for entry in files.entries(dir)? {

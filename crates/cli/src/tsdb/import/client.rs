@@ -194,6 +194,8 @@ pub(super) struct Limits {
     /// The labels that the server removes from the writes of HA pairs.
     pub(super) replica_labels: Vec<String>,
     pub(super) has_tenants: bool,
+    /// The tenant that the server takes the requests for. Older servers do not say.
+    pub(super) tenant: Option<String>,
     pub(super) max_request_bytes: usize,
 }
 
@@ -425,6 +427,7 @@ fn parse_import_limits_response(data: &Value) -> Option<Limits> {
             .filter_map(Value::as_str)
             .map(str::to_owned)
             .collect(),
+        tenant: data["tenant"].as_str().map(str::to_owned),
         has_tenants: data["tenancy"].as_bool().unwrap_or(true),
         max_request_bytes: usize::try_from(data["maxRequestBytes"].as_u64()?).ok()?,
     })

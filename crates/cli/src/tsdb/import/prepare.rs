@@ -125,6 +125,26 @@ impl Part<'_> {
         dry_run::run_tsdb_import_dry_run(&mut *source, &plan)
     }
 
+    /// Fails unless the requests reach the tenant in `headers`. The verification would not notice another,
+    /// because it reads from the same one.
+    fn check_tenant(&self, headers: &[String], limits: &Limits) -> Result<(), String> {
+        let name = &self.command.tenant_header;
+        let pairs = headers.iter().filter_map(|header| header.split_once('='));
+        let sent = pairs.rev().find(|(it, _)| it.eq_ignore_ascii_case(name));
+        let reached = limits.tenant.as_deref().filter(|_| limits.has_tenants);
+        match (sent, reached) {
+            (Some((_, sent)), Some(reached)) if sent != reached => Err(format!(
+                "the server takes requests with {name}: {sent} for the tenant {reached}. Nothing was written. \
+                 Check the header's name, and that no proxy replaces it"
+            )),
+            (_, None) if self.tenant.is_some() => Err(
+                "--all-tenants needs a server of this version with multi-tenancy, or their series would be mixed"
+                    .to_owned(),
+            ),
+            _ => Ok(()),
+        }
+    }
+
     fn prepare_job(&self) -> Result<(Job, Limits), String> {
         let command = self.command;
         let mut headers = command.headers.clone();
@@ -136,12 +156,7 @@ impl Part<'_> {
         let endpoint = Endpoint::new(http_config.as_deref(), &headers, command.retry_timeout)?;
         let client = Arc::new(Client::new(endpoint, &command.server));
         let limits = (self.runtime).block_on(client.fetch_limits_without_retry())?;
-        if self.tenant.is_some() && !limits.has_tenants {
-            return Err(
-                "--all-tenants needs a server with multi-tenancy, or their series would be mixed"
-                    .to_owned(),
-            );
-        }
+        self.check_tenant(&headers, &limits)?;
 
         let policy = self.label_policy(Some(&limits));
         let (mut source, omissions) = self.open_source(&policy)?;

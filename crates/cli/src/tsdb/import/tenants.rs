@@ -52,11 +52,12 @@ pub(super) fn find_tenants(
     });
     let mut tenants = Vec::from_iter(shared);
 
-    for dir in files
-        .entries(source)?
-        .into_iter()
-        .filter(|_| blocks.is_empty())
-    {
+    // Beside the blocks of Receive, each import reports the directories that have further ones.
+    let dirs = match tenants.is_empty() {
+        true => files.entries(source)?,
+        false => Vec::new(),
+    };
+    for dir in dirs {
         let name = file_name_of_path(&dir);
         if name == "lost+found" || !files.is_dir(&dir) {
             continue;
