@@ -5,8 +5,10 @@
 //! | `restore` | moves the old days of a backup to the bucket while it is restored |
 //! | `stored_cluster` | finds a cluster's manifest, and checks its objects |
 //! | `recovery` | creates a data directory from the objects of a lost cluster |
+//! | `record` | what a recovery leaves for later commands |
 //! | `report` | says what a recovery can and cannot vouch for |
 
+mod record;
 mod recovery;
 mod report;
 mod restore;

@@ -121,7 +121,7 @@ pub(super) fn run_cold_command(args: Vec<String>) -> ExitCode {
                 ..
             } => {
                 let recovery = Recovery::plan(&cluster, *include_unconfirmed);
-                recover(recovery, (cluster.id, *confirm), data_dir).await
+                recover(recovery, (&cluster, *confirm), data_dir).await
             }
             Action::AllowDeletion { .. } => {
                 let others = Vec::from_iter(cluster.allow_deletion_of_adopted_objects().await?);
@@ -216,12 +216,13 @@ async fn verify(
 
 async fn recover(
     mut recovery: Recovery<'_>,
-    (id, confirmed): (u64, Option<u64>),
+    (cluster, confirmed): (&StoredCluster<'_>, Option<u64>),
     dir: &Path,
 ) -> Result<(), Failure> {
     let print_report = |recovery: &Recovery<'_>| {
         (recovery.report().iter()).for_each(|line| println!("{}", escape_for_terminal(line)));
     };
+    let id = cluster.id;
     if confirmed != Some(id) {
         print_report(&recovery);
         return Err(Failure::invalid(format!(
@@ -236,11 +237,14 @@ async fn recover(
         "start one node with --storage.tsdb.path={} and the cluster's configuration, without --cluster.join",
         dir.display()
     );
+    let prefixes = cluster.owners().into_iter();
+    let prefixes =
+        Vec::from_iter(prefixes.map(|owner| format!("cold/{owner:016x}/"))).join(" and ");
     println!(
-        "the new cluster {new_id:016x} reads its days from cold/{id:016x}/, so do not delete that"
+        "the new cluster {new_id:016x} reads its days from {prefixes}, so delete nothing there"
     );
     println!(
-        "it deletes nothing there until you run: isobar tsdb cold allow-deletion --cluster={new_id:016x}"
+        "it keeps all their objects until you run: isobar tsdb cold allow-deletion --cluster={new_id:016x}"
     );
     Ok(())
 }

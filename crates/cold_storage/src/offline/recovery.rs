@@ -11,11 +11,14 @@ use replication::{RestoreDir, RestoreTarget};
 use storage::cold::{ColdError, ColdObject};
 use storage::{ColdFile, ColdInventory, IncomingState, Subject};
 
+use super::record::RecoveryRecord;
 use super::stored_cluster::fail_if_alive;
 use super::{CONCURRENT_FILES, OnProgress, StoredCluster};
 use crate::client::to_failure;
 use crate::heirs::{self, Heirs};
 use crate::{format_id, marker, run_blocking};
+
+const DAY_MS: i64 = 86_400_000;
 
 /// A day of a shard.
 pub(super) type Place = (i64, ShardId);
@@ -107,8 +110,38 @@ impl<'a> Recovery<'a> {
                 .await?;
             self.stage_shard(position, &dir)?;
         }
+        self.record().write(id, client).await?;
         dir.finish_restore(target)?;
         Ok(id)
+    }
+
+    /// Returns the days within the retention that have files, and those that lack samples.
+    pub(super) fn recovered_and_incomplete_days(&self) -> (BTreeSet<i64>, BTreeSet<i64>) {
+        let (mut recovered, mut incomplete) = (BTreeSet::new(), BTreeSet::new());
+        for shard in &self.shards {
+            let is_kept = |day: &i64| *day >= shard.floor.div_euclid(DAY_MS);
+            recovered.extend(shard.files.iter().map(|it| it.object.day).filter(is_kept));
+            let lacking = shard.local_days.union(&self.cluster.record.incomplete_days);
+            incomplete.extend(lacking.copied().filter(is_kept));
+        }
+        incomplete.extend(self.lost.keys().map(|(day, _)| *day));
+        (recovered, incomplete)
+    }
+
+    /// An object of an incomplete day never counts as unused, because it may be the only copy.
+    fn record(&self) -> RecoveryRecord {
+        let (_, incomplete_days) = self.recovered_and_incomplete_days();
+        let files = self.shards.iter().flat_map(|shard| &shard.files);
+        let used = BTreeSet::from_iter(files.flat_map(|file| file.object.part_keys()));
+        let is_unused = |key: &&String| {
+            ColdObject::from_part_key(key)
+                .is_some_and(|it| !incomplete_days.contains(&it.day) && !used.contains(*key))
+        };
+        let keys = self.cluster.listing.0.keys();
+        RecoveryRecord {
+            unused_keys: keys.filter(is_unused).cloned().collect(),
+            incomplete_days,
+        }
     }
 
     async fn download_skeletons(

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use model::TenantId;
 use model::time::format_rfc3339;
+use storage::cold::ColdObject;
 use storage::format_day_as_date;
 
 use super::Recovery;
-
-const DAY_MS: i64 = 86_400_000;
 
 /// Formats days as ranges of dates.
 fn format_days(days: impl IntoIterator<Item = i64>) -> String {
@@ -58,19 +57,24 @@ impl Recovery<'_> {
             "tenants without a cold day",
             &format_tenants(known.difference(with_days)),
         );
+        let heirs = Vec::from_iter(self.cluster.heirs.iter().cloned()).join(", ");
+        let subject =
+            "clusters that were recovered from this one, and may have newer days and deletions";
+        doubts.add(subject, &heirs);
+        let conflict = ColdObject::key_prefix(self.cluster.id) + "conflict";
+        // A recovery writes that object too.
+        if self.cluster.listing.0.contains_key(&conflict) && heirs.is_empty() {
+            let doubt =
+                "a copy of the cluster has used the bucket too, so this may be the state of either";
+            doubts.add("days and deletions", doubt);
+        }
         let others = "silences, stored rules, dashboards, tenants' Alertmanager configurations, metadata and exemplars";
         doubts.add("never in the bucket", others);
         [vec![self.cluster.describe()], vouched.0, doubts.0].concat()
     }
 
     fn describe_days(&self, vouched: &mut Section, doubts: &mut Section) {
-        let (mut recovered, mut lacking) = (BTreeSet::new(), BTreeSet::new());
-        for shard in &self.shards {
-            let is_kept = |day: &i64| *day >= shard.floor.div_euclid(DAY_MS);
-            recovered.extend(shard.files.iter().map(|it| it.object.day).filter(is_kept));
-            lacking.extend(shard.local_days.iter().copied().filter(is_kept));
-        }
-        lacking.extend(self.lost.keys().map(|(day, _)| *day));
+        let (recovered, lacking) = self.recovered_and_incomplete_days();
         let complete = format_days(recovered.difference(&lacking).copied());
         vouched.add(
             "complete days",

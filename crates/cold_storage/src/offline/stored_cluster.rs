@@ -10,6 +10,7 @@ use storage::cold::{ColdError, ColdObject, ColdRead};
 use storage::{ColdFile, ColdInventory};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::record::RecoveryRecord;
 use super::{CONCURRENT_FILES, OfflineBucket, OnProgress};
 use crate::catalog::random_number;
 use crate::client::{BucketClient, Listing, to_failure};
@@ -32,6 +33,9 @@ pub struct StoredCluster<'a> {
     pub id: u64,
     pub(super) manifest: Manifest,
     pub(super) listing: Listing,
+    pub(super) record: RecoveryRecord,
+    /// The clusters that were recovered from this one.
+    pub(super) heirs: BTreeSet<String>,
 }
 
 /// A day file whose object is missing, corrupt or unreadable.
@@ -60,6 +64,8 @@ impl<'a> StoredCluster<'a> {
             id,
             manifest,
             listing: Listing::default(),
+            record: RecoveryRecord::read(id, client).await?,
+            heirs: Heirs::read(id, client).await?.clusters,
         };
         for owner in cluster.owners() {
             let mut listed = client.list(&ColdObject::key_prefix(owner)).await?;
@@ -68,10 +74,12 @@ impl<'a> StoredCluster<'a> {
         Ok(cluster)
     }
 
-    /// Returns the clusters below whose prefixes this one has objects, and itself.
-    pub(super) fn owners(&self) -> BTreeSet<u64> {
+    /// Returns the clusters below whose prefixes this one has or had objects, and itself.
+    pub fn owners(&self) -> BTreeSet<u64> {
         let owners = self.manifest.objects().map(|object| object.owner);
-        owners.chain([self.id]).collect()
+        let adopted = self.manifest.adopted_owners.iter().copied();
+        let unused = self.record.owners_of_unused_objects();
+        (owners.chain(adopted).chain(unused).chain([self.id])).collect()
     }
 
     /// Names the cluster, and the time that its manifest describes.
@@ -138,8 +146,9 @@ impl<'a> StoredCluster<'a> {
         Ok((hasher.digest128() != object.file.hash).then_some(problem))
     }
 
-    /// Lets this cluster delete the adopted objects that it no longer needs. Fails while a former owner
-    /// or another heir shows signs of life. Returns the ids of those clusters.
+    /// Lets this cluster delete the adopted objects that it no longer needs, and deletes those that its
+    /// recovery has left unused. Fails while a former owner or another heir shows signs of life. Returns
+    /// the ids of those clusters.
     pub async fn allow_deletion_of_adopted_objects(&self) -> Result<BTreeSet<String>, Failure> {
         let (client, own_id) = (&*self.bucket.client, format_id(self.id));
         if self.manifest.adopted_owners.is_empty() {
@@ -149,7 +158,7 @@ impl<'a> StoredCluster<'a> {
             return Err(Failure::invalid(reason));
         }
         let (mut others, mut changes) = (BTreeSet::new(), Vec::new());
-        for owner in self.manifest.adopted_owners.iter().copied() {
+        for owner in self.owners().into_iter().filter(|owner| *owner != self.id) {
             let mut heirs = Heirs::read(owner, client).await?;
             // A later token then ends the permission.
             let (cluster, token) = (own_id.clone(), marker::read_token(owner, client).await?);
@@ -165,6 +174,7 @@ impl<'a> StoredCluster<'a> {
         for (owner, heirs) in changes {
             heirs.write(owner, client).await?;
         }
+        self.record.delete_unused_objects(self.id, client).await?;
         Ok(others)
     }
 }

@@ -181,3 +181,54 @@ fn a_recovery_names_what_it_lacks_and_keeps_tenants_and_deletions() -> Result<()
     ensure!(!new.node().http_get(&path)?.1.contains("\"7\""));
     Ok(())
 }
+
+#[test]
+fn a_second_recovery_knows_the_gaps_the_prefixes_and_the_unused_objects_of_the_first() -> Result<()>
+{
+    let dir = tempfile::tempdir()?;
+    let (history, root) = (History::new(DAYS), dir.path().join("bucket"));
+    let bucket = directory_config(&root);
+    let mut first = Deployment::single_node(&dir.path().join("first"), &bucket)?;
+    first.start_with_cold_history(&history)?;
+    first.wait_for_collections()?;
+    let first_id = first.cluster_id()?;
+    first.stop()?;
+    let keys_of_day = |nth| -> Result<Vec<String>> {
+        let keys = day_objects_in_directory(&root)?.into_keys();
+        Ok(keys
+            .filter(|key| key.contains(&history.date(nth)))
+            .collect())
+    };
+    std::fs::remove_file(root.join(&keys_of_day(1)?[0]))?;
+
+    // The second cluster may not delete the objects of the day that it drops.
+    let (mut second, _) = recover_and_start(&dir.path().join("second"), &bucket, &first_id)?;
+    let (start, end) = (history.start / 1000, (history.start + DAY_MS) / 1000 - 1);
+    let deletion = format!("match[]=%7Bjob=%22history%22%7D&start={start}&end={end}.999");
+    post_json(
+        second.node(),
+        &format!("/api/v1/admin/tsdb/delete_series?{deletion}"),
+        "",
+    )?;
+    second.clean_tombstones()?;
+    second.wait_for_cold_files(FILES - 3)?;
+    second.wait_for_collections()?;
+    let second_id = second.cluster_id()?;
+    let expected = history.run_range_queries(second.node())?;
+    second.stop()?;
+
+    let (mut third, report) = recover_and_start(&dir.path().join("third"), &bucket, &second_id)?;
+    for text in [
+        format!("complete days: {}\n", history.date(2)),
+        format!("days that lack some series or samples: {}", history.date(1)),
+        format!("cold/{first_id}/"),
+    ] {
+        ensure!(report.contains(&text), "{text}: {report}");
+    }
+    third.wait_for_collections()?;
+    ensure!(keys_of_day(0)?.len() == 2);
+    let cluster = format!("--cluster={}", third.cluster_id()?);
+    third.run_tsdb(&["cold", "allow-deletion", &third.bucket_flag(), &cluster])?;
+    ensure!(keys_of_day(0)?.is_empty());
+    third.verify_results_from_bucket(&history, &expected)
+}
