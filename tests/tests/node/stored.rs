@@ -232,6 +232,27 @@ fn split_shards_of_data_format_5_read_only_their_own_series() -> Result<()> {
     check_archive_with_bucket("format-5", "split")
 }
 
+#[test]
+fn adopted_objects_of_data_format_6_are_read_from_their_bucket() -> Result<()> {
+    check_archive_with_bucket("format-6", "adopted")
+}
+
+#[test]
+fn pending_days_of_data_format_6_arrive_from_a_backup_whose_shards_share_files() -> Result<()> {
+    let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored");
+    let dir = tempfile::tempdir()?;
+    unpack_data_dir_archive(&stored.join("format-6"), "pending", dir.path())?;
+    let (config, backup) = (dir.path().join("config.yml"), dir.path().join("backup"));
+    let source = format!("file://{}", backup.display());
+    let section = serde_json::json!({"isobar": {"restore": {"source": source}}});
+    std::fs::write(&config, section.to_string())?;
+
+    let config = format!("--config.file={}", config.display());
+    let mut node = Node::start(&dir.path().join("pending"), &[&config, FLAGS[1]])?;
+    node.wait_for_log("the restore is complete")?;
+    check_queries_match_recorded_results(&node, &stored.join("7f01253.json"))
+}
+
 fn check_archive_with_bucket(format: &str, kind: &str) -> Result<()> {
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored");
     let dir = tempfile::tempdir()?;

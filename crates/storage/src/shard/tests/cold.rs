@@ -14,7 +14,7 @@ use crate::cold::{
     CELL_BYTES, ColdBucket, ColdError, ColdObject, ColdRead, ColdResponder, ColdResponse,
 };
 use crate::salvage::salvage_key_value_store;
-use crate::transfer::ACCEPTS_SKELETONS;
+use crate::transfer::{ACCEPTS_SKELETONS, Piece};
 use crate::{DayFileHandle, IncomingState, Subject};
 
 /// With this step, a day file has several parts.
@@ -484,10 +484,15 @@ fn pending_days_fail_their_readers_until_concurrent_downloads_have_completed_the
     let files = original.shard.day_file_handles();
     let ids = Vec::from_iter(files.iter().map(|file| (file.whole_id(), 3)));
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let hashes = Vec::from_iter(ids.iter().map(|(id, _)| id.hash));
+    let hashes = HashSet::from_iter(ids.iter().map(|(id, _)| id.hash));
     let mut records = IncomingState::open(dirs[0].path(), Subject::Shard(ShardId(3))).unwrap();
     records.defer_day_files(&ids).unwrap();
-    let records = stage_snapshot(&original, dirs[0].path(), &hashes);
+    // A backup has no list of files among its pieces.
+    let mut receive = |piece: Vec<u8>| {
+        matches!(Piece::decode(&piece), Ok(Piece::Files(_)))
+            || records.receive_snapshot_piece(&piece).is_ok()
+    };
+    (original.shard.export_snapshot(&hashes, &mut receive)).unwrap();
     let mut restored = install_on_new_node(&records, &Arc::default());
     restored.restart();
     let failure = restored.try_read_all().unwrap_err();
