@@ -93,7 +93,7 @@ if [ "$what" = cold ] || [ "$what" = all ]; then
     "$target/cold-cost" --isobar "$isobar" --series "${SERIES:-200}" --days "${DAYS:-400}"
 fi
 if [ "$what" = cold-scale ] || [ "$what" = all ]; then
-    "$target/cold-scale" --isobar "$isobar" --pods "${PODS:-2400}" --days "${DAYS:-365}"
+    "$target/cold-scale" --isobar "$isobar" --pods "${PODS:-1000}" --days "${DAYS:-365}"
 fi
 if [ "$what" = cardinality ] || [ "$what" = all ]; then
     "$target/cardinality-cost" --isobar "$isobar" --series "${SERIES:-1000000}" --steps "${STEPS:-720}"

@@ -21,7 +21,7 @@ use history::{DAY_MS, History, LARGE_DAYS};
 use node::{Node, Setup};
 
 /// With these, a large day file has over 500 MB.
-const PODS: usize = 2400;
+const PODS: usize = 1000;
 /// With these, all day files have about 20 GB.
 const DAYS: i64 = 365;
 /// The part of the history that is also measured on disk, and backed up.
@@ -40,8 +40,10 @@ fn measure(setup: &Setup, history: &History, report: &mut Report) -> Result<()> 
     let mut node = Node::start(setup, "original", "")?;
     let recent_days = RECENT_DAYS.min(history.days);
     println!("writing {LARGE_DAYS} large days");
-    history.write_large_days(&node)?;
-    node.wait_until_sealed()?;
+    for age in (0..LARGE_DAYS).rev() {
+        history.write_large_day(&node, age)?;
+        node.wait_until_sealed()?;
+    }
     let smallest = node.day_file_sizes()?.into_iter().min();
     let smallest = smallest.context("no day file")? as f64;
     report.note("smallest large day file, MB", smallest / 1e6);

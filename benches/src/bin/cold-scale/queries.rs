@@ -20,8 +20,8 @@ const SLOW_LINK_BYTES_PER_SECOND: u64 = 50_000_000 / 8;
 
 /// Returns a range query over the days from the age `oldest` on, with four steps a day.
 pub(crate) fn range_query(history: &History, query: &str, oldest: i64) -> String {
-    let (step, end) = (DAY_MS / 4000, history.end_ms / 1000 - 1);
-    let start = history.start_of_day(oldest) / 1000 + step - 1;
+    let (step, end) = (DAY_MS / 4000, history.end_ms / 1000);
+    let start = history.start_of_day(oldest) / 1000 + step;
     let query = percent_encode(query);
     format!("/api/v1/query_range?nocache=1&query={query}&start={start}&end={end}&step={step}")
 }
@@ -31,9 +31,9 @@ pub(crate) fn long_panel(history: &History, number: usize, days: i64) -> String 
     range_query(history, &query, days - 1)
 }
 
-/// Reads about an eighth of each of the last `days` large days.
-fn request_rate_panel(history: &History, label: &str, days: i64) -> String {
-    let query = format!("sum by ({label}) (rate(requests_total[6h]))");
+/// Reads a tenth of each of the last `days` large days.
+fn large_panel(history: &History, label: &str, days: i64) -> String {
+    let query = format!("sum by ({label}) (max_over_time(latency_3_seconds[6h]))");
     range_query(history, &query, days - 1)
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn results_for_comparison(node: &Node<'_>, history: &History) -> Resu
     let paths = [
         long_panel(history, 0, 10),
         small,
-        request_rate_panel(history, "code", LARGE_DAYS),
+        large_panel(history, "route", LARGE_DAYS),
     ];
     paths.iter().map(|path| fetch(node, path)).collect()
 }
@@ -169,8 +169,8 @@ pub(crate) fn measure_shared_downloads(
     history: &History,
     report: &mut Report,
 ) -> Result<()> {
-    let labels = ["code", "route", "namespace", "node", "job", "container"];
-    let panels = labels.map(|label| request_rate_panel(history, label, LARGE_DAYS));
+    let labels = ["pod", "route", "namespace", "node", "job", "container"];
+    let panels = labels.map(|label| large_panel(history, label, LARGE_DAYS));
     let mut download = |panels: &[String]| {
         node.restart_with_empty_caches()?;
         node.setup.bucket.take_requests();
@@ -195,7 +195,7 @@ pub(crate) fn measure_bad_conditions(
     report: &mut Report,
 ) -> Result<()> {
     let long = &long_panel(history, 0, history.days);
-    let large = &request_rate_panel(history, "code", 2);
+    let large = &large_panel(history, "route", 2);
     let (throttle_every, stall_every) = (Some(4), Some(30));
     let bytes_per_second = Some(SLOW_LINK_BYTES_PER_SECOND);
     for (name, path, conditions) in [
