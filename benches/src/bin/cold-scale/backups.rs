@@ -124,6 +124,7 @@ fn measure_backup_after_splits(mut node: Node<'_>, report: &mut Report) -> Resul
     };
     back_up(&node, "backups-split")?;
     std::fs::remove_file(node.setup.dir.join("restored-rules.yml"))?;
+    node.has_recent_samples = true;
     node.switch_on_cold_storage()?;
     node.post("/api/v1/cluster/settings?shards=4")?;
     WAIT.until_true("the splits are complete", || {

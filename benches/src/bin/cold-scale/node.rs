@@ -94,6 +94,8 @@ pub(crate) struct Node<'a> {
     server: Option<Server>,
     /// The prefix of cold storage, or nothing.
     cold_prefix: &'static str,
+    /// Whether rules have written samples of today, which is not sealed.
+    pub(crate) has_recent_samples: bool,
 }
 
 impl<'a> Node<'a> {
@@ -109,6 +111,7 @@ impl<'a> Node<'a> {
             address: free_loopback_address()?,
             server: None,
             cold_prefix,
+            has_recent_samples: false,
         };
         node.write_config()?;
         node.launch()?;
@@ -233,7 +236,7 @@ impl<'a> Node<'a> {
                 self.day_file_sizes()?.len(),
                 self.metric("isobar_cold_storage_files")?,
             );
-            ensure!(files > 0 && self.waiting_days()? == 0.0);
+            ensure!(files > 0 && self.waiting_days()? <= f64::from(self.has_recent_samples));
             ensure!(self.cold_prefix.is_empty() || cold == files as f64);
             Ok(())
         })?;
