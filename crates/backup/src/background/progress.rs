@@ -75,15 +75,16 @@ fn describe(backup: &str, nodes: &[(String, NodeProgress)]) -> String {
 
 impl BackgroundRestore {
     fn measure_own_progress(&self) -> NodeProgress {
-        let (usage, pending) = (self.replication.cold_files_in_use(), self.pending_files());
+        let replicas = (self.replication).placement_and_installs_if_replicas_are_ready();
+        let pending = self.pending_files();
         let downloads = self.downloads.lock();
         let is_complete = pending.is_empty() && !downloads.needs_flush;
-        let obstacle = usage.as_ref().err().filter(|_| is_complete);
+        let obstacle = replicas.as_ref().err().filter(|_| is_complete);
         NodeProgress {
             files: pending.len(),
             bytes: pending.iter().map(|it| it.file.whole_id().size).sum(),
             problem: (downloads.problem()).or(obstacle.map(|failure| failure.message.clone())),
-            completed: (usage.ok().filter(|_| is_complete)).map(|it| (it.placement, it.installs)),
+            completed: replicas.ok().filter(|_| is_complete),
         }
     }
 

@@ -303,32 +303,44 @@ impl Replication {
     /// Returns the cold day files that this node needs. Fails while they are not all known, because
     /// a replica is not ready or state is being transferred. Blocks.
     pub fn cold_files_in_use(&self) -> Result<ColdUsage, Failure> {
-        let (context, local) = (&self.parts.context, &self.parts.local);
-        let cluster = context.cluster_state()?;
-        let busy = |reason: String| Failure::unavailable(reason, RETRY_AFTER);
-        let installs =
-            (context.incarnation).wrapping_add(context.metrics.installed_snapshots.get());
+        let busy = |reason: &str| Err(Failure::unavailable(reason, RETRY_AFTER));
+        let (placement, installs) = self.placement_and_installs_if_replicas_are_ready()?;
         if self.parts.snapshot_lock.try_lock().is_err() {
-            return Err(busy("it is taking a snapshot".to_owned()));
+            return busy("it is taking a snapshot");
         }
         if self.is_copy_of_cluster()? {
-            let reason =
-                "its data directory is a copy, which it has not recorded in the bucket yet";
-            return Err(busy(reason.to_owned()));
+            return busy(
+                "its data directory is a copy, which it has not recorded in the bucket yet",
+            );
         }
+
+        let mut hashes = super::snapshot_pins::pinned_hashes(&self.parts.context)?;
+        for (_, handle) in self.parts.local.ready_shards() {
+            let objects = handle.shard.cold_objects_in_use();
+            hashes.extend(objects.iter().map(|object| object.file.hash));
+        }
+        Ok(ColdUsage {
+            hashes,
+            placement,
+            installs,
+        })
+    }
+
+    /// Returns those two fields of a [`ColdUsage`]. They change whenever a transfer may have brought
+    /// this node other day files.
+    pub fn placement_and_installs_if_replicas_are_ready(&self) -> Result<(u64, u64), Failure> {
+        let (context, local) = (&self.parts.context, &self.parts.local);
+        let cluster = context.cluster_state()?;
+        let installs =
+            (context.incarnation).wrapping_add(context.metrics.installed_snapshots.get());
         for (shard, replica, _) in cluster.replicas_on(context.node) {
             let is_idle = local.ready_replica(shard).is_some_and(|handle| {
                 handle.group.id.0 == replica.0 && handle.group.catch_up_lock().try_lock().is_ok()
             });
             if !is_idle {
-                return Err(busy(format!("its replica of shard {shard} is not ready")));
+                let reason = format!("its replica of shard {shard} is not ready");
+                return Err(Failure::unavailable(reason, RETRY_AFTER));
             }
-        }
-
-        let mut hashes = super::snapshot_pins::pinned_hashes(context)?;
-        for (_, handle) in local.ready_shards() {
-            let objects = handle.shard.cold_objects_in_use();
-            hashes.extend(objects.iter().map(|object| object.file.hash));
         }
 
         let mut placement = xxhash_rust::xxh3::Xxh3::new();
@@ -336,10 +348,6 @@ impl Replication {
         for id in (cluster.members.keys().map(|node| node.0)).chain(replicas.map(|id| id.0)) {
             placement.update(&id.to_le_bytes());
         }
-        Ok(ColdUsage {
-            hashes,
-            placement: placement.digest(),
-            installs,
-        })
+        Ok((placement.digest(), installs))
     }
 }
