@@ -827,10 +827,10 @@ mod tests {
             );
         }
 
-        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 6")).unwrap();
+        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 7")).unwrap();
         assert!(
             open_data_dir_expecting_error(temp.path(), None)
-                .contains("has format 6, this binary reads up to 5")
+                .contains("has format 7, this binary reads up to 6")
         );
 
         std::fs::remove_file(&path).unwrap();

@@ -404,10 +404,10 @@ tests:
         summary: Node b:9090 lacks space despite cold storage
         runbook_url: docs/operate/runbooks.md#isobarcoldstoragenotmoving
 # A restore progresses for an hour, stalls for an hour, and then gives up its last file.
-- interval: 10m
+- interval: 5m
   input_series:
-  - {series: 'isobar_restore_pending_files{instance="a:9090"}', values: '7-1x6 1x5 0x160'}
-  - {series: 'isobar_restore_skipped_files_total{instance="a:9090"}', values: '0x12 1x160'}
+  - {series: 'isobar_restore_pending_files{instance="a:9090"}', values: '13-1x12 1x12 0x320'}
+  - {series: 'isobar_restore_skipped_files_total{instance="a:9090"}', values: '0x25 1x320'}
   alert_rule_test:
   - eval_time: 1h
     alertname: IsobarRestoreStalled

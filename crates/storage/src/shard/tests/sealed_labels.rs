@@ -117,6 +117,7 @@ proptest! {
 #[test]
 fn sliding_label_query_searches_only_the_days_at_the_ends_of_its_range() {
     // Without an index cache, every use of a day file's index or directory counts as a miss.
+    const PER_DAY: u64 = 3;
     let config = StoreConfig {
         index_cache_bytes: 0,
         ..StoreConfig::default()
@@ -147,7 +148,7 @@ fn sliding_label_query_searches_only_the_days_at_the_ends_of_its_range() {
         let next_hour = count_misses(&node, &matchers, 24 * 8 + 2);
         let next_day = count_misses(&node, &matchers, 24 * 9 + 2);
         assert!(
-            first > 2 * 130 && next_hour < 12 && next_day < 24,
+            first > PER_DAY * 130 && next_hour < PER_DAY * 6 && next_day < PER_DAY * 12,
             "{first}, {next_hour} and {next_day} misses"
         );
     }
@@ -156,5 +157,5 @@ fn sliding_label_query_searches_only_the_days_at_the_ends_of_its_range() {
     count_misses(&node, &[], 24 * 8 + 1);
     set_retention_rules(&mut node, [0, 51]);
     let misses = count_misses(&node, &[], 24 * 8 + 1);
-    assert!(misses < 80, "{misses} misses for one span");
+    assert!(misses < PER_DAY * 40, "{misses} misses for one span");
 }
