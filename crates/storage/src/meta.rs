@@ -121,8 +121,8 @@ impl MetaTable {
         record: &[u8],
     ) -> Result<Vec<u8>, StorageError> {
         decode_meta_record(key, record).inspect_err(|error| {
-            // Ignores the result, because only the first corruption is remembered.
-            let _ = self.first_corruption.set(error.to_string());
+            self.kv.corruption_counter().inc();
+            self.first_corruption.get_or_init(|| error.to_string());
         })
     }
 

@@ -42,7 +42,7 @@ pub struct Metrics {
     pub flushed_bytes: Counter,
     /// Bytes of pages written by background compactions.
     pub compacted_bytes: Counter,
-    /// Corrupt records encountered. Each fails the read that found it.
+    /// Corrupt blocks and records encountered. Each fails the read that found it.
     pub corruptions: Counter,
     /// The number of day files written.
     pub day_files_written: Counter,
@@ -69,9 +69,12 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Creates the storage metrics and registers them.
-    pub fn new(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
+    /// Creates the storage metrics and registers them. `corruptions` is the database's counter.
+    pub fn new(registry: &mut Registry, corruptions: &Counter) -> Self {
+        let metrics = Self {
+            corruptions: corruptions.clone(),
+            ..Self::default()
+        };
         let sub = registry.sub_registry_with_prefix("isobar_storage");
         for (name, help, counter) in [
             (

@@ -136,6 +136,13 @@ struct UnreadableRange {
     reason: String,
 }
 
+impl UnreadableRange {
+    fn contains(&self, key: &[u8]) -> bool {
+        self.after.as_deref().is_none_or(|after| after < key)
+            && self.before.as_deref().is_none_or(|before| key < before)
+    }
+}
+
 /// Calls `visit` for each readable record of a column family in key order. Returns the unreadable
 /// ranges.
 fn scan_readable_database_records(
@@ -149,21 +156,21 @@ fn scan_readable_database_records(
     cursor.seek(&[]);
 
     loop {
-        while let Some((key, value)) = cursor.current_key_and_value() {
-            visit(key, value)?;
-            last = Some(key.to_vec());
-            cursor.move_to_next_key();
-        }
-        let Err(error) = cursor.check_iteration_error() else {
-            return Ok(gaps);
+        let error = match cursor.current_record() {
+            Ok(Some((key, value))) => {
+                visit(key, value)?;
+                last = Some(key.to_vec());
+                cursor.move_to_next_key();
+                continue;
+            }
+            Ok(None) => return Ok(gaps),
+            Err(error) => error,
         };
 
-        let next = next_readable_key(kv, family, last.as_deref().unwrap_or(&[]));
-        cursor = kv.open_cursor(family);
         let mut before = None;
-        if let Some(next) = &next {
-            cursor.seek(next);
-            before = cursor.current_key_and_value().map(|(key, _)| key.to_vec());
+        if let Some(next) = next_readable_key(kv, family, last.as_deref().unwrap_or(&[])) {
+            cursor.seek(&next);
+            before = cursor.current_record()?.map(|(key, _)| key.to_vec());
         }
         gaps.push(UnreadableRange {
             after: last.clone(),
@@ -182,7 +189,7 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
     let is_readable = |key: &[u8]| {
         let mut cursor = kv.open_cursor(family);
         cursor.seek(key);
-        cursor.check_iteration_error().is_ok()
+        cursor.current_record().is_ok()
     };
 
     // Look for the nearest readable key first: increment one byte of the start key at a time,
@@ -268,22 +275,20 @@ fn recover_records_from_intact_database_files(
         gaps.iter().any(|(_, gap)| gap.reason.contains(name))
     })?;
 
-    for (family, gap) in gaps {
-        let mut cursor = intact.open_cursor(*family);
-        cursor.seek(gap.after.as_deref().unwrap_or(&[]));
-        while let Some((key, _)) = cursor.current_key_and_value() {
-            if gap.before.as_deref().is_some_and(|before| key >= before) {
-                break;
-            }
+    for family in BTreeSet::from_iter(gaps.iter().map(|(family, _)| *family)) {
+        // What is unreadable here too lies in a gap, which the report lists.
+        scan_readable_database_records(&intact, family, |key, _| {
             // If looking the key up in the corrupt database fails, the record is not copied: the
             // corrupt block may hold a newer value than the intact files.
-            if let Ok(Some(value)) = from.get(*family, key) {
+            if (gaps.iter()).any(|(of, gap)| *of == family && gap.contains(key))
+                && let Ok(Some(value)) = from.get(family, key)
+            {
                 let mut batch = Batch::default();
-                batch.put(*family, key.to_vec(), value);
+                batch.put(family, key.to_vec(), value);
                 to.write(batch)?;
             }
-            cursor.move_to_next_key();
-        }
+            Ok(())
+        })?;
     }
     to.flush()
 }

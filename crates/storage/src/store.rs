@@ -194,7 +194,7 @@ impl Store {
         // Do the fallible work before registering metrics, so that opening another store after a
         // failure does not register them twice.
         let meta = MetaTable::open(Arc::clone(&kv))?;
-        let metrics = Metrics::new(registry);
+        let metrics = Metrics::new(registry, kv.corruption_counter());
         if config.exports_tsdb_metrics {
             metrics.register_tsdb_names(registry);
         }

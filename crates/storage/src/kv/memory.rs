@@ -7,8 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
+use prometheus_client::metrics::counter::Counter;
 
-use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, MemoryFiles, PageVersions};
+use super::{
+    Batch, Change, Cursor, Family, Files, Kv, KvMemory, MemoryFiles, PageVersions, Record,
+};
 use crate::StorageError;
 
 type Map = Arc<BTreeMap<(Family, Vec<u8>), Vec<u8>>>;
@@ -42,6 +45,7 @@ pub struct MemoryKv {
     rejected_batches: AtomicU64,
     visited_keys: AtomicU64,
     versions: PageVersions,
+    corruptions: Counter,
     /// The store's day files.
     pub day_files: Arc<MemoryFiles>,
 }
@@ -184,6 +188,10 @@ impl Kv for MemoryKv {
         None
     }
 
+    fn corruption_counter(&self) -> &Counter {
+        &self.corruptions
+    }
+
     fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         let message = "a store in memory has no files".to_owned();
         Err(StorageError::Io {
@@ -275,12 +283,7 @@ impl Cursor for MemoryCursor<'_> {
         }
     }
 
-    fn current_key_and_value(&self) -> Option<(&[u8], &[u8])> {
-        let position = self.position.as_ref()?;
-        Some((&position.1, self.map.get(position)?))
-    }
-
-    fn check_iteration_error(&self) -> Result<(), StorageError> {
+    fn current_record(&self) -> Result<Option<Record<'_>>, StorageError> {
         if self.fails {
             return Err(StorageError::Io {
                 what: "memory store".into(),
@@ -288,6 +291,7 @@ impl Cursor for MemoryCursor<'_> {
                 full: false,
             });
         }
-        Ok(())
+        let record = (self.position.as_ref()).and_then(|position| self.map.get_key_value(position));
+        Ok(record.map(|((_, key), value)| (&key[..], &value[..])))
     }
 }

@@ -13,6 +13,8 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
+use prometheus_client::metrics::counter::Counter;
+
 pub(crate) use files::DiskFiles;
 pub use files::{Files, MemoryFiles};
 pub use memory::{Faults, MemoryKv};
@@ -106,16 +108,30 @@ impl Batch {
     }
 }
 
+/// A key and its value.
+pub type Record<'a> = (&'a [u8], &'a [u8]);
+
 /// A cursor over the keys of one column family. It sees a snapshot of the store as of its creation.
+///
+/// Moving it reports nothing. The only way to learn where a move has led is to read the current
+/// record, which returns the error of that move, so an error cannot pass for the end of the data.
 pub trait Cursor: Send {
     /// Moves to the first key that is not below `key`.
     fn seek(&mut self, key: &[u8]);
-    /// Moves to the next key.
+    /// Moves to the next key. After an error or at the end, the cursor stays there.
     fn move_to_next_key(&mut self);
-    /// Returns the current key and value, or `None` at the end or after an error.
-    fn current_key_and_value(&self) -> Option<(&[u8], &[u8])>;
-    /// Returns the error that ended the iteration, if any.
-    fn check_iteration_error(&self) -> Result<(), StorageError>;
+    /// Returns the current record, or `None` at the end of the column family.
+    fn current_record(&self) -> Result<Option<Record<'_>>, StorageError>;
+
+    /// Returns the current record if its key begins with `prefix`.
+    fn current_record_with_prefix(
+        &self,
+        prefix: &[u8],
+    ) -> Result<Option<Record<'_>>, StorageError> {
+        Ok(self
+            .current_record()?
+            .filter(|(key, _)| key.starts_with(prefix)))
+    }
 }
 
 /// An ordered key-value store.
@@ -172,6 +188,9 @@ pub trait Kv: Send + Sync + Debug {
     /// Describes the first corrupt block that was found, if any. Other reads may still succeed, but
     /// only replacing the store removes the corruption.
     fn first_corruption(&self) -> Option<String>;
+    /// Returns the counter of reads that found corruption. The store counts its own blocks, and its
+    /// users add the records and files that they decode.
+    fn corruption_counter(&self) -> &Counter;
     /// Returns the store's current memory use.
     fn memory_usage(&self) -> KvMemory;
     /// Returns the total size of the store's files in bytes.
@@ -201,14 +220,11 @@ pub fn for_each_key_with_prefix(
 ) -> Result<(), StorageError> {
     let mut cursor = kv.open_uncached_cursor(family);
     cursor.seek(prefix);
-    while let Some((key, value)) = cursor.current_key_and_value() {
-        if !key.starts_with(prefix) {
-            break;
-        }
+    while let Some((key, value)) = cursor.current_record_with_prefix(prefix)? {
         visit(key, value)?;
         cursor.move_to_next_key();
     }
-    cursor.check_iteration_error()
+    Ok(())
 }
 
 /// Returns the smallest key above all keys that begin with `prefix`, or `None` if there is none.

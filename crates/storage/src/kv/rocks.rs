@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Once, OnceLock};
 
+use prometheus_client::metrics::counter::Counter;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions,
@@ -14,7 +15,7 @@ use rocksdb::{
 use rustix::fs::{Advice, fadvise};
 
 use super::files::DiskFiles;
-use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, PageVersions};
+use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, PageVersions, Record};
 use crate::StorageError;
 
 /// The disk space in bytes that must stay free beyond the written data, for manifests and a running
@@ -55,8 +56,7 @@ pub struct RocksKv {
     day_files: Arc<DiskFiles>,
     /// The first error after which RocksDB accepts no writes until it is reopened.
     fatal_error: OnceLock<String>,
-    /// A description of the first corrupt block that was found.
-    first_corruption: OnceLock<String>,
+    corruptions: Corruptions,
 }
 
 impl std::fmt::Debug for RocksKv {
@@ -149,7 +149,7 @@ impl RocksKv {
             versions: PageVersions::default(),
             day_files: Arc::new(DiskFiles::new(dir)),
             fatal_error: OnceLock::new(),
-            first_corruption: OnceLock::new(),
+            corruptions: Corruptions::default(),
         })
     }
 
@@ -244,8 +244,7 @@ impl RocksKv {
         operation: &str,
         error: &rocksdb::Error,
     ) -> StorageError {
-        let failure =
-            convert_rocksdb_error_and_record_corruption(&self.first_corruption, operation, error);
+        let failure = self.corruptions.convert_and_record(operation, error);
         if matches!(error.kind(), ErrorKind::Corruption | ErrorKind::IOError)
             && !failure.is_disk_full()
         {
@@ -272,7 +271,7 @@ impl RocksKv {
                 let iter = self.db.raw_iterator_cf_opt(&handle, options);
                 Box::new(RocksCursor {
                     iter,
-                    first_corruption: &self.first_corruption,
+                    corruptions: &self.corruptions,
                 })
             }
             Err(_) => Box::new(MissingFamilyCursor(family)),
@@ -281,7 +280,7 @@ impl RocksKv {
 
     /// Returns the names of the table files that hold keys of the column family `family` from
     /// `from` to `until` (excluded).
-    fn table_files_in_range(
+    pub(crate) fn table_files_in_range(
         &self,
         family: Family,
         from: &[u8],
@@ -390,19 +389,26 @@ fn ensure_rocksdb_current_file_exists(dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Converts the error of a read or write, and records it in `first_corruption` if it is the first
-/// corruption.
-fn convert_rocksdb_error_and_record_corruption(
-    first_corruption: &OnceLock<String>,
-    operation: &str,
-    error: &rocksdb::Error,
-) -> StorageError {
-    let failure = convert_rocksdb_error(operation, error);
-    if error.kind() == ErrorKind::Corruption {
-        // Only the first corruption is kept.
-        let _ = first_corruption.set(failure.to_string());
+/// The corrupt blocks that reads and writes have found.
+#[derive(Default)]
+struct Corruptions {
+    first: OnceLock<String>,
+    count: Counter,
+}
+
+impl Corruptions {
+    /// Converts the error of a read or write, and records it if it is corruption.
+    fn convert_and_record(&self, operation: &str, error: &rocksdb::Error) -> StorageError {
+        let failure = convert_rocksdb_error(operation, error);
+        if error.kind() == ErrorKind::Corruption {
+            self.count.inc();
+            self.first.get_or_init(|| {
+                tracing::error!(error = %failure, "found a corrupt block in the database");
+                failure.to_string()
+            });
+        }
+        failure
     }
-    failure
 }
 
 fn column_family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Options {
@@ -450,9 +456,7 @@ impl Kv for RocksKv {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.db
             .get_cf(&self.column_family_handle(family)?, key)
-            .map_err(|e| {
-                convert_rocksdb_error_and_record_corruption(&self.first_corruption, "get", &e)
-            })
+            .map_err(|e| self.corruptions.convert_and_record("get", &e))
     }
 
     fn open_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
@@ -605,7 +609,11 @@ impl Kv for RocksKv {
     }
 
     fn first_corruption(&self) -> Option<String> {
-        self.first_corruption.get().cloned()
+        self.corruptions.first.get().cloned()
+    }
+
+    fn corruption_counter(&self) -> &Counter {
+        &self.corruptions.count
     }
 
     fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
@@ -652,7 +660,7 @@ impl Kv for RocksKv {
 
 struct RocksCursor<'a> {
     iter: DBRawIterator<'a>,
-    first_corruption: &'a OnceLock<String>,
+    corruptions: &'a Corruptions,
 }
 
 impl Cursor for RocksCursor<'_> {
@@ -666,14 +674,14 @@ impl Cursor for RocksCursor<'_> {
         }
     }
 
-    fn current_key_and_value(&self) -> Option<(&[u8], &[u8])> {
-        self.iter.item()
-    }
-
-    fn check_iteration_error(&self) -> Result<(), StorageError> {
-        self.iter.status().map_err(|e| {
-            convert_rocksdb_error_and_record_corruption(self.first_corruption, "read", &e)
-        })
+    fn current_record(&self) -> Result<Option<Record<'_>>, StorageError> {
+        match self.iter.item() {
+            Some(record) => Ok(Some(record)),
+            // RocksDB has no current key after an error either, and forgets it at the next seek.
+            None => (self.iter.status())
+                .map(|()| None)
+                .map_err(|e| self.corruptions.convert_and_record("read", &e)),
+        }
     }
 }
 
@@ -684,11 +692,7 @@ impl Cursor for MissingFamilyCursor {
 
     fn move_to_next_key(&mut self) {}
 
-    fn current_key_and_value(&self) -> Option<(&[u8], &[u8])> {
-        None
-    }
-
-    fn check_iteration_error(&self) -> Result<(), StorageError> {
+    fn current_record(&self) -> Result<Option<Record<'_>>, StorageError> {
         Err(StorageError::corrupt(
             "database",
             format!("column family {} is missing", self.0.name()),

@@ -143,12 +143,8 @@ impl Shard {
         let mut read_part = |read_part| -> Result<Option<Vec<u8>>, StorageError> {
             let key = keys::day_index_key(day, self.id, tenant, read_part);
             cursor.seek(&key);
-            let found = cursor
-                .current_key_and_value()
-                .filter(|(found, _)| *found == key)
-                .map(|(_, value)| value.to_vec());
-            cursor.check_iteration_error()?;
-            Ok(found)
+            let found = cursor.current_record()?.filter(|(found, _)| *found == key);
+            Ok(found.map(|(_, value)| value.to_vec()))
         };
 
         let Some(bytes) = read_part(PART_INDEX)? else {

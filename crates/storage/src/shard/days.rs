@@ -14,7 +14,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{Shard, keys};
 use crate::StorageError;
-use crate::codec::{DecodeError, encode_checksummed_record, put_varint};
+use crate::codec::{encode_checksummed_record, put_varint};
 use crate::day_file::{DayFile, FileRecord, ShardFiles, format_day_as_date};
 use crate::head::day_number_of_timestamp;
 use crate::kv::{Family, Kv, key_prefix_exclusive_upper_bound};
@@ -69,65 +69,55 @@ struct LastChanges {
     days: BTreeMap<i64, u64>,
 }
 
+/// Returns the days on which `shard` has records in `family`, oldest first.
+pub(super) fn days_with_records(
+    kv: &dyn Kv,
+    family: Family,
+    shard: ShardId,
+) -> Result<Vec<i64>, StorageError> {
+    let mut days = Vec::new();
+    let mut cursor = kv.open_cursor(family);
+    cursor.seek(&[keys::RETENTION_CLASS]);
+    while let Some((key, _)) = cursor.current_record()?
+        && let Some(day) = keys::day_of_database_key(key)
+    {
+        let prefix = keys::shard_day_key_prefix(day, shard);
+        cursor.seek(&prefix);
+        if cursor.current_record_with_prefix(&prefix)?.is_some() {
+            days.push(day);
+        }
+        cursor.seek(&keys::shard_day_key_prefix(day + 1, ShardId(0)));
+    }
+    Ok(days)
+}
+
 impl Days {
     /// Loads the shard's stored days from the database.
     pub(super) fn load(kv: &dyn Kv, files: &Arc<ShardFiles>) -> Result<Self, StorageError> {
         let shard = files.shard;
         let mut stored: BTreeMap<i64, Day> = BTreeMap::new();
-        for family in [Family::Pages, Family::Index] {
-            let mut cursor = kv.open_cursor(family);
-            cursor.seek(&[keys::RETENTION_CLASS]);
-            while let Some(day) = cursor
-                .current_key_and_value()
-                .and_then(|(key, _)| keys::day_of_database_key(key))
-            {
-                let prefix = keys::shard_day_key_prefix(day, shard);
-                cursor.seek(&prefix);
-                if cursor
-                    .current_key_and_value()
-                    .is_some_and(|(key, _)| key.starts_with(&prefix))
-                {
-                    let day_state = stored.entry(day).or_default();
-                    day_state.has_pages |= family == Family::Pages;
-
-                    if family == Family::Index {
-                        let has_marker = |part| -> Result<bool, StorageError> {
-                            Ok(kv
-                                .get(
-                                    Family::Index,
-                                    &keys::day_index_key(day, shard, SEAL_TENANT, part),
-                                )?
-                                .is_some())
-                        };
-                        day_state.has_page_index = has_marker(PART_SEALED)?;
-                        day_state.has_pages |= day_state.has_page_index;
-                        if let Some(record) =
-                            kv.get(Family::Index, &keys::day_file_key(day, shard))?
-                        {
-                            let corrupt = |e: DecodeError| {
-                                files.report_corruption(
-                                    &format!(
-                                        "record of the day file of {}",
-                                        format_day_as_date(day)
-                                    ),
-                                    e.to_string(),
-                                )
-                            };
-                            day_state.file = Some(DayFile::new(
-                                files,
-                                day,
-                                FileRecord::decode(&record).map_err(corrupt)?,
-                            ));
-                        }
-                        day_state.is_sealed = match day_state.has_pages {
-                            true => day_state.has_page_index && !has_marker(PART_REVIVED)?,
-                            false => day_state.file.is_some(),
-                        };
-                    }
-                }
-                cursor.seek(&keys::shard_day_key_prefix(day + 1, ShardId(0)));
+        for day in days_with_records(kv, Family::Pages, shard)? {
+            stored.entry(day).or_default().has_pages = true;
+        }
+        for day in days_with_records(kv, Family::Index, shard)? {
+            let has_marker = |part| -> Result<bool, StorageError> {
+                let key = keys::day_index_key(day, shard, SEAL_TENANT, part);
+                Ok(kv.get(Family::Index, &key)?.is_some())
+            };
+            let day_state = stored.entry(day).or_default();
+            day_state.has_page_index = has_marker(PART_SEALED)?;
+            day_state.has_pages |= day_state.has_page_index;
+            if let Some(record) = kv.get(Family::Index, &keys::day_file_key(day, shard))? {
+                let record = FileRecord::decode(&record).map_err(|error| {
+                    let name = format!("record of the day file of {}", format_day_as_date(day));
+                    files.report_corruption(&name, error.to_string())
+                })?;
+                day_state.file = Some(DayFile::new(files, day, record));
             }
-            cursor.check_iteration_error()?;
+            day_state.is_sealed = match day_state.has_pages {
+                true => day_state.has_page_index && !has_marker(PART_REVIVED)?,
+                false => day_state.file.is_some(),
+            };
         }
 
         let days = Self {

@@ -22,10 +22,12 @@
 //! | `refs.rs` | refs, epochs, ranges |
 //! | `fences.rs` | scrapes of former owners |
 //! | `corruption.rs` | corrupt records, and a database on disk |
+//! | `bit_flips.rs` | seeded bit flips in the tables of each column family |
 //! | `zeros.rs` | zeros at start timestamps |
 //! | `format.rs` | the examples of FORMAT.md |
 
 mod arrivals;
+mod bit_flips;
 mod churn;
 mod cold;
 mod corruption;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use model::{ReplicaId, ShardId};
 
-use super::days::Days;
+use super::days::{Days, days_with_records};
 use super::keys::{self, StateKind};
 use super::{Shard, State, load, persist};
 use crate::StorageError;
@@ -71,9 +71,8 @@ impl Shard {
             for (family, cursor) in [(Family::Pages, &mut pages), (Family::Index, &mut index)] {
                 packer.begin_column_family_section(family);
                 cursor.seek(&prefix);
-                while let Some((key, value)) = cursor
-                    .current_key_and_value()
-                    .filter(|(key, _)| key.starts_with(&prefix) && *key != file_key)
+                while let Some((key, value)) = cursor.current_record_with_prefix(&prefix)?
+                    && key != file_key
                 {
                     packer.add_key_value_to_snapshot(key, value);
                     if !packer.receiver_accepts_more_snapshot_pieces() {
@@ -81,7 +80,6 @@ impl Shard {
                     }
                     cursor.move_to_next_key();
                 }
-                cursor.check_iteration_error()?;
             }
         }
 
@@ -97,17 +95,13 @@ impl Shard {
         packer.begin_column_family_section(Family::State);
         let prefix = self.id.0.to_be_bytes();
         state.seek(&prefix);
-        while let Some((key, value)) = state
-            .current_key_and_value()
-            .filter(|(key, _)| key.starts_with(&prefix))
-        {
+        while let Some((key, value)) = state.current_record_with_prefix(&prefix)? {
             packer.add_key_value_to_snapshot(key, value);
             if !packer.receiver_accepts_more_snapshot_pieces() {
                 return Ok(());
             }
             state.move_to_next_key();
         }
-        state.check_iteration_error()?;
 
         let mut ids = Vec::new();
         for (record, file) in files.iter().filter(|(record, _)| record.pending.is_none()) {
@@ -319,7 +313,7 @@ pub(crate) fn remove_shard_data(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i
 fn delete_shard_records(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
     let mut days = HashSet::new();
     for family in [Family::Pages, Family::Index] {
-        collect_days_with_shard_records(kv, family, shard, &mut days)?;
+        days.extend(days_with_records(kv, family, shard)?);
     }
 
     let mut batch = Batch::default();
@@ -361,33 +355,6 @@ pub(crate) fn stored_replica_id(
         .and_then(|body| Reader::new(body).read_varint());
     read.map(|replica| Some(ReplicaId(replica)))
         .map_err(|error| StorageError::corrupt(format!("mark of shard {shard}"), error.to_string()))
-}
-
-/// Adds to `days` the days on which the shard has records, including those left by an interrupted
-/// installation.
-fn collect_days_with_shard_records(
-    kv: &dyn Kv,
-    family: Family,
-    shard: ShardId,
-    days: &mut HashSet<i64>,
-) -> Result<(), StorageError> {
-    let mut cursor = kv.open_cursor(family);
-    cursor.seek(&[keys::RETENTION_CLASS]);
-    while let Some(day) = cursor
-        .current_key_and_value()
-        .and_then(|(key, _)| keys::day_of_database_key(key))
-    {
-        let prefix = keys::shard_day_key_prefix(day, shard);
-        cursor.seek(&prefix);
-        if cursor
-            .current_key_and_value()
-            .is_some_and(|(key, _)| key.starts_with(&prefix))
-        {
-            days.insert(day);
-        }
-        cursor.seek(&keys::shard_day_key_prefix(day + 1, ShardId(0)));
-    }
-    cursor.check_iteration_error()
 }
 
 /// Returns a copy of the mark record (the shard's stored Raft state) with its replica id replaced

@@ -257,10 +257,7 @@ impl DayRewrite {
 
         let prefix = keys::shard_day_key_prefix(self.day, shard.id);
         let mut group = None;
-        while let Some((bytes, value)) = cursor
-            .current_key_and_value()
-            .filter(|(key, _)| key.starts_with(&prefix))
-        {
+        while let Some((bytes, value)) = cursor.current_record_with_prefix(&prefix)? {
             let key = PageKey::decode(bytes)
                 .ok_or_else(|| shard.report_corruption("page key", format!("{bytes:02x?}")))?;
             if *group.get_or_insert((key.source, key.group)) != (key.source, key.group) {
@@ -278,7 +275,7 @@ impl DayRewrite {
 
         self.slots.sort_unstable_by(|a, b| b.cmp(a));
         self.slots.dedup();
-        cursor.check_iteration_error()
+        Ok(())
     }
 
     /// Reads the samples of the next series, except deleted ones, from the previous day file and

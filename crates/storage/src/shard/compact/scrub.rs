@@ -141,10 +141,7 @@ impl Shard {
         for (family_index, family) in families.iter().enumerate().skip(first_family) {
             let mut cursor = self.kv.open_uncached_cursor(*family);
             cursor.seek(&key);
-            while let Some((record_key, value)) = cursor
-                .current_key_and_value()
-                .filter(|(record_key, _)| record_key.starts_with(&prefix))
-            {
+            while let Some((record_key, value)) = cursor.current_record_with_prefix(&prefix)? {
                 if bytes >= max_bytes {
                     return Ok((
                         bytes,
@@ -164,7 +161,6 @@ impl Shard {
                 })?;
                 cursor.move_to_next_key();
             }
-            cursor.check_iteration_error()?;
             key.clone_from(&prefix);
         }
 

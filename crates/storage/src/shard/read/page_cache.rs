@@ -197,20 +197,12 @@ impl<'a> StoredPages<'a> {
             .last_group_prefix
             .take()
             .is_some_and(|last_prefix| last_prefix < prefix);
-        if !is_ahead
-            || self
-                .cursor
-                .current_key_and_value()
-                .is_some_and(|(key, _)| key < &seek_key[..])
+        if !is_ahead || (self.cursor.current_record()?).is_some_and(|(key, _)| key < &seek_key[..])
         {
             self.cursor.seek(&seek_key);
         }
 
-        while let Some((key, value)) = self
-            .cursor
-            .current_key_and_value()
-            .filter(|(key, _)| key.starts_with(&prefix))
-        {
+        while let Some((key, value)) = self.cursor.current_record_with_prefix(&prefix)? {
             let Some(page_key) = PageKey::decode(key) else {
                 return Err(self
                     .shard
@@ -238,7 +230,6 @@ impl<'a> StoredPages<'a> {
             self.cursor.move_to_next_key();
         }
 
-        self.cursor.check_iteration_error()?;
         self.last_group_prefix = Some(prefix);
         let memory_bytes =
             ENTRY_OVERHEAD_BYTES + pages.iter().map(|page| page.memory_bytes()).sum::<usize>();

@@ -159,9 +159,8 @@ impl Shard {
         let mut cursor = self.kv.open_cursor(Family::Pages);
         cursor.seek(&keys::shard_day_key_prefix(day, self.id));
         while oldest != Some(floor)
-            && let Some(page) = cursor
-                .current_key_and_value()
-                .and_then(|(key, _)| PageKey::decode(key))
+            && let Some((key, _)) = cursor.current_record()?
+            && let Some(page) = PageKey::decode(key)
             && (page.day, page.shard) == (day, self.id.0)
             && let Some(source) = sources.get(sources.partition_point(|id| *id < page.source))
         {
@@ -189,7 +188,6 @@ impl Shard {
                 ));
             }
         }
-        cursor.check_iteration_error()?;
         Ok(oldest)
     }
 }

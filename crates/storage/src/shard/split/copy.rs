@@ -122,9 +122,7 @@ impl Shard {
 
             let mut cursor = self.kv.open_uncached_cursor(Family::Pages);
             cursor.seek(&from);
-            while let Some((key, page)) =
-                (cursor.current_key_and_value()).filter(|(key, _)| key.starts_with(&prefix))
-            {
+            while let Some((key, page)) = cursor.current_record_with_prefix(&prefix)? {
                 if bytes > max_bytes {
                     preparation.next_page = Some(key.to_vec());
                     break;
@@ -135,7 +133,6 @@ impl Shard {
                 bytes += page.len() as u64;
                 cursor.move_to_next_key();
             }
-            cursor.check_iteration_error()?;
             if preparation.next_page.is_none() {
                 preparation.days.pop();
             }

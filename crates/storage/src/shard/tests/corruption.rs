@@ -247,13 +247,13 @@ fn scrub_finds_corruption_in_a_file_whose_blocks_are_cached() {
     assert!(shard.verify_checksums(None, None, u64::MAX).is_ok());
 
     // Read all state records, which puts their blocks into the cache.
-    let read_all = || {
+    let read_all = || -> Result<(), StorageError> {
         let mut cursor = shard.kv.open_cursor(Family::State);
         cursor.seek(&[]);
-        while cursor.current_key_and_value().is_some() {
+        while cursor.current_record()?.is_some() {
             cursor.move_to_next_key();
         }
-        cursor.check_iteration_error()
+        Ok(())
     };
     read_all().unwrap();
 

@@ -9,13 +9,14 @@ use hashbrown::HashMap;
 use model::seam::SeriesData;
 use model::{LogIndex, TimeRange};
 
+use crate::StorageError;
 use crate::day_file::{DayReader, SeriesLocation};
 use crate::head::source::StoredSample;
 use crate::head::{DAY_MS, Head, day_number_of_timestamp};
 use crate::kv::Family;
 use crate::page::{MAX_SERIES, PageReader, PageScratch, Precedence};
 use crate::shard::Shard;
-use crate::shard::keys::{self, PageKey};
+use crate::shard::keys;
 use crate::shard::read::spans::Spans;
 
 /// Looks up stored samples while one log entry is planned. The shard's state does not change during
@@ -79,9 +80,8 @@ impl<'a> SampleLookup<'a> {
         }
     }
 
-    /// Returns the stored sample of the series `slot_id` at `timestamp`. Returns `None` if its
-    /// storage page is corrupt: the write then proceeds without that page, and queries report the
-    /// corruption.
+    /// Returns the stored sample of the series `slot_id` at `timestamp`. Unreadable pages are
+    /// reported and left out.
     pub(in crate::shard) fn find_sample(
         &mut self,
         slot_id: (u32, u32),
@@ -144,7 +144,7 @@ impl<'a> SampleLookup<'a> {
             }
         }
 
-        self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), timestamp)?;
+        self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), timestamp);
         let head = self.head;
         if let Some((data, sequence)) = self.read_series_from_day_file(
             day_number_of_timestamp(timestamp),
@@ -235,16 +235,15 @@ impl<'a> SampleLookup<'a> {
             self.load_pages_of_series_group(
                 (source, slot / MAX_SERIES as u32),
                 first.max(day * DAY_MS),
-            )
-            .is_some()
-                && self.pages.iter_mut().any(|open| {
-                    open.page.page_metadata().is_out_of_order
-                        && open.page.min_time() <= last
-                        && open.page.max_time() >= first
-                        && open
-                            .read_series(slot)
-                            .is_some_and(|data| data.timestamps.iter().any(|at| range.contains(at)))
-                })
+            );
+            self.pages.iter_mut().any(|open| {
+                open.page.page_metadata().is_out_of_order
+                    && open.page.min_time() <= last
+                    && open.page.max_time() >= first
+                    && open
+                        .read_series(slot)
+                        .is_some_and(|data| data.timestamps.iter().any(|at| range.contains(at)))
+            })
         })
     }
 
@@ -293,7 +292,7 @@ impl<'a> SampleLookup<'a> {
                 self.load_pages_of_series_group(
                     (source, slot / MAX_SERIES as u32),
                     first.max(day * DAY_MS),
-                )?;
+                );
                 let newest_of_page = |open: &mut OpenPage| {
                     let meta = open.page.page_metadata();
                     if meta.is_out_of_order
@@ -365,11 +364,7 @@ impl<'a> SampleLookup<'a> {
 
     /// Loads the in-memory and stored pages of a group of 64 series, from those containing
     /// `timestamp` to the end of that day.
-    fn load_pages_of_series_group(
-        &mut self,
-        (source, group): (u32, u32),
-        timestamp: i64,
-    ) -> Option<()> {
+    fn load_pages_of_series_group(&mut self, (source, group): (u32, u32), timestamp: i64) {
         let day = day_number_of_timestamp(timestamp);
         let wanted = (source, group, day);
         if self.open_group != Some(wanted) {
@@ -380,49 +375,59 @@ impl<'a> SampleLookup<'a> {
             std::mem::swap(&mut self.pages, &mut self.previous.2);
         }
         if self.open_group == Some(wanted) && timestamp > self.complete_after {
-            return Some(());
+            return;
         }
 
-        self.open_group = None;
         self.pages.clear();
+        self.open_group = Some(wanted);
+        if let Err(error) = self.read_pages_of_series_group(wanted, timestamp) {
+            // Rejecting the write would block its sender for as long as the page is unreadable. If
+            // the write repeats a stored sample, the stored one takes precedence on every replica.
+            tracing::warn!(shard = %self.shard.id, %error, "failed to read stored samples; a write is not compared with them");
+        }
+    }
+
+    fn read_pages_of_series_group(
+        &mut self,
+        (source, group, day): GroupDay,
+        timestamp: i64,
+    ) -> Result<(), StorageError> {
+        let shard = self.shard;
+        // Create the database cursor before reading the index of the pages' time ranges, so that
+        // the index covers every storage page that the cursor sees.
+        let mut cursor = shard.kv.open_cursor(Family::Pages);
+        let start = self
+            .spans
+            .find_page_scan_start(day, source, timestamp.saturating_sub(1));
+        self.complete_after = start.skipped_until;
+
         let mut add = |bytes: Arc<[u8]>| {
-            let page = PageReader::open(bytes).ok()?;
+            let page = PageReader::open(bytes).map_err(|error| {
+                let name = format!("page of day {day}, source {source}, group {group}");
+                shard.report_corruption(&name, error.to_string())
+            })?;
             self.pages.push(OpenPage {
                 page,
                 scratch: PageScratch::new(),
                 slot: None,
                 data: SeriesData::default(),
             });
-            Some(())
+            Ok::<(), StorageError>(())
         };
-        let sealed = &self.head.sources.get(source)?.sealed;
-        for page in sealed
-            .iter()
-            .filter(|page| (page.group, page.day) == (group, day))
-        {
+        let sealed = self.head.sources[source].sealed.iter();
+        for page in sealed.filter(|page| (page.group, page.day) == (group, day)) {
             add(Arc::clone(&page.content.bytes))?;
         }
 
-        let prefix = keys::page_key_prefix_for_series_group(day, self.shard.id, source, group);
-        // Create the database cursor before reading the index of the pages' time ranges, so that
-        // the index covers every storage page that the cursor sees.
-        let mut cursor = self.shard.kv.open_cursor(Family::Pages);
-        let start = self
-            .spans
-            .find_page_scan_start(day, source, timestamp.saturating_sub(1));
         if let Some(min_time) = start.min_time {
+            let prefix = keys::page_key_prefix_for_series_group(day, shard.id, source, group);
             cursor.seek(&keys::storage_page_seek_key(&prefix, false, min_time));
-            while let Some((key, value)) = cursor.current_key_and_value() {
-                if !key.starts_with(&prefix) || PageKey::decode(key).is_none() {
-                    break;
-                }
+            while let Some((_, value)) = cursor.current_record_with_prefix(&prefix)? {
                 add(value.into())?;
                 cursor.move_to_next_key();
             }
         }
-
-        (self.open_group, self.complete_after) = (Some((source, group, day)), start.skipped_until);
-        Some(())
+        Ok(())
     }
 }
 
