@@ -176,6 +176,16 @@ impl NodeSizes {
     }
 }
 
+/// The files of a cgroup that limit its memory, each with the beginning of the limit's line.
+const CGROUP_MEMORY_LIMITS: [(&str, &str); 4] = [
+    ("memory.max", ""),
+    // Above this, the kernel throttles the process instead of killing it.
+    ("memory.high", ""),
+    ("memory.limit_in_bytes", ""),
+    // Version 1 shows the limits of ancestors that a container cannot see, such as its ECS task, only here.
+    ("memory.stat", "hierarchical_memory_limit "),
+];
+
 /// Returns the machine's memory or the lowest limit of the process's cgroup and its ancestors, in
 /// bytes. In a container the cgroup's path may not exist; its limit is then at the top of the
 /// hierarchy.
@@ -195,18 +205,18 @@ fn detect_memory_limit(root: &Path) -> Option<u64> {
         .collect();
 
     for line in read("proc/self/cgroup".as_ref()).lines() {
-        let (mount, group, file) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("sys/fs/cgroup", group, "memory.max"),
-            [_, "memory", group] => ("sys/fs/cgroup/memory", group, "memory.limit_in_bytes"),
+        let (mount, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("sys/fs/cgroup", group),
+            [_, "memory", group] => ("sys/fs/cgroup/memory", group),
             _ => continue,
         };
-        let groups = Path::new(group.trim_start_matches('/')).ancestors();
-        limits.extend(groups.filter_map(|group| {
-            read(&Path::new(mount).join(group).join(file))
-                .trim()
-                .parse::<u64>()
-                .ok()
-        }));
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            for (file, prefix) in CGROUP_MEMORY_LIMITS {
+                let text = read(&Path::new(mount).join(group).join(file));
+                let values = text.lines().filter_map(|line| line.strip_prefix(prefix));
+                limits.extend(values.filter_map(|value| value.trim().parse::<u64>().ok()));
+            }
+        }
     }
 
     limits.into_iter().min()
@@ -256,6 +266,22 @@ mod tests {
                 &version_1
             ),
             Some(600)
+        );
+        let throttled = [
+            ("sys/fs/cgroup/memory.max", "700\n"),
+            ("sys/fs/cgroup/memory.high", "400\n"),
+        ];
+        assert_eq!(
+            detect_memory_limit_from_mock_cgroup_files("0::/\n", &throttled),
+            Some(400)
+        );
+        let statistics = "cache 1\nhierarchical_memory_limit 300\nhierarchical_memsw_limit 2\n";
+        assert_eq!(
+            detect_memory_limit_from_mock_cgroup_files(
+                "4:memory:/ecs/task/container\n",
+                &[("sys/fs/cgroup/memory/memory.stat", statistics)]
+            ),
+            Some(300)
         );
     }
 
