@@ -5,6 +5,7 @@
 //! redirects, so these credentials do not reach other hosts either.
 
 use std::io::Read as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use crate::auth::sigv4::{SigningInput, build_sigv4_canonical_url, build_sigv4_si
 use crate::common::{ConnectionContext, format_error_chain, sensitive_header_value};
 use crate::config::HttpConfig;
 use crate::error::ClientError;
+use crate::retry::{AttemptError, Cause, Failure, Retrier, error_code, has_rejected_credentials};
 use crate::session::{Session, SessionError, SessionRequest};
 use crate::url::Url;
 
@@ -31,6 +33,8 @@ use crate::url::Url;
 pub const MAX_BODY_BYTES: u64 = 64 << 20;
 /// The maximum number of characters of an error response's body that are shown.
 const MAX_EXCERPT_CHARS: usize = 300;
+/// With the backoff, this covers about three seconds. The next refresh covers a longer outage.
+pub(crate) const DISCOVERY_RETRIES: u64 = 4;
 
 /// A client for the API of one service.
 pub struct Api {
@@ -38,7 +42,9 @@ pub struct Api {
     context: ConnectionContext,
     /// The timeout for receiving the response headers, which applies again to reading the body.
     timeout: Duration,
-    credentials: CredentialCache,
+    /// The credentials that the user of this client has obtained, unlike those of the session.
+    credentials: Arc<CredentialCache>,
+    retrier: Retrier,
 }
 
 /// An API request. Its headers must contain no secrets, unless the client does not follow
@@ -93,7 +99,7 @@ pub enum ApiError {
 }
 
 impl ApiError {
-    /// Creates an error with a custom message.
+    /// Creates a permanent error with a custom message.
     pub fn from_message(text: impl Into<String>) -> Self {
         Self::Other(text.into())
     }
@@ -102,6 +108,44 @@ impl ApiError {
     pub fn status(&self) -> Option<u16> {
         match self {
             Self::Status { status, .. } => Some(status.as_u16()),
+            _ => None,
+        }
+    }
+
+    /// Returns why the request has failed, which decides whether it is repeated.
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::Client(error) => error.cause(),
+            Self::Failed { .. } => Cause::Transient,
+            Self::Status { status, text, .. } => {
+                let code = error_code(&HeaderMap::new(), text.as_bytes());
+                Cause::of_response(status.as_u16(), &code)
+            }
+            Self::Other(_) => Cause::Permanent,
+        }
+    }
+
+    /// Replaces the message, and keeps the cause.
+    #[must_use]
+    pub fn map_message(&self, replace: impl FnOnce(&str) -> String) -> Self {
+        Failure::new(self.cause(), replace(&self.to_string())).into()
+    }
+}
+
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> Self {
+        Self::Client(ClientError::Credentials(failure))
+    }
+}
+
+impl AttemptError for ApiError {
+    fn cause(&self) -> Cause {
+        Self::cause(self)
+    }
+
+    fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Status { retry_after, .. } => *retry_after,
             _ => None,
         }
     }
@@ -194,8 +238,23 @@ impl Api {
             session: Session::new(http, context),
             context: context.clone(),
             timeout,
-            credentials: CredentialCache::default(),
+            credentials: Arc::default(),
+            retrier: Retrier::new(0),
         }
+    }
+
+    /// Makes the client repeat requests that fail transiently, within its timeout. Streamed ones
+    /// are not repeated.
+    #[must_use]
+    pub fn with_retries(mut self) -> Self {
+        self.retrier = Retrier::new(DISCOVERY_RETRIES).with_time_limit(self.timeout);
+        self
+    }
+
+    /// Makes the client keep the credentials that it obtains in `cache`.
+    pub(crate) fn with_credential_cache(mut self, cache: &Arc<CredentialCache>) -> Self {
+        self.credentials = Arc::clone(cache);
+        self
     }
 
     /// Returns a client for the cloud metadata service of this host. It uses no proxy, because a
@@ -229,7 +288,29 @@ impl Api {
 
     /// Drops the cached credentials, for example because they may have caused a request to fail.
     pub async fn clear_credentials(&self) {
-        self.credentials.clear().await;
+        self.credentials.clear();
+    }
+
+    /// Makes an attempt that may use the client's cached credentials. If it fails with
+    /// [`Cause::Credentials`], makes one more with new ones.
+    pub async fn renew_if_rejected<T, E: AttemptError, F: Future<Output = Result<T, E>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, E> {
+        let attempt =
+            || (self.session.credentials).renew_if_rejected(&attempt, has_rejected_credentials);
+        (self.credentials)
+            .renew_if_rejected(attempt, has_rejected_credentials)
+            .await
+    }
+
+    /// Repeats `attempt` while it fails transiently, and renews credentials that are rejected.
+    pub async fn retry<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ApiError> {
+        let attempt = |_| self.renew_if_rejected(&attempt);
+        self.retrier.run(attempt).await
     }
 
     /// Sends a request, and returns the response with any status and an unread body, together with
@@ -290,14 +371,43 @@ impl Api {
         })
     }
 
-    /// Sends a request and reads the whole response.
+    /// Sends a request with retries, and reads the whole response. The request must carry no
+    /// credentials from [`Api::cached_credentials`], because they would not be renewed.
     pub async fn send(&self, request: Request) -> Result<ApiResponse, ApiError> {
+        let send = || self.send_once(request.clone());
+        let attempt =
+            |_| (self.session.credentials).renew_if_rejected(&send, has_rejected_credentials);
+        self.retrier.run(attempt).await
+    }
+
+    /// Like [`Api::send`], for a request with cached credentials. `build` obtains and adds them for
+    /// each attempt.
+    pub async fn send_authorized<F: Future<Output = Result<Request, ApiError>>>(
+        &self,
+        build: impl Fn() -> F,
+    ) -> Result<ApiResponse, ApiError> {
+        self.retry(|| async { self.send_once(build().await?).await })
+            .await
+    }
+
+    /// Makes one attempt and reads the whole response. Requests for credentials use this, because
+    /// the request that needs them is repeated as a whole.
+    pub async fn send_once(&self, request: Request) -> Result<ApiResponse, ApiError> {
         let url = Url::parse(&request.url).map_err(ApiError::Other)?;
         let mut request = request;
         request
             .headers
             .push((ACCEPT_ENCODING, HeaderValue::from_static("gzip")));
         self.read_body(self.open_stream(request).await?, &url).await
+    }
+
+    /// Makes one attempt and parses the response as JSON.
+    pub(crate) async fn send_once_for_json<T: DeserializeOwned>(
+        &self,
+        request: Request,
+    ) -> Result<T, ApiError> {
+        let url = request.url.clone();
+        parse_json_response(&url, &self.send_once(request).await?.body)
     }
 
     /// Sends a request and parses the response as JSON.
@@ -325,7 +435,10 @@ impl Api {
         };
         let (head, mut incoming) = response.into_parts();
         let limit = usize::try_from(MAX_BODY_BYTES).unwrap_or(usize::MAX);
-        let too_large = || failed(format!("the response is larger than {limit} bytes"));
+        let too_large = || {
+            let url = url.redacted();
+            ApiError::Other(format!("{url}: the response is larger than {limit} bytes"))
+        };
 
         let read_all = async {
             let mut body = Vec::new();
@@ -504,6 +617,34 @@ mod tests {
                 .await
                 .contains("unexpected response: expected value")
         );
+    }
+
+    #[tokio::test]
+    async fn an_empty_body_has_a_length_if_the_method_expects_a_body() {
+        let server = MockServer::start(|_| http_200_response("text/plain", "")).await;
+        let api = Api::new(
+            &HttpConfig::default(),
+            &test_connection_context(),
+            Duration::from_secs(60),
+        );
+        for (method, length) in [
+            ("POST", "0"),
+            ("PUT", "0"),
+            ("PATCH", "0"),
+            ("GET", ""),
+            ("DELETE", ""),
+        ] {
+            let request = Request {
+                method: method.parse().unwrap(),
+                ..Request::get(server.url("/"))
+            };
+            api.send(request).await.unwrap();
+            assert_eq!(
+                server.take_requests()[0].header("content-length"),
+                length,
+                "{method}"
+            );
+        }
     }
 
     #[test]

@@ -18,9 +18,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 pub use body::BodyBudget;
 
+use crate::api::DISCOVERY_RETRIES;
 use crate::common::ConnectionContext;
 use crate::config::HttpConfig;
 use crate::error::ClientError;
+use crate::retry::{AttemptError, Cause, Retrier, has_rejected_credentials};
 use crate::session::{Session, SessionError, SessionRequest};
 use crate::url::Url;
 
@@ -114,6 +116,17 @@ pub enum FetchError {
     Client(#[from] ClientError),
 }
 
+impl AttemptError for FetchError {
+    fn cause(&self) -> Cause {
+        match self {
+            Self::Timeout { .. } | Self::Transport { .. } => Cause::Transient,
+            Self::Status(status) => Cause::of_response(status.as_u16(), ""),
+            Self::TooLarge | Self::Gzip(_) | Self::SelfScrape(_) => Cause::Permanent,
+            Self::Client(error) => error.cause(),
+        }
+    }
+}
+
 impl From<SessionError> for FetchError {
     fn from(error: SessionError) -> Self {
         match error {
@@ -165,6 +178,20 @@ impl HttpClient {
                     read: progress.load(Ordering::Relaxed),
                 })
             })
+    }
+
+    /// Like [`HttpClient::fetch`], with the retries and the renewal of rejected tokens that all
+    /// service discovery has. Scrapes have neither: one target that always responds with 401 would
+    /// cost a token at every scrape.
+    pub async fn fetch_with_retries(
+        &self,
+        fetch: &FetchRequest<'_>,
+    ) -> Result<FetchResponse, FetchError> {
+        let send = || self.fetch(fetch);
+        let attempt =
+            |_| (self.session.credentials).renew_if_rejected(&send, has_rejected_credentials);
+        let retrier = Retrier::new(DISCOVERY_RETRIES).with_time_limit(fetch.timeout);
+        retrier.run(attempt).await
     }
 
     /// Checks the status and reads the body. `progress` tracks the number of decoded bytes.

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use crate::retry::{Cause, Failure};
+
 /// The reason why an HTTP client cannot be created or used.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
@@ -26,16 +28,23 @@ pub enum ClientError {
     /// The TLS settings contradict themselves or are not supported.
     #[error("tls_config: {0}")]
     Tls(String),
-    /// No OAuth 2 access token could be obtained.
-    #[error("oauth2: {0}")]
-    OAuth2(String),
-    /// Cloud credentials are not available. A later attempt may succeed.
-    #[error("{0}")]
-    Credentials(String),
+    /// No OAuth 2 access token or cloud credentials could be obtained.
+    #[error(transparent)]
+    Credentials(Failure),
     /// A proxy's URL is not usable.
     #[error("proxy_url: {0}")]
     Proxy(String),
     /// A header or credential holds bytes that HTTP forbids.
     #[error("the value of header {0:?} is not valid in HTTP")]
     Header(String),
+}
+
+impl ClientError {
+    /// Returns whether a later attempt may succeed with the same settings.
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::Credentials(failure) => failure.cause,
+            _ => Cause::Permanent,
+        }
+    }
 }

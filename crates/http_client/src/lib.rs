@@ -3,8 +3,8 @@
 //!
 //! [`HttpClient`] fetches scrapes, [`RequestClient`] sends single requests, and [`api`] queries
 //! JSON and XML APIs. All of them use a `session` (credentials, redirects) over a `transport`
-//! (connections, `tls`, `proxy`). [`auth`] obtains credentials and signs requests. [`Secret`] and
-//! [`Redactor`] keep secrets out of logs and errors.
+//! (connections, `tls`, `proxy`). [`auth`] obtains and renews credentials and signs requests, and
+//! [`retry`] repeats failed ones. [`Secret`] and [`Redactor`] keep secrets out of logs and errors.
 //!
 //! This crate does not parse YAML (see `config`) or interpret responses.
 
@@ -20,6 +20,7 @@ mod proxy;
 mod redact;
 mod request_client;
 mod resolver;
+pub mod retry;
 mod secret;
 mod session;
 mod socks;

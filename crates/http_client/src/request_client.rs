@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::common::{ConnectionContext, format_error_chain};
 use crate::config::HttpConfig;
 use crate::error::ClientError;
+use crate::retry::{Cause, error_code};
 use crate::secret::Secret;
 use crate::session::{ConnectionSlot, SentCredentials, Session, SessionError, SessionRequest};
 use crate::url::Url;
@@ -23,12 +24,15 @@ use crate::url::Url;
 const BODY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends requests with one configuration, reusing connections. Share it in an `Arc`.
+///
+/// A request is repeated only once, with new credentials, if the server rejects those that the
+/// client has obtained.
 pub struct RequestClient {
     session: Session,
 }
 
 /// A request for a [`RequestClient`], with its limits.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct OutboundRequest<'a> {
     /// The HTTP method.
     pub method: Method,
@@ -178,6 +182,17 @@ impl RequestClient {
         &self,
         request: OutboundRequest<'_>,
     ) -> Result<StreamedResponse, String> {
+        let is_rejected = |outcome: &Result<StreamedResponse, String>| {
+            (outcome.as_ref())
+                .is_ok_and(|head| rejects_credentials(head.status, &head.headers, &[]))
+        };
+        let attempt = || self.open_stream(request.clone());
+        (self.session.credentials)
+            .renew_if_rejected(attempt, is_rejected)
+            .await
+    }
+
+    async fn open_stream(&self, request: OutboundRequest<'_>) -> Result<StreamedResponse, String> {
         let OutboundRequest {
             method,
             url,
@@ -211,6 +226,22 @@ impl RequestClient {
     }
 
     async fn send_request_and_read_response(
+        &self,
+        request: OutboundRequest<'_>,
+        ignore_body_errors: bool,
+    ) -> Result<(OutboundResponse, Option<SentCredentials>), CallError> {
+        let is_rejected = |outcome: &Result<(OutboundResponse, _), CallError>| {
+            (outcome.as_ref()).is_ok_and(|(response, _)| {
+                rejects_credentials(response.status, &response.headers, &response.body)
+            })
+        };
+        let attempt = || self.send_once(request.clone(), ignore_body_errors);
+        (self.session.credentials)
+            .renew_if_rejected(attempt, is_rejected)
+            .await
+    }
+
+    async fn send_once(
         &self,
         request: OutboundRequest<'_>,
         ignore_body_errors: bool,
@@ -300,4 +331,8 @@ impl RequestClient {
             head.extensions.remove(),
         ))
     }
+}
+
+fn rejects_credentials(status: u16, headers: &HeaderMap, body: &[u8]) -> bool {
+    status >= 400 && Cause::of_response(status, &error_code(headers, body)) == Cause::Credentials
 }

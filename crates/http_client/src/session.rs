@@ -18,11 +18,13 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
 use parking_lot::Mutex;
 
+use crate::auth::cache::CredentialCache;
 use crate::auth::cloud::CloudSession;
 use crate::auth::oauth2::TokenSource;
 use crate::common::{ConnectionContext, load_inline_or_file_setting, sensitive_header_value};
 use crate::config::{Auth, HttpConfig};
 use crate::error::ClientError;
+use crate::retry::{Cause, Failure};
 use crate::transport::{SendError, Transport};
 use crate::url::Url;
 
@@ -36,6 +38,8 @@ pub(crate) struct Session {
     /// The connection pool and credential sources, built on first use. A failed build is retried on
     /// the next use, because a missing file may be created later.
     state: Mutex<Option<Arc<SessionState>>>,
+    /// The OAuth 2 token or the cloud credentials, if the configuration has either.
+    pub(crate) credentials: Arc<CredentialCache>,
 }
 
 struct SessionState {
@@ -91,13 +95,14 @@ impl Session {
             config: config.clone(),
             context: context.clone(),
             state: Mutex::default(),
+            credentials: Arc::default(),
         }
     }
 
     /// Fails if the client's settings, or the files that they name, are currently unusable.
     /// Performs file I/O.
     pub(crate) fn validate_http_client_config(&self) -> Result<(), ClientError> {
-        let state = SessionState::new(&self.config, &self.context)?;
+        let state = SessionState::new(&self.config, &self.context, &self.credentials)?;
         self.state.lock().get_or_insert(Arc::new(state));
         Ok(())
     }
@@ -108,8 +113,10 @@ impl Session {
         }
         let config = self.config.clone();
         let context = self.context.clone();
+        let cache = Arc::clone(&self.credentials);
         // Reading files blocks, so do it on the blocking pool.
-        let built = tokio::task::spawn_blocking(move || SessionState::new(&config, &context)).await;
+        let built =
+            tokio::task::spawn_blocking(move || SessionState::new(&config, &context, &cache)).await;
         let built = built.map_err(|e| ClientError::Tls(e.to_string()))??;
         Ok(Arc::clone(self.state.lock().get_or_insert(Arc::new(built))))
     }
@@ -121,7 +128,9 @@ impl Session {
             Some(cloud) => cloud.current_credentials().await?.aws_endpoint(),
             None => None,
         };
-        endpoint.ok_or_else(|| ClientError::Credentials("sigv4 is not configured".into()))
+        endpoint.ok_or_else(|| {
+            ClientError::Credentials(Failure::new(Cause::Permanent, "sigv4 is not configured"))
+        })
     }
 
     /// Sends a request and follows redirects. Returns the final response with its body unread.
@@ -158,6 +167,10 @@ impl Session {
 
             let request_headers = request.headers_mut();
             request_headers.insert(USER_AGENT, self.context.user_agent.clone());
+            // hyper omits the length of an empty body, and S3 and others then respond with 411.
+            if [Method::POST, Method::PUT, Method::PATCH].contains(&method) {
+                request_headers.insert(CONTENT_LENGTH, body.len().into());
+            }
             for (name, value) in &headers {
                 request_headers.insert(name.clone(), value.clone());
             }
@@ -257,7 +270,7 @@ impl Session {
         };
 
         let authorization = match &state.tokens {
-            Some(tokens) => Some(tokens.authorization_header().await?),
+            Some(tokens) => Some(tokens.authorization_header(&self.credentials).await?),
             None => authorization,
         };
         if let Some(text) = authorization {
@@ -285,7 +298,11 @@ impl Session {
 }
 
 impl SessionState {
-    fn new(config: &HttpConfig, context: &ConnectionContext) -> Result<Self, ClientError> {
+    fn new(
+        config: &HttpConfig,
+        context: &ConnectionContext,
+        cache: &Arc<CredentialCache>,
+    ) -> Result<Self, ClientError> {
         for name in config.headers.keys() {
             HeaderName::try_from(name.as_str()).map_err(|_| ClientError::Header(name.clone()))?;
         }
@@ -294,7 +311,7 @@ impl SessionState {
             _ => None,
         };
         let cloud = match &config.auth {
-            Auth::Cloud(auth) => Some(CloudSession::new(auth, context)),
+            Auth::Cloud(auth) => Some(CloudSession::new(auth, context, cache)),
             _ => None,
         };
         Ok(Self {

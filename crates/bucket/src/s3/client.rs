@@ -107,7 +107,7 @@ impl S3Client {
         }
         let outcome = interpret_response(&response);
         if (outcome.as_ref()).is_err_and(|error| error.cause == Cause::Credentials) {
-            self.signer.clear_credentials().await;
+            self.signer.credentials_client().clear_credentials().await;
         }
         Ok(match outcome? {
             Outcome::Success => Some(response.body.into()),

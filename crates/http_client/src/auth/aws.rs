@@ -20,7 +20,7 @@ use model::time::parse_rfc3339;
 use serde_json::Value;
 
 use super::environment::{EnvLookup, Environment};
-use super::token::remaining_credential_lifetime;
+use super::token::{remaining_credential_lifetime, transient_error};
 use crate::api::{Api, ApiError, json_scalar_to_string};
 use crate::secret::Secret;
 use chain::CredentialChain;
@@ -133,7 +133,7 @@ impl Keys {
         let [id, secret, token, expiry] = ["AccessKeyId", "SecretAccessKey", token, "Expiration"]
             .map(|name| json_scalar_to_string(&value[name]));
         if id.is_empty() || secret.is_empty() {
-            return Err(ApiError::from_message(
+            return Err(transient_error(
                 "the response contains no AccessKeyId and SecretAccessKey",
             ));
         }
@@ -174,7 +174,7 @@ impl Account {
                 region => Ok(region.to_owned()),
             };
             let region = region.map_err(|e| {
-                ApiError::from_message(format!("could not determine AWS region: {e}"))
+                e.map_message(|text| format!("could not determine AWS region: {text}"))
             })?;
             resolve_aws_credentials(
                 &CredentialChain {

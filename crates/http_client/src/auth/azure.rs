@@ -308,19 +308,21 @@ impl AzureAd {
             return self.token_from_federated_token(api, None).await;
         }
 
-        let reason = if allows("ManagedIdentityCredential") {
-            match managed::request_managed_identity_token(self, api, self.effective_client_id())
-                .await
-            {
-                Ok(token) => return Ok(token),
-                Err(error) => format!("managed identity failed: {error}"),
-            }
+        let outcome = if allows("ManagedIdentityCredential") {
+            let token =
+                managed::request_managed_identity_token(self, api, self.effective_client_id());
+            (token.await)
+                .map_err(|e| e.map_message(|text| format!("managed identity failed: {text}")))
         } else {
-            format!("AZURE_TOKEN_CREDENTIALS is {selected:?}")
+            Err(ApiError::from_message(format!(
+                "AZURE_TOKEN_CREDENTIALS is {selected:?}"
+            )))
         };
         let note = "logins of the Azure CLI and PowerShell are not supported";
-        Err(ApiError::from_message(format!(
-            "found no Azure credentials in the environment ({note}); {reason}"
-        )))
+        outcome.map_err(|error| {
+            error.map_message(|reason| {
+                format!("found no Azure credentials in the environment ({note}); {reason}")
+            })
+        })
     }
 }

@@ -1,7 +1,9 @@
-//! Caches credentials and renews them before they expire.
+//! Caches every kind of credentials that Isobar obtains, and renews them before they expire or
+//! when a service rejects them.
 
 use std::any::Any;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use model::seam::Clock;
@@ -10,6 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use crate::api::ApiError;
+use crate::retry::{Cause, Failure};
 
 /// How long before their expiry credentials are renewed. Short-lived credentials are renewed after
 /// half of their lifetime instead.
@@ -22,17 +25,17 @@ const MAX_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// still valid.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a failure is cached, so that callers that retry quickly do not flood the credentials
-/// service.
-const FAILURE_LIFETIME: Duration = Duration::from_secs(1);
+/// The minimum time between two fetches, so that callers that retry quickly, or whose credentials
+/// are always rejected, do not flood the credentials service.
+const FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Counts failed attempts to obtain cloud credentials. The counter is global because many callers
+/// Counts failed attempts to obtain credentials. The counter is global because many callers
 /// that create clients have no metrics registry.
 static FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Registers the counter of failed requests for credentials.
 pub fn register_credential_failure_metric(registry: &mut Registry) {
-    let help = "Number of failed attempts to obtain or renew cloud credentials";
+    let help = "Number of failed attempts to obtain or renew cloud credentials or OAuth 2 tokens";
     registry.register("isobar_cloud_credentials_failures", help, FAILURES.clone());
 }
 
@@ -40,9 +43,18 @@ pub fn register_credential_failure_metric(registry: &mut Registry) {
 #[derive(Default)]
 pub(crate) struct CredentialCache {
     entry: Mutex<Option<Entry>>,
-    /// The time and message of the last failed fetch. The lock is held during a fetch, so that
-    /// concurrent requests wait for one result.
-    failure: tokio::sync::Mutex<Option<(Duration, String)>>,
+    /// The lock is held during a fetch, so that concurrent requests wait for one result.
+    last_fetch: tokio::sync::Mutex<LastFetch>,
+    /// Counts the fetches that have ended under that lock.
+    fetches: AtomicU64,
+    /// Counts the entries that were dropped because a service rejected them.
+    rejections: AtomicU64,
+}
+
+#[derive(Default)]
+struct LastFetch {
+    next_at: Duration,
+    failure: Option<Failure>,
 }
 
 struct Entry {
@@ -78,31 +90,61 @@ impl CredentialCache {
             }));
         }
 
-        let mut failure = self.failure.lock().await;
+        let fetches = self.fetches.load(Ordering::Relaxed);
+        let mut last = self.last_fetch.lock().await;
         let now = clock.monotonic_time();
         if let Some((value, _)) = self.get_unexpired_credentials(now) {
             return Ok(value);
         }
-        if let Some((_, error)) = failure
-            .as_ref()
-            .filter(|(failed_at, _)| now < *failed_at + FAILURE_LIFETIME)
-        {
-            return Err(ApiError::from_message(error));
+        // Only the callers that have waited for a fetch share its failure, so a retry is a new fetch.
+        let has_waited = self.fetches.load(Ordering::Relaxed) != fetches;
+        if let Some(failure) = last.failure.as_ref().filter(|_| has_waited) {
+            return Err(failure.clone().into());
+        }
+        if now < last.next_at {
+            tokio::time::sleep(last.next_at - now).await;
         }
 
-        let outcome = self.cache_fetched_credentials(now, fetch.await);
-        *failure = outcome
-            .as_ref()
-            .err()
-            .map(|error| (clock.monotonic_time(), error.to_string()));
-        outcome
+        let outcome = self.cache_fetched_credentials(clock.monotonic_time(), fetch.await);
+        *last = LastFetch {
+            next_at: clock.monotonic_time() + FETCH_INTERVAL,
+            failure: outcome.as_ref().err().cloned(),
+        };
+        self.fetches.fetch_add(1, Ordering::Relaxed);
+        Ok(outcome?)
     }
 
-    /// Drops the cached credentials and the cached failure, so that the next request fetches new
-    /// credentials.
-    pub(crate) async fn clear(&self) {
-        *self.failure.lock().await = None;
+    /// Drops the cached credentials, so that the next request fetches new ones.
+    pub(crate) fn clear(&self) {
         *self.entry.lock() = None;
+    }
+
+    /// Makes an attempt that may use credentials from this cache. If they are rejected, makes one
+    /// more with new ones. Credentials from the configuration are never in a cache, so their
+    /// rejection is final.
+    pub(crate) async fn renew_if_rejected<T, F: Future<Output = T>>(
+        &self,
+        attempt: impl Fn() -> F,
+        is_rejected: impl Fn(&T) -> bool,
+    ) -> T {
+        let rejections = self.rejections.load(Ordering::Relaxed);
+        let outcome = Box::pin(attempt()).await;
+        if !is_rejected(&outcome) || !self.drop_rejected_entry(rejections) {
+            return outcome;
+        }
+        drop(outcome);
+        Box::pin(attempt()).await
+    }
+
+    /// Drops the credentials that were in use after `earlier` rejections, unless a concurrent
+    /// request has done so. Returns whether there were any.
+    fn drop_rejected_entry(&self, earlier: u64) -> bool {
+        let mut entry = self.entry.lock();
+        if self.rejections.load(Ordering::Relaxed) == earlier && entry.take().is_some() {
+            tracing::debug!("credentials were rejected; requesting new ones");
+            self.rejections.fetch_add(1, Ordering::Relaxed);
+        }
+        self.rejections.load(Ordering::Relaxed) != earlier
     }
 
     /// Returns the cached credentials if they have not expired, and whether this caller should
@@ -121,9 +163,15 @@ impl CredentialCache {
         &self,
         now: Duration,
         fetched: Result<(T, Duration), ApiError>,
-    ) -> Result<T, ApiError> {
-        let (value, lifetime) = fetched.inspect_err(|_| {
+    ) -> Result<T, Failure> {
+        let (value, lifetime) = fetched.map_err(|error| {
             FAILURES.inc();
+            let cause = match error.cause() {
+                // The credentials service has rejected the configured ones, not those of this cache.
+                Cause::Credentials => Cause::Permanent,
+                cause => cause,
+            };
+            Failure::new(cause, error.to_string())
         })?;
         let lifetime = lifetime.min(MAX_LIFETIME);
         *self.entry.lock() = Some(Entry {
@@ -137,7 +185,10 @@ impl CredentialCache {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use model::seam::fake::ManualClock;
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -180,7 +231,53 @@ mod tests {
             "the service hangs"
         );
         assert_eq!(get_after(240, None).await, None, "too close to the expiry");
-        assert_eq!(get_after(0, Some(3)).await, None, "the failure is cached");
-        assert_eq!(get_after(1, Some(3)).await, Some(3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_callers_share_a_failure_and_a_retry_fetches_again() {
+        let (cache, clock) = (CredentialCache::default(), ManualClock::new(0));
+        let fetches = Cell::new(0);
+        let get = || {
+            cache.get_or_fetch::<u8>(&clock, async {
+                fetches.set(fetches.get() + 1);
+                tokio::task::yield_now().await;
+                Err(Failure::new(Cause::Busy, "throttled").into())
+            })
+        };
+
+        let started = Instant::now();
+        let (first, second) = tokio::join!(get(), get());
+        let causes = [first, second].map(|outcome| outcome.unwrap_err().cause());
+        assert_eq!((causes, fetches.get()), ([Cause::Busy; 2], 1));
+        assert_eq!(started.elapsed(), Duration::ZERO);
+
+        get().await.unwrap_err();
+        assert_eq!((fetches.get(), started.elapsed()), (2, FETCH_INTERVAL));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rejected_credentials_are_renewed_once_for_all_requests() {
+        let (cache, clock) = (CredentialCache::default(), ManualClock::new(0));
+        let issued = Cell::new(0);
+        let attempt = async |seconds| {
+            let token = cache.get_or_fetch(&clock, async {
+                issued.set(issued.get() + 1);
+                Ok((issued.get(), MAX_LIFETIME))
+            });
+            let token = token.await.unwrap();
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            token
+        };
+        let send = |seconds| cache.renew_if_rejected(move || attempt(seconds), |token| *token < 2);
+
+        // The slow request is rejected after the others have got the new token.
+        assert_eq!(tokio::join!(send(1), send(1), send(9)), (2, 2, 2));
+        assert_eq!(cache.renew_if_rejected(|| attempt(0), |_| true).await, 3);
+
+        let attempts = Cell::new(0);
+        let configured = || async { attempts.set(attempts.get() + 1) };
+        cache.clear();
+        cache.renew_if_rejected(configured, |()| true).await;
+        assert_eq!(attempts.get(), 1, "nothing was obtained");
     }
 }

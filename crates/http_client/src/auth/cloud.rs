@@ -1,5 +1,6 @@
 //! Authentication of outgoing requests with cloud credentials: `sigv4`, `azuread` and `google_iam`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use model::seam::BoxFuture;
 
 use super::aws::{Credentials, Sigv4};
 use super::azure::AzureAd;
+use super::cache::CredentialCache;
 use super::environment::EnvLookup;
 use super::google::GoogleIam;
 use super::sigv4::{
@@ -20,6 +22,7 @@ use crate::api::Api;
 use crate::common::{ConnectionContext, sensitive_header_value};
 use crate::config::{Auth, HttpConfig, Pem, ProxyConfig};
 use crate::error::ClientError;
+use crate::retry::Failure;
 use crate::secret::Secret;
 use crate::url::Url;
 
@@ -84,7 +87,11 @@ pub(crate) enum Grant<'a> {
 }
 
 impl CloudSession {
-    pub(crate) fn new(auth: &CloudAuth, context: &ConnectionContext) -> Self {
+    pub(crate) fn new(
+        auth: &CloudAuth,
+        context: &ConnectionContext,
+        cache: &Arc<CredentialCache>,
+    ) -> Self {
         // Redirects are disabled, because they would carry the secrets in a token request to
         // another host.
         let http = HttpConfig {
@@ -94,7 +101,7 @@ impl CloudSession {
         };
         Self {
             provider: auth.provider.clone(),
-            api: Box::new(Api::new(&http, context, TIMEOUT)),
+            api: Box::new(Api::new(&http, context, TIMEOUT).with_credential_cache(cache)),
         }
     }
 
@@ -136,7 +143,8 @@ impl CloudSession {
                 }
             };
             grant.map_err(|error| {
-                ClientError::Credentials(format!("{key}: failed to get credentials: {error}"))
+                let message = format!("{key}: failed to get credentials: {error}");
+                ClientError::Credentials(Failure::new(error.cause(), message))
             })
         })
     }

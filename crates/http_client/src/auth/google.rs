@@ -13,12 +13,13 @@ use super::environment::{EnvLookup, Environment, first_non_empty_string, read_cr
 use super::jwt::{self, JWT_BEARER};
 use super::token::{
     Token, fetch_access_token, redact_secrets_in_error, remaining_credential_lifetime,
-    request_oauth_token,
+    request_oauth_token, transient_error,
 };
 use crate::api::{Api, ApiError, Request, encode_url_query_string};
 use crate::secret::Secret;
 
-const METADATA: &str = "metadata.google.internal";
+/// As in Google's SDK, this is an address, because a container's DNS may not know the name.
+const METADATA: &str = "169.254.169.254";
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default endpoints for tokens and for token exchange.
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
@@ -57,16 +58,14 @@ impl GoogleIam {
             let mut file = Value::Null;
             let (token, lifetime) = match self.find_credentials_file().await {
                 Some(path) => {
-                    let error = |reason: String| {
-                        ApiError::from_message(format!("{}: {reason}", path.display()))
-                    };
+                    let in_file = |reason: &str| format!("{}: {reason}", path.display());
                     // Omit the JSON parser's error message, because it may quote part of the
                     // private key in the file.
                     file = serde_json::from_str(&read_credentials_file(&path).await?)
-                        .map_err(|_| error("invalid JSON".into()))?;
+                        .map_err(|_| ApiError::from_message(in_file("invalid JSON")))?;
                     token_from_credentials_file(api, &file, self.scope)
                         .await
-                        .map_err(|e| error(e.to_string()))?
+                        .map_err(|e| e.map_message(in_file))?
                 }
                 None => self.fetch_instance_token(api).await?,
             };
@@ -123,7 +122,7 @@ impl GoogleIam {
         )
         .await;
         token.map_err(|error| {
-            ApiError::from_message(format!("found no Google credentials: {error}"))
+            error.map_message(|text| format!("found no Google credentials: {text}"))
         })
     }
 }
@@ -156,13 +155,15 @@ async fn token_from_credentials_file(
 
     let request = Request::post(url, "application/json", body.to_string());
     let response = api
-        .send_for_json(request.with_header("authorization", &format!("Bearer {}", token.expose()))?)
+        .send_once_for_json(
+            request.with_header("authorization", &format!("Bearer {}", token.expose()))?,
+        )
         .await;
     let response: Value =
         response.map_err(|error| redact_secrets_in_error(&error, &[token.expose()]))?;
     let expiry = parse_rfc3339(json_string_at_pointer(&response, "/expireTime"));
     match json_string_at_pointer(&response, "/accessToken") {
-        "" => Err(ApiError::from_message("impersonation returned no token")),
+        "" => Err(transient_error("impersonation returned no token")),
         token => Ok((
             Secret::new(token),
             remaining_credential_lifetime(expiry, api.now_ms())?,
@@ -299,7 +300,7 @@ async fn read_subject_token(api: &Api, source: &Value) -> Result<String, ApiErro
                 &local
             };
             let page = api
-                .send(request)
+                .send_once(request)
                 .await
                 .map_err(|error| redact_secrets_in_error(&error, &secrets))?;
             String::from_utf8_lossy(&page.body).into_owned()

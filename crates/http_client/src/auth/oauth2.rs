@@ -12,45 +12,35 @@ use base64::engine::general_purpose::STANDARD;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Request};
 use http_body_util::{BodyExt as _, Full, Limited};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use tokio::sync::Mutex;
 
 use model::percent::{percent_decode, query_escape};
 
+use super::cache::CredentialCache;
 use super::environment::first_non_empty_string;
 use super::jwt::{self, JWT_BEARER};
+use super::token::Token;
 use crate::common::{ConnectionContext, load_inline_or_file_setting};
 use crate::config::{HttpConfig, JwtGrant, OAuth2};
 use crate::error::ClientError;
+use crate::retry::{Cause, Failure};
 use crate::secret::Secret;
 use crate::transport::{SendError, Transport};
 use crate::url::Url;
 
 /// The maximum size of a token server's response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
-/// The safety margin before its expiry in which an OAuth 2 token is no longer used.
-const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
-/// The maximum lifetime of a token, which also applies if its response states none.
-const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Requests and caches the OAuth 2 tokens of one client.
+/// Requests the OAuth 2 tokens of one client.
 pub(crate) struct TokenSource {
     config: OAuth2,
     url: Url,
     transport: Transport,
     context: ConnectionContext,
-    /// The cached token. The lock is held during a token request, so that all scrapes of a job wait
-    /// for one response.
-    token: Mutex<Option<Token>>,
-}
-
-struct Token {
-    authorization: Secret,
-    /// The secret or key that the token was requested with. A different one invalidates the token.
-    client_secret: String,
-    /// The time at which the token stops being used, on the monotonic clock.
-    valid_until: Duration,
+    /// The secret or key of the latest token. A different one invalidates the token.
+    client_secret: Mutex<String>,
 }
 
 /// The response of a token server.
@@ -67,11 +57,11 @@ struct TokenResponse {
 }
 
 impl TokenSource {
-    /// Creates an OAuth 2 token source with an empty cache. Reads the TLS files for the token
-    /// server.
+    /// Creates an OAuth 2 token source. Reads the TLS files for the token server.
     pub(crate) fn new(config: &OAuth2, context: &ConnectionContext) -> Result<Self, ClientError> {
-        let url = Url::parse(config.token_url.expose())
-            .map_err(|e| oauth2_error(format!("token_url: {e}")))?;
+        let url = Url::parse(config.token_url.expose()).map_err(|e| {
+            ClientError::Credentials(oauth2_failure(Cause::Permanent, format!("token_url: {e}")))
+        })?;
         let http = HttpConfig {
             tls: config.tls.clone(),
             proxy: config.proxy.clone(),
@@ -83,12 +73,15 @@ impl TokenSource {
             url,
             transport,
             context: context.clone(),
-            token: Mutex::default(),
+            client_secret: Mutex::default(),
         })
     }
 
     /// Returns the value of the `Authorization` header, requesting a new token if necessary.
-    pub(crate) async fn authorization_header(&self) -> Result<String, ClientError> {
+    pub(crate) async fn authorization_header(
+        &self,
+        cache: &CredentialCache,
+    ) -> Result<String, ClientError> {
         let client_secret = match &self.config.jwt {
             Some(grant) => {
                 load_inline_or_file_setting(&grant.key, "oauth2 client certificate key").await?
@@ -99,31 +92,27 @@ impl TokenSource {
             }
         };
 
-        let mut token = self.token.lock().await;
-        let now = self.context.clock.monotonic_time();
-        if let Some(token) = &*token
-            && token.client_secret == client_secret
-            && now < token.valid_until
+        if std::mem::replace(&mut *self.client_secret.lock(), client_secret.clone())
+            != client_secret
         {
-            return Ok(token.authorization.expose().to_owned());
+            cache.clear();
         }
-
-        let fresh = self.request_token(client_secret, now).await?;
-        let authorization = fresh.authorization.expose().to_owned();
-        *token = Some(fresh);
-        Ok(authorization)
+        let fetch = Box::pin(async { Ok(self.request_token(&client_secret).await?) });
+        match cache.get_or_fetch(&*self.context.clock, fetch).await {
+            Ok(authorization) => Ok(authorization.expose().to_owned()),
+            Err(error) => Err(ClientError::Credentials(Failure::new(
+                error.cause(),
+                error.to_string(),
+            ))),
+        }
     }
 
-    async fn request_token(
-        &self,
-        client_secret: String,
-        now: Duration,
-    ) -> Result<Token, ClientError> {
+    async fn request_token(&self, client_secret: &str) -> Result<Token, Failure> {
         let response = match &self.config.jwt {
             Some(grant) => {
                 let assertion = self
-                    .sign_jwt_assertion(grant, &client_secret)
-                    .map_err(oauth2_error)?;
+                    .sign_jwt_assertion(grant, client_secret)
+                    .map_err(|reason| oauth2_failure(Cause::Permanent, reason))?;
                 self.post_form(
                     &[("grant_type", JWT_BEARER), ("assertion", &assertion)],
                     None,
@@ -131,11 +120,12 @@ impl TokenSource {
                 .await
             }
             None => {
-                self.request_token_with_client_credentials(&client_secret)
+                self.request_token_with_client_credentials(client_secret)
                     .await
             }
         };
-        let response = response.map_err(TokenError::into_client_error)?;
+        let response = response
+            .map_err(|(TokenError::Rejected(failure) | TokenError::Failed(failure))| failure)?;
 
         let kind = match response.token_type.to_ascii_lowercase().as_str() {
             "" | "bearer" => "Bearer".to_owned(),
@@ -143,16 +133,10 @@ impl TokenSource {
             "basic" => "Basic".into(),
             _ => response.token_type,
         };
-        let lifetime =
-            parse_expires_in(&response.expires_in).map_or(MAX_TOKEN_LIFETIME, Duration::from_secs);
-        Ok(Token {
-            authorization: Secret::new(format!("{kind} {}", response.access_token)),
-            client_secret,
-            valid_until: now
-                + lifetime
-                    .min(MAX_TOKEN_LIFETIME)
-                    .saturating_sub(EXPIRY_MARGIN),
-        })
+        Ok((
+            Secret::new(format!("{kind} {}", response.access_token)),
+            parse_expires_in(&response.expires_in).map_or(Duration::MAX, Duration::from_secs),
+        ))
     }
 
     async fn request_token_with_client_credentials(
@@ -239,7 +223,7 @@ impl TokenSource {
             .map(|(name, value)| format!("{}={}", query_escape(name), query_escape(value)))
             .collect();
 
-        let failed = |e: String| TokenError::Failed(oauth2_error(e));
+        let failed = |e: String| TokenError::Failed(oauth2_failure(Cause::Transient, e));
         let mut request = Request::post(self.url.uri())
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
             .header(ACCEPT, "application/json")
@@ -258,7 +242,9 @@ impl TokenSource {
             .send(&self.url, request)
             .await
             .map_err(|failure| match failure {
-                SendError::Client(error) => TokenError::Failed(error),
+                SendError::Client(error) => {
+                    TokenError::Failed(oauth2_failure(error.cause(), error.to_string()))
+                }
                 SendError::Failed(reason) => failed(reason),
             })?;
         let status = response.status();
@@ -272,20 +258,26 @@ impl TokenSource {
         let parsed: Option<TokenResponse> = serde_json::from_slice(&body)
             .ok()
             .or_else(|| parse_form_response(&body));
+        let rejected = |reason| {
+            TokenError::Rejected(oauth2_failure(
+                Cause::of_response(status.as_u16(), ""),
+                reason,
+            ))
+        };
         match parsed {
             Some(parsed) if status.is_success() && !parsed.access_token.is_empty() => Ok(parsed),
             // Show only the OAuth `error` code, because the rest of the response may repeat the
             // request's secrets.
             Some(parsed) if !parsed.error.is_empty() => {
                 let name: String = parsed.error.chars().take(100).collect();
-                Err(TokenError::Rejected(format!(
+                Err(rejected(format!(
                     "token server returned HTTP status {status}: {name:?}"
                 )))
             }
-            _ if status.is_success() => Err(TokenError::Failed(oauth2_error(
+            _ if status.is_success() => Err(failed(
                 "the token server's response has no access_token".into(),
-            ))),
-            _ => Err(TokenError::Rejected(format!(
+            )),
+            _ => Err(rejected(format!(
                 "token server returned HTTP status {status}"
             ))),
         }
@@ -295,22 +287,13 @@ impl TokenSource {
 /// The reason why a token request failed.
 enum TokenError {
     /// The token server rejected the token request.
-    Rejected(String),
+    Rejected(Failure),
     /// The request could not be sent, or the response is invalid.
-    Failed(ClientError),
+    Failed(Failure),
 }
 
-impl TokenError {
-    fn into_client_error(self) -> ClientError {
-        match self {
-            Self::Rejected(text) => oauth2_error(text),
-            Self::Failed(error) => error,
-        }
-    }
-}
-
-fn oauth2_error(reason: String) -> ClientError {
-    ClientError::OAuth2(reason)
+fn oauth2_failure(cause: Cause, reason: String) -> Failure {
+    Failure::new(cause, format!("oauth2: {reason}"))
 }
 
 /// Parses a form-encoded response, which some older servers send.
@@ -333,4 +316,4 @@ fn parse_expires_in(value: &Value) -> Option<u64> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -10,6 +10,7 @@ use super::aws::Credentials;
 use crate::api::percent_encode;
 use crate::common::sensitive_header_value;
 use crate::error::ClientError;
+use crate::retry::{Cause, Failure};
 use crate::url::Url;
 
 /// The header with the session token of temporary credentials.
@@ -53,7 +54,7 @@ pub(crate) fn build_sigv4_canonical_url(url: &Url, path: &str) -> Result<Url, Cl
         .collect();
     let separator = if pairs.is_empty() { "" } else { "?" };
     Url::parse(&format!("{origin}{path}{separator}{}", pairs.join("&")))
-        .map_err(ClientError::Credentials)
+        .map_err(|reason| ClientError::Credentials(Failure::new(Cause::Permanent, reason)))
 }
 
 /// Returns `path` without empty and dot segments, as Prometheus sends it. AWS removes them before

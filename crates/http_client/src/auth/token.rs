@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::api::{Api, ApiError, Request, encode_url_query_string, json_scalar_to_string};
 use crate::redact::Redactor;
+use crate::retry::{Cause, Failure};
 use crate::secret::Secret;
 
 pub(super) const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
@@ -54,13 +55,16 @@ pub(super) async fn fetch_access_token(
     request: Request,
     secrets: &[&str],
 ) -> Result<Token, ApiError> {
-    let response: Value = api
-        .send_for_json(request)
-        .await
-        .map_err(|error| redact_secrets_in_error(&error, secrets))?;
+    let response = api.send_once_for_json(request).await;
+    let response = response.map_err(|error| redact_secrets_in_error(&error, secrets))?;
+    read_access_token(&response, api.now_ms())
+}
+
+/// Reads the token in a response that has arrived at `now` (ms).
+pub(super) fn read_access_token(response: &Value, now: i64) -> Result<Token, ApiError> {
     let token = json_scalar_to_string(&response["access_token"]);
     if token.is_empty() {
-        return Err(ApiError::from_message("the token server returned no token"));
+        return Err(transient_error("the token server returned no token"));
     }
     // Some token servers send `expires_in` and `expires_on` as strings instead of numbers.
     let seconds = |key: &str| {
@@ -69,10 +73,9 @@ pub(super) async fn fetch_access_token(
             .ok()
             .map(|n| n.saturating_mul(1000))
     };
-    let now = api.now_ms();
-    let expiry = seconds("expires_in")
-        .map(|ms| now.saturating_add(ms))
-        .or_else(|| seconds("expires_on"));
+    // Azure's metadata service returns a cached token, whose `expires_in` counts from its issue.
+    let relative = seconds("expires_in").map(|ms| now.saturating_add(ms));
+    let expiry = relative.into_iter().chain(seconds("expires_on")).min();
     Ok((
         Secret::new(token),
         remaining_credential_lifetime(expiry, now)?,
@@ -88,7 +91,7 @@ pub(super) fn remaining_credential_lifetime(
     match expiry.map(|expiry| u64::try_from(expiry.saturating_sub(now))) {
         None => Ok(DEFAULT_LIFETIME),
         Some(Ok(ms @ 1..)) => Ok(Duration::from_millis(ms)),
-        Some(_) => Err(ApiError::from_message(
+        Some(_) => Err(transient_error(
             "the credentials have expired already; check this node's clock",
         )),
     }
@@ -100,5 +103,10 @@ pub(super) fn redact_secrets_in_error(error: &ApiError, secrets: &[&str]) -> Api
     secrets
         .iter()
         .for_each(|secret| redactor.add_secret(secret));
-    ApiError::from_message(redactor.redact_secrets(&error.to_string()))
+    error.map_message(|text| redactor.redact_secrets(text))
+}
+
+/// Returns the error for a source of credentials that has failed without rejecting the request.
+pub(super) fn transient_error(message: impl Into<String>) -> ApiError {
+    Failure::new(Cause::Transient, message).into()
 }

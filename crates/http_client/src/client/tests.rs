@@ -823,7 +823,7 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
         "Basic bWUrJTI2K3lvdTpzJTJGY3JldA=="
     );
 
-    clock.advance(Duration::from_secs(49));
+    clock.advance(Duration::from_secs(29));
     fetch_text(&client, &target.url("/")).await.unwrap();
     assert!(tokens.take_requests().is_empty());
     clock.advance(Duration::from_secs(2));

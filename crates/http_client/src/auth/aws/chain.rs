@@ -114,7 +114,7 @@ impl CredentialChain<'_> {
             return Ok(keys);
         }
         let keys = metadata::fetch_instance_role_credentials(self.api, self.settings).await;
-        keys.map_err(|error| ApiError::from_message(format!("found no AWS credentials: {error}")))
+        keys.map_err(|error| error.map_message(|text| format!("found no AWS credentials: {text}")))
     }
 
     /// Follows the `source_profile` links to an AWS profile with credentials, then assumes the
@@ -159,7 +159,7 @@ impl CredentialChain<'_> {
                     break self
                         .fetch_profile_external_credentials(profile, is_source)
                         .await
-                        .map_err(|e| error(e.to_string()))?;
+                        .map_err(|e| e.map_message(|text| format!("profile {name:?}: {text}")))?;
                 }
             }
         };

@@ -61,7 +61,7 @@ pub(super) async fn fetch_container_credentials(
     let secrets = [token.trim(), variable("CREDENTIALS_RELATIVE_URI")];
     let response = api
         .cloud_metadata_client(TIMEOUT)
-        .send_for_json(request)
+        .send_once_for_json(request)
         .await
         .map_err(|error| redact_secrets_in_error(&error, &secrets))?;
     Keys::from_credentials_response(&response, "Token").map(Some)
@@ -196,7 +196,7 @@ impl Imds {
             if let Some(token) = &self.token {
                 request = request.with_header("x-aws-ec2-metadata-token", token)?;
             }
-            match self.api.send(request).await {
+            match self.api.send_once(request).await {
                 // The instance requires an IMDSv2 session token. The first token request may only
                 // have timed out, so request a token again.
                 Err(error) if error.status() == Some(401) && self.token.is_none() => {
@@ -204,7 +204,7 @@ impl Imds {
                     let token = fetch_session_token(&self.api, &self.server).await;
                     self.token =
                         Some(token.map_err(|error| {
-                            ApiError::from_message(format!("{error} ({hint})"))
+                            error.map_message(|text| format!("{text} ({hint})"))
                         })?);
                 }
                 outcome => return Ok(String::from_utf8_lossy(&outcome?.body).into_owned()),
@@ -215,10 +215,8 @@ impl Imds {
 
 async fn fetch_session_token(api: &Api, server: &str) -> Result<String, ApiError> {
     let request = Request::put(format!("{server}/latest/api/token")).with_accept("*/*");
-    let request = request
-        .with_header("x-aws-ec2-metadata-token-ttl-seconds", "300")?
-        .with_header("content-length", "0")?;
-    Ok(String::from_utf8_lossy(&api.send(request).await?.body)
+    let request = request.with_header("x-aws-ec2-metadata-token-ttl-seconds", "300")?;
+    Ok(String::from_utf8_lossy(&api.send_once(request).await?.body)
         .trim()
         .to_owned())
 }

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::Keys;
 use crate::api::ApiError;
+use crate::auth::token::transient_error;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OUTPUT: u64 = 1 << 20;
@@ -27,7 +28,7 @@ impl Drop for KillOnDrop {
 /// Runs `command` and returns the keys that it prints. Errors show neither the command nor its
 /// output, which may contain secrets.
 pub(super) async fn aws_keys_from_credential_process(command: &str) -> Result<Keys, ApiError> {
-    let error = |reason: String| ApiError::from_message(format!("credential_process: {reason}"));
+    let error = |reason: String| transient_error(format!("credential_process: {reason}"));
     let output = tokio::time::timeout(TIMEOUT, run_aws_credential_process(command)).await;
     let output = output.map_err(|_| error(format!("no result within {TIMEOUT:?}")))?;
     let output: Value =

@@ -135,9 +135,9 @@ impl S3Signer {
         Ok(url.uri().to_string())
     }
 
-    /// Makes the next request fetch new credentials.
-    pub async fn clear_credentials(&self) {
-        self.api.clear_credentials().await;
+    /// Returns the client that caches the credentials, and renews them after a rejection.
+    pub fn credentials_client(&self) -> &Api {
+        &self.api
     }
 }
 

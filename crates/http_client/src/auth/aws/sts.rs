@@ -8,7 +8,7 @@ use super::chain::CredentialChain;
 use super::{Credentials, Keys};
 use crate::api::{ApiError, Request, encode_url_query_string};
 use crate::auth::environment::{first_non_empty_string, read_credentials_file};
-use crate::auth::token::redact_secrets_in_error;
+use crate::auth::token::{redact_secrets_in_error, transient_error};
 use crate::xml;
 
 /// A role to assume. Empty fields are not sent.
@@ -90,19 +90,16 @@ impl CredentialChain<'_> {
         role: &Role<'_>,
         secret: &str,
     ) -> Result<Keys, ApiError> {
-        let keys = self.api.send(request).await.and_then(|page| {
+        let keys = self.api.send_once(request).await.and_then(|page| {
             let response = xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body))
-                .map_err(ApiError::from_message)?;
+                .map_err(transient_error)?;
             let mut results = response.as_object().into_iter().flatten();
             let credentials = results.find_map(|(_, result)| result.get("Credentials"));
             Keys::from_credentials_response(credentials.unwrap_or(&Value::Null), "SessionToken")
         });
         keys.map_err(|e| {
-            ApiError::from_message(format!(
-                "failed to assume role {}: {}",
-                role.arn,
-                redact_secrets_in_error(&e, &[secret])
-            ))
+            redact_secrets_in_error(&e, &[secret])
+                .map_message(|text| format!("failed to assume role {}: {text}", role.arn))
         })
     }
 }

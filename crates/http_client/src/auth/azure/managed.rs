@@ -9,7 +9,9 @@ use http::header::WWW_AUTHENTICATE;
 use super::AzureAd;
 use crate::api::{Api, ApiError, Request, encode_url_query_string};
 use crate::auth::environment::{first_non_empty_string, read_credentials_file};
-use crate::auth::token::{FORM_CONTENT_TYPE, Token, fetch_access_token};
+use crate::auth::token::{
+    FORM_CONTENT_TYPE, Token, fetch_access_token, read_access_token, transient_error,
+};
 
 const IMDS: &str = "http://169.254.169.254";
 const TOKEN_PATH: &str = "/metadata/identity/oauth2/token";
@@ -98,8 +100,23 @@ pub(super) async fn request_managed_identity_token(
         .await;
     } else {
         let server = first_non_empty_string([pod_host, IMDS]).trim_end_matches('/');
-        get(&format!("{server}{TOKEN_PATH}"), "2018-02-01", identity)
-            .with_header("metadata", "true")?
+        // Without a secret header, `IDENTITY_ENDPOINT` is another URL of the same service.
+        let url = format!("{server}{TOKEN_PATH}");
+        let request = get(
+            first_non_empty_string([endpoint, &url]),
+            "2018-02-01",
+            identity,
+        );
+        return match api
+            .send_once_for_json(request.with_header("metadata", "true")?)
+            .await
+        {
+            // The instance metadata service responds so while it is being updated.
+            Err(error) if matches!(error.status(), Some(404 | 410)) => {
+                Err(transient_error(error.to_string()))
+            }
+            response => read_access_token(&response?, api.now_ms()),
+        };
     };
 
     fetch_access_token(api, request, &[header, msi_secret]).await

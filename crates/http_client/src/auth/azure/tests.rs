@@ -132,6 +132,12 @@ async fn managed_identity_protocol_depends_on_the_host_environment() {
             "secret",
             "m",
         ),
+        (
+            "IDENTITY_ENDPOINT=$URL/token",
+            "/token?api-version=2018-02-01&",
+            "metadata",
+            "true",
+        ),
         ("MSI_ENDPOINT=$URL/token", "/token", "metadata", "true"),
     ] {
         let sent =

@@ -8,7 +8,7 @@ use crate::common::test_connection_context;
 use crate::config::TlsConfig;
 use crate::secret::Source;
 
-fn test_oauth2_settings(mock: &Mock) -> OAuth2 {
+pub(in crate::auth) fn test_oauth2_settings(mock: &Mock) -> OAuth2 {
     OAuth2 {
         client_id: "me".into(),
         client_secret: Source::Inline(Secret::default()),
@@ -24,7 +24,7 @@ fn test_oauth2_settings(mock: &Mock) -> OAuth2 {
 async fn fetch_authorization(settings: &OAuth2) -> String {
     TokenSource::new(settings, &test_connection_context())
         .unwrap()
-        .authorization_header()
+        .authorization_header(&CredentialCache::default())
         .await
         .unwrap()
 }
