@@ -27,6 +27,7 @@ use crate::config::HttpConfig;
 use crate::error::ClientError;
 use crate::retry::{AttemptError, Cause, Failure, Retrier, error_code, has_rejected_credentials};
 use crate::session::{Session, SessionError, SessionRequest};
+use crate::transport::ConnectionUse;
 use crate::url::Url;
 
 /// The maximum size of a response body in bytes, after decompression.
@@ -318,6 +319,7 @@ impl Api {
     pub(crate) async fn send_without_status_check(
         &self,
         request: Request,
+        connection_use: ConnectionUse,
     ) -> Result<(Response<Incoming>, Url), ApiError> {
         let Request {
             method,
@@ -336,6 +338,7 @@ impl Api {
             headers: &headers,
             body,
             connection: None,
+            connection_use,
         };
         match tokio::time::timeout(self.timeout, self.session.send(session_request)).await {
             Err(_) => Err(self.timeout_error(&url)),
@@ -348,10 +351,21 @@ impl Api {
         }
     }
 
-    /// Sends a request, and returns a successful response with its body unread, so that it can be
-    /// streamed.
+    /// Sends a request that stays open, such as a watch, on a connection of its own. Returns a
+    /// successful response with its body unread.
     pub async fn open_stream(&self, request: Request) -> Result<Response<Incoming>, ApiError> {
-        let (response, url) = self.send_without_status_check(request).await?;
+        self.send_and_check_status(request, ConnectionUse::Own)
+            .await
+    }
+
+    async fn send_and_check_status(
+        &self,
+        request: Request,
+        connection_use: ConnectionUse,
+    ) -> Result<Response<Incoming>, ApiError> {
+        let (response, url) = self
+            .send_without_status_check(request, connection_use)
+            .await?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -398,7 +412,8 @@ impl Api {
         request
             .headers
             .push((ACCEPT_ENCODING, HeaderValue::from_static("gzip")));
-        self.read_body(self.open_stream(request).await?, &url).await
+        let response = self.send_and_check_status(request, ConnectionUse::Shared);
+        self.read_body(response.await?, &url).await
     }
 
     /// Makes one attempt and parses the response as JSON.

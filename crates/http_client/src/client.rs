@@ -24,6 +24,7 @@ use crate::config::HttpConfig;
 use crate::error::ClientError;
 use crate::retry::{AttemptError, Cause, Retrier, has_rejected_credentials};
 use crate::session::{Session, SessionError, SessionRequest};
+use crate::transport::ConnectionUse;
 use crate::url::Url;
 
 /// The state that all scrape and HTTP discovery clients of a node share.
@@ -166,6 +167,7 @@ impl HttpClient {
                 headers: fetch.headers,
                 body: Bytes::new(),
                 connection: None,
+                connection_use: ConnectionUse::Shared,
             };
             self.read_response(self.session.send(request).await?, fetch, &progress)
                 .await

@@ -17,6 +17,7 @@ use crate::error::ClientError;
 use crate::retry::{Cause, error_code};
 use crate::secret::Secret;
 use crate::session::{ConnectionSlot, SentCredentials, Session, SessionError, SessionRequest};
+use crate::transport::ConnectionUse;
 use crate::url::Url;
 
 /// How long [`RequestClient::send_request_ignoring_body_errors`] waits for the response body after
@@ -208,6 +209,7 @@ impl RequestClient {
             headers: &headers,
             body,
             connection: None,
+            connection_use: ConnectionUse::Shared,
         };
         let response = tokio::time::timeout(timeout, self.session.send(session_request)).await;
         match response.map_err(|_| format!("no response within {timeout:?}"))? {
@@ -291,6 +293,7 @@ impl RequestClient {
             headers: &headers,
             body,
             connection: Some(&connection_slot),
+            connection_use: ConnectionUse::Shared,
         };
         let response = timeout_at(deadline, self.session.send(session_request))
             .await

@@ -25,7 +25,7 @@ use crate::common::{ConnectionContext, load_inline_or_file_setting, sensitive_he
 use crate::config::{Auth, HttpConfig};
 use crate::error::ClientError;
 use crate::retry::{Cause, Failure};
-use crate::transport::{SendError, Transport};
+use crate::transport::{ConnectionUse, SendError, Transport};
 use crate::url::Url;
 
 /// The maximum number of requests in one call, including redirects, as in Go's client.
@@ -59,6 +59,7 @@ pub(crate) struct SessionRequest<'a> {
     /// If set, the session stores a handle to the request's connection here, so that the caller can
     /// inspect it.
     pub(crate) connection: Option<&'a ConnectionSlot>,
+    pub(crate) connection_use: ConnectionUse,
 }
 
 /// Holds a handle to the connection that a request is sent on, once there is one.
@@ -153,6 +154,7 @@ impl Session {
             headers,
             mut body,
             connection,
+            connection_use,
         } = session_request;
         let mut headers = headers.to_vec();
         let mut url = origin.clone();
@@ -190,15 +192,14 @@ impl Session {
             if let Some(slot) = connection {
                 *slot.lock() = Some(capture_connection(&mut request));
             }
-            let mut response =
-                state
-                    .transport
-                    .send(&url, request)
-                    .await
-                    .map_err(|error| match error {
-                        SendError::Client(error) => SessionError::Client(error),
-                        SendError::Failed(reason) => failed(reason),
-                    })?;
+            let mut response = state
+                .transport
+                .send(&url, request, connection_use)
+                .await
+                .map_err(|error| match error {
+                    SendError::Client(error) => SessionError::Client(error),
+                    SendError::Failed(reason) => failed(reason),
+                })?;
 
             let Some(location) = self.redirect_location(&response) else {
                 state

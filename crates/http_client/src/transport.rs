@@ -32,11 +32,27 @@ const MAX_HEADERS: usize = 2_000;
 
 type Client = legacy::Client<proxy::HttpsConnector, Full<Bytes>>;
 
+/// Which connection carries a request.
+#[derive(Clone, Copy)]
+pub(crate) enum ConnectionUse {
+    /// One from the pool, which HTTP/2 shares among concurrent requests.
+    Shared,
+    /// A new one that closes with the response. For requests that stay open: servers limit the
+    /// streams of an HTTP/2 connection, and hyper then waits for one to end instead of connecting again.
+    Own,
+}
+
+#[derive(Clone)]
+struct Clients {
+    pooled: Client,
+    unpooled: Client,
+}
+
 /// A connection pool with one configuration.
 pub(crate) struct Transport {
     config: HttpConfig,
     proxy: Option<Proxy>,
-    tls: tls::Reloading<Client>,
+    tls: tls::Reloading<Clients>,
     context: ConnectionContext,
 }
 
@@ -56,8 +72,8 @@ impl Transport {
     ) -> Result<Self, ClientError> {
         let proxy = config.proxy.as_ref().map(Proxy::new).transpose()?;
         let files = tls::TlsFiles::read(&config.tls)?;
-        let client = build_pooled_http_client(config, proxy.clone(), &files, context)?;
-        let tls = tls::Reloading::new(files, client, context.clock.monotonic_time());
+        let clients = build_clients(config, proxy.clone(), &files, context)?;
+        let tls = tls::Reloading::new(files, clients, context.clock.monotonic_time());
         Ok(Self {
             config: config.clone(),
             proxy,
@@ -73,9 +89,14 @@ impl Transport {
         &self,
         url: &Url,
         mut request: Request<Full<Bytes>>,
+        connection_use: ConnectionUse,
     ) -> Result<Response<Incoming>, SendError> {
         self.add_proxy_headers(url, request.headers_mut());
-        let client = self.current_client().await.map_err(SendError::Client)?;
+        let clients = self.current_clients().await.map_err(SendError::Client)?;
+        let client = match connection_use {
+            ConnectionUse::Shared => clients.pooled,
+            ConnectionUse::Own => clients.unpooled,
+        };
         let is_idempotent = matches!(*request.method(), Method::GET | Method::HEAD);
 
         loop {
@@ -101,30 +122,31 @@ impl Transport {
         }
     }
 
-    /// Returns the hyper client, rebuilding it first if the TLS files have changed.
-    async fn current_client(&self) -> Result<Client, ClientError> {
+    /// Returns hyper's clients, rebuilding them first if the TLS files have changed.
+    async fn current_clients(&self) -> Result<Clients, ClientError> {
         let now = self.context.clock.monotonic_time();
         self.tls
             .get_or_reload_from_tls_files(now, &self.config.tls, |files| {
-                build_pooled_http_client(&self.config, self.proxy.clone(), files, &self.context)
+                build_clients(&self.config, self.proxy.clone(), files, &self.context)
             })
             .await
     }
 }
 
-fn build_pooled_http_client(
+fn build_clients(
     config: &HttpConfig,
     proxy: Option<Proxy>,
     files: &tls::TlsFiles,
     context: &ConnectionContext,
-) -> Result<Client, ClientError> {
+) -> Result<Clients, ClientError> {
     let connector = proxy::build_https_connector(
         config,
         proxy,
         tls::build_rustls_config(&config.tls, files)?,
         &context.firewall,
     )?;
-    Ok(legacy::Client::builder(TokioExecutor::new())
+    let mut builder = legacy::Client::builder(TokioExecutor::new());
+    builder
         .pool_idle_timeout(IDLE_TIMEOUT)
         .pool_timer(TokioTimer::new())
         .timer(TokioTimer::new())
@@ -136,8 +158,11 @@ fn build_pooled_http_client(
         .http1_max_headers(MAX_HEADERS)
         .http1_allow_obsolete_multiline_headers_in_responses(true)
         .http1_allow_spaces_after_header_name_in_responses(true)
-        .http1_ignore_invalid_headers_in_responses(true)
-        .build(connector))
+        .http1_ignore_invalid_headers_in_responses(true);
+    Ok(Clients {
+        pooled: builder.build(connector.clone()),
+        unpooled: builder.pool_max_idle_per_host(0).build(connector),
+    })
 }
 
 /// Returns whether a reused connection was closed instead of delivering another response.

@@ -27,7 +27,7 @@ use crate::config::{HttpConfig, JwtGrant, OAuth2};
 use crate::error::ClientError;
 use crate::retry::{Cause, Failure};
 use crate::secret::Secret;
-use crate::transport::{SendError, Transport};
+use crate::transport::{ConnectionUse, SendError, Transport};
 use crate::url::Url;
 
 /// The maximum size of a token server's response, in bytes.
@@ -239,7 +239,7 @@ impl TokenSource {
 
         let response = self
             .transport
-            .send(&self.url, request)
+            .send(&self.url, request, ConnectionUse::Shared)
             .await
             .map_err(|failure| match failure {
                 SendError::Client(error) => {

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::atomic::AtomicUsize;
 
+use http_body_util::BodyExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use model::seam::fake::ManualClock;
 use rustls_pki_types::pem::PemObject as _;
@@ -13,16 +14,22 @@ use testkit::mock_http::{
 };
 use tokio::sync::watch;
 
-use super::tests::{http_config_with, new_test_http_client};
+use super::tests::{http_config_with, new_test_http_client, test_http_client_context};
 use super::*;
+use crate::api::{Api, Request};
 use crate::config::Auth;
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
 
-/// An HTTP/2 server whose open connections can be made to stop reading, without being closed.
+/// The number of streams that the server allows on a connection.
+const MAX_STREAMS: u32 = 2;
+
+/// An HTTP/2 server whose open connections can be made to stop reading, without being closed. Its
+/// responses to `/watch` never end.
 struct HangingServer {
     url: String,
     connections: Arc<AtomicUsize>,
+    closed_connections: watch::Receiver<u32>,
     hang: watch::Sender<()>,
 }
 
@@ -44,28 +51,35 @@ async fn start_hanging_server() -> HangingServer {
     let hang = watch::Sender::new(());
     let count = Arc::clone(&connections);
     let hangs = hang.clone();
+    let (closed, closed_connections) = watch::channel(0);
 
     let address = spawn_tcp_listener(move |stream| {
         count.fetch_add(1, Ordering::Relaxed);
         let acceptor = acceptor.clone();
         let mut hangs = hangs.subscribe();
+        let closed = closed.clone();
         async move {
             let io = TokioIo::new(acceptor.accept(stream).await.unwrap());
-            let service = hyper::service::service_fn(|_| async {
-                Ok::<_, Infallible>(prometheus_text_format_response("ok"))
+            let service = hyper::service::service_fn(|request: http::Request<_>| async move {
+                Ok::<_, Infallible>(match request.uri().path() {
+                    "/watch" => response_whose_body_never_arrives(),
+                    _ => prometheus_text_format_response("ok"),
+                })
             });
-            let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            builder.max_concurrent_streams(MAX_STREAMS);
             let mut connection = Box::pin(builder.serve_connection(io, service));
             tokio::select! {
                 biased;
                 _ = hangs.changed() => std::future::pending().await,
-                _ = &mut connection => {}
+                _ = &mut connection => closed.send_modify(|count| *count += 1),
             }
         }
     });
     HangingServer {
         url: format!("https://{}/", address.await),
         connections,
+        closed_connections,
         hang,
     }
 }
@@ -109,6 +123,42 @@ async fn pings_close_an_unresponsive_http2_connection() {
     tokio::time::resume();
     assert_eq!(client.fetch(&fetch).await.unwrap().body, b"ok");
     assert!(server.connections.load(Ordering::Relaxed) > 1);
+}
+
+#[tokio::test]
+async fn no_request_waits_for_the_stream_of_a_watch() {
+    let mut server = start_hanging_server().await;
+    let context = test_http_client_context(&Arc::new(ManualClock::new(0)));
+    let api = Api::new(&http2_config(), &context.connection, testkit::HANG_TIMEOUT);
+    let mut watches = Vec::new();
+    for _ in 0..3 * MAX_STREAMS {
+        let watch = api.open_stream(Request::get(format!("{}watch", server.url)));
+        watches.push(watch.await.unwrap());
+        let response = api.send(Request::get(&server.url)).await.unwrap();
+        assert_eq!(response.body, b"ok");
+    }
+    let connections = server.connections.load(Ordering::Relaxed);
+    assert_eq!(connections, watches.len() + 1, "short requests share one");
+    assert_eq!(*server.closed_connections.borrow(), 0);
+
+    drop(watches);
+    let closed = (server.closed_connections).wait_for(|count| *count == 3 * MAX_STREAMS);
+    let closed = tokio::time::timeout(testkit::HANG_TIMEOUT, closed).await;
+    closed.expect("a connection closes with its watch").unwrap();
+}
+
+#[tokio::test]
+async fn pings_end_a_watch_whose_server_hangs() {
+    let server = start_hanging_server().await;
+    let context = test_http_client_context(&Arc::new(ManualClock::new(0)));
+    let api = Api::new(&http2_config(), &context.connection, testkit::HANG_TIMEOUT);
+    let watch = api.open_stream(Request::get(format!("{}watch", server.url)));
+    let body = watch.await.unwrap().into_body();
+
+    server.hang.send_replace(());
+    tokio::time::pause();
+    let end = tokio::time::timeout(Duration::from_secs(120), body.collect()).await;
+    assert!(end.expect("the watch ends").is_err());
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use crate::config::{Auth, OAuth2, Pem, ProxyConfig, TlsVersion};
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
 
-fn test_http_client_context(clock: &Arc<ManualClock>) -> ClientContext {
+pub(super) fn test_http_client_context(clock: &Arc<ManualClock>) -> ClientContext {
     ClientContext {
         connection: ConnectionContext {
             firewall: crate::Firewall::default(),

@@ -58,6 +58,7 @@ fn seeded_bug() -> Option<replication::SeededBug> {
 /// startup is fatal.
 pub fn run_server(flags: ServeFlags) -> anyhow::Result<()> {
     let roles = roles::Roles::from_flags(&flags).map_err(anyhow::Error::msg)?;
+    process::raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("isobar")

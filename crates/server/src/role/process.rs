@@ -1,4 +1,4 @@
-//! Tunes the memory allocators, and exports the process and configuration reload metrics under
+//! Tunes the memory allocators and the limit of open files, and exports the process and configuration reload metrics under
 //! their conventional Prometheus names. The metrics are collected on request.
 
 use std::os::unix::process::CommandExt as _;
@@ -10,6 +10,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
+use rustix::process::{Resource, getrlimit, setrlimit};
 
 /// An allocation size in bytes that is big enough for jemalloc to treat it as a large allocation.
 const LARGE_ALLOCATION_BYTES: usize = 16 << 20;
@@ -17,6 +18,16 @@ const LARGE_ALLOCATION_BYTES: usize = 16 << 20;
 /// The mmap threshold of the system allocator, in bytes: when RocksDB frees a block of at least
 /// this size, it is returned to the operating system.
 const MMAP_THRESHOLD_BYTES: libc::c_int = 256 << 10;
+
+/// Raises the soft limit of open files to the hard one, as Go does for Prometheus. Container runtimes
+/// and shells often set 1,024, but each target and each Kubernetes watch needs a connection.
+pub(super) fn raise_open_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "failed to raise the limit of open files");
+    }
+}
 
 /// Configures the allocators to return freed memory to the system: large buffers immediately, the
 /// rest within a second.

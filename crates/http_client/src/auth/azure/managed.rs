@@ -12,6 +12,7 @@ use crate::auth::environment::{first_non_empty_string, read_credentials_file};
 use crate::auth::token::{
     FORM_CONTENT_TYPE, Token, fetch_access_token, read_access_token, transient_error,
 };
+use crate::transport::ConnectionUse;
 
 const IMDS: &str = "http://169.254.169.254";
 const TOKEN_PATH: &str = "/metadata/identity/oauth2/token";
@@ -129,7 +130,9 @@ pub(super) async fn token_from_arc_challenge(
     request: Request,
     directory: &Path,
 ) -> Result<Token, ApiError> {
-    let (response, _) = api.send_without_status_check(request.clone()).await?;
+    let (response, _) = api
+        .send_without_status_check(request.clone(), ConnectionUse::Shared)
+        .await?;
     let challenge = response
         .headers()
         .get(WWW_AUTHENTICATE)
