@@ -7,7 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use crate::config::Discovery;
-use crate::kubernetes::Clusters;
+use crate::kubernetes::{Clusters, WatchFailures};
 use crate::metrics::{MechanismLabel, Metrics};
 
 /// The HTTP resources, metrics and Kubernetes watches that all discovery sources use. Clones share
@@ -39,6 +39,11 @@ impl Context {
             config: name.to_owned(),
             ..self.clone()
         }
+    }
+
+    /// Returns the Kubernetes watches that are not running.
+    pub fn watch_failures(&self) -> &WatchFailures {
+        &self.clusters.failures
     }
 
     fn mechanism_label(&self, mechanism: &'static str) -> MechanismLabel {

@@ -2,12 +2,14 @@
 //!
 //! `access` finds the API server, `client` lists and watches any resource of it, `cache` keeps the
 //! objects (in the form of `objects`) for all jobs together, and `labels` makes targets of them.
+//! `failures` reports the watches that are not running.
 //! Source of the behaviour: upstream `discovery/kubernetes`.
 
 mod access;
 mod cache;
 mod client;
 mod custom;
+mod failures;
 mod labels;
 #[cfg(test)]
 mod mock;
@@ -35,6 +37,7 @@ pub(crate) use cache::Clusters;
 use cache::{AnyWatch, Cluster, ListState, WatchedObjects};
 use client::Resource;
 pub use custom::{CustomObject, Kind as CustomKind, Watch};
+pub use failures::{WatchFailures, WatchStatus};
 use labels::{View, Views};
 use objects::{EndpointSlice, Endpoints, Ingress, MetadataOnly, Node, Object, Pod, Service};
 pub use requests::ApiClient;
@@ -260,6 +263,7 @@ impl KubernetesSource {
             metrics,
             ..
         } = &self.context;
+        let status = (clusters.failures).status_of("the API server cannot be found".into());
         loop {
             let outcome = clusters
                 .get_or_create_cluster_connection(&self.config.access, &client.connection, metrics)
@@ -273,6 +277,7 @@ impl KubernetesSource {
             };
             self.health.record_discovery_failure();
             metrics.kubernetes_failures.inc();
+            status.record_failure(None);
             tracing::error!(%error, "failed to find the Kubernetes API server");
             tokio::time::sleep(RETRY_DELAY).await;
         }

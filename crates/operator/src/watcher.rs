@@ -245,6 +245,8 @@ impl Operator {
         config: &OperatorConfig,
         active_watch: &mut Option<Watch>,
     ) -> ConvertedObjects {
+        let failures = self.discovery.watch_failures();
+        let status = failures.status_of("Prometheus Operator objects".into());
         loop {
             if let Some(watch) = active_watch {
                 let is_change =
@@ -271,6 +273,7 @@ impl Operator {
 
             match started {
                 Ok(watch) => {
+                    status.record_start();
                     if active_watch.is_none() && watch.served_kubernetes_kinds().is_empty() {
                         tracing::warn!(
                             "the Kubernetes cluster has no Prometheus Operator objects yet"
@@ -284,6 +287,7 @@ impl Operator {
                     }
                 }
                 Err(error) => {
+                    status.record_failure(None);
                     tracing::error!(%error, "failed to read Prometheus Operator objects; keeping their last known state");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }

@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use testkit::node::Node;
+use testkit::node::{LaunchOptions, Node};
 use tests::mock_kubernetes::MockKubernetes;
 use tests::scrape_targets::Stubs;
 
@@ -27,6 +27,52 @@ fn has_one_rejected_object(node: &Node) -> Result<bool> {
         .http_get("/metrics")?
         .1
         .contains("isobar_operator_objects{state=\"refused\"} 1"))
+}
+
+#[test]
+fn failing_watches_are_shown_until_they_run() -> Result<()> {
+    let api = MockKubernetes::start()?;
+    api.add_pod("cart", "127.0.0.1:9")?;
+    api.fail_requests(Some(403));
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("prometheus.yml");
+    let server = format!("http://{}", api.address);
+    let discovery = json!({"role": "pod", "api_server": server});
+    let config = json!({
+        "scrape_configs": [{"job_name": "pods", "kubernetes_sd_configs": [discovery]}],
+        "isobar": {"prometheus_operator": {"api_server": server}},
+    });
+    std::fs::write(&file, config.to_string())?;
+    // Each watch needs a connection, so the node must raise its limit of open files.
+    let launch = LaunchOptions {
+        wrapper: Vec::from(["sh", "-c", r#"ulimit -Sn 200 && exec "$@""#, "sh"].map(String::from)),
+        ..LaunchOptions::default()
+    };
+    let mut node = Node::builder(&dir.path().join("data"))
+        .flag(format!("--config.file={}", file.display()))
+        .launch(&launch)
+        .start()?;
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.pid()))?;
+    let open_files = limits
+        .lines()
+        .find(|line| line.starts_with("Max open files"));
+    let limit = Vec::from_iter(open_files.context("a limit")?.split_whitespace());
+    ensure!(limit[3] == limit[4], "{limit:?}");
+
+    let places_that_show = |node: &Node, text: &str| -> Result<usize> {
+        let banners = node.get_api_data("/api/v1/notifications")?;
+        let status = node.get_api_data("/api/v1/cluster/status")?;
+        let places = [banners.to_string(), status["notes"].to_string()];
+        Ok(places.iter().filter(|place| place.contains(text)).count())
+    };
+    node.wait_for_some("both failures are shown", |node| {
+        let places = places_that_show(node, "Prometheus Operator objects, and 1 more")?;
+        Ok((places == 2).then_some(()))
+    })?;
+    api.fail_requests(None);
+    node.wait_for_some("the notice ends", |node| {
+        Ok((places_that_show(node, "watches fail")? == 0).then_some(()))
+    })
 }
 
 #[test]

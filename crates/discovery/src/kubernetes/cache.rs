@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 
 use super::access::{Access, Server};
 use super::client::{Change, Resource, list_and_watch_kubernetes_resource};
+use super::failures::WatchFailures;
 use super::objects::Object;
 use crate::SourceHealth;
 use crate::metrics::{EventLabel, Metrics};
@@ -29,6 +30,7 @@ pub(super) type Objects<T> = BTreeMap<Arc<str>, Arc<T>>;
 #[derive(Default)]
 pub(crate) struct Clusters {
     entries: Mutex<Vec<(Access, Weak<Cluster>)>>,
+    pub(crate) failures: WatchFailures,
 }
 
 /// A connection to one Kubernetes cluster with one set of credentials.
@@ -36,6 +38,7 @@ pub(super) struct Cluster {
     server: Server,
     api: Arc<Api>,
     metrics: Metrics,
+    failures: WatchFailures,
     watches: Mutex<HashMap<Resource, Weak<dyn Any + Send + Sync>>>,
 }
 
@@ -106,6 +109,7 @@ impl Clusters {
             server,
             api,
             metrics: metrics.clone(),
+            failures: self.failures.clone(),
             watches: Mutex::default(),
         });
 
@@ -169,11 +173,16 @@ impl Cluster {
         let metrics = self.metrics.clone();
         let task_resource = resource.clone();
         let task_cache = Arc::clone(&cache);
+        let status = self.failures.status_of(match &resource.namespace {
+            Some(namespace) => format!("{} in namespace {namespace}", resource.plural),
+            None => resource.plural.to_owned(),
+        });
         task.spawn(async move {
             let count_event = |event| metrics.kubernetes_events.get_or_create(&EventLabel { role, event }).inc();
             let on_failure = |error: &ApiError| {
                 task_cache.health.record_discovery_failure();
                 metrics.kubernetes_failures.inc();
+                status.record_failure(error.status());
                 task_cache.state.send_if_modified(|state| {
                     let next = state.state_after_failed_list_request(error);
                     std::mem::replace(state, next) != next
@@ -182,7 +191,14 @@ impl Cluster {
                 let namespace = task_resource.namespace.as_deref();
                 tracing::error!(resource, namespace, %error, "failed to watch a Kubernetes resource; keeping its last known state");
             };
-            list_and_watch_kubernetes_resource(&api, &url, &task_resource, |change| task_cache.apply_watch_event_to_cache(change, count_event), on_failure).await;
+            let on_change = |change| {
+                // A list that succeeds is not enough: the watch needs a permission of its own.
+                if matches!(change, Change::Connected) {
+                    status.record_start();
+                }
+                task_cache.apply_watch_event_to_cache(change, count_event);
+            };
+            list_and_watch_kubernetes_resource(&api, &url, &task_resource, on_change, on_failure).await;
         });
 
         let watched = Arc::new(WatchedObjects { cache, _task: task });

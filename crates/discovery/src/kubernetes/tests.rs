@@ -327,6 +327,46 @@ async fn a_forbidden_kubernetes_namespace_does_not_hide_targets_of_other_namespa
 }
 
 #[tokio::test]
+async fn a_watch_that_cannot_start_is_a_notice_until_it_runs_or_its_job_is_removed() {
+    let mock = MockApiServer::start().await;
+    mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
+    let context = Context::for_tests();
+    let wait_for_notice = async |is_shown: bool| {
+        let wait = async {
+            while context.watch_failures().notice().is_some() != is_shown {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let outcome = tokio::time::timeout(testkit::HANG_TIMEOUT, wait).await;
+        outcome.expect("the notice follows the watch");
+    };
+    let start_with_forbidden_watch = async || {
+        mock.reject_requests_matching_uri(Some(("watch=true", 403)));
+        let config = Kubernetes {
+            namespaces: vec!["a".into()],
+            ..kubernetes_config(&mock, Role::Pod)
+        };
+        let mut running = RunningSource::start(config, &context);
+        running.wait_for_targets("10.0.0.1:80").await;
+        wait_for_notice(true).await;
+        running
+    };
+
+    let running = start_with_forbidden_watch().await;
+    let notice = context.watch_failures().notice().unwrap();
+    assert!(
+        notice.contains("pods in namespace a (HTTP 403)"),
+        "{notice}"
+    );
+    drop(running);
+    wait_for_notice(false).await;
+
+    let _running = start_with_forbidden_watch().await;
+    mock.reject_requests_matching_uri(None);
+    wait_for_notice(false).await;
+}
+
+#[tokio::test]
 async fn no_empty_target_list_is_sent_while_kubernetes_list_requests_fail() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));

@@ -11,6 +11,7 @@ use api::{ApiMetrics, ApiState, Notifications, Readiness, ReadyState, RuntimeInf
 use arc_swap::ArcSwap;
 use config::LoadedConfig;
 use config::flags::ServeFlags;
+use discovery::kubernetes::WatchFailures;
 use futures::future::OptionFuture;
 use model::seam::{Clock, SampleSink};
 use operator::Operator;
@@ -64,6 +65,7 @@ struct Standalone<M> {
     current: ArcSwap<LoadedConfig>,
     reload_state: Arc<ReloadState>,
     notifications: Arc<Notifications>,
+    watch_failures: WatchFailures,
     web: WebSource,
     clock: Arc<dyn Clock>,
 }
@@ -131,8 +133,14 @@ impl<M: Mode> Standalone<M> {
                 operator.watch_objects_and_report_rejections(|| self.reload_config())
             }));
 
+        let show_watch_failures = |notice: Option<String>| {
+            let (texts, now_ms) = (Vec::from_iter(notice), self.clock.now_ms());
+            (self.notifications).replace_banners_of_topic("watches", texts, now_ms);
+        };
+
         tokio::select! {
             () = changes => {}
+            never = self.watch_failures.follow_notice(show_watch_failures) => match never {},
             Some(never) = objects => match never {},
             () = stopped => {}
         }
@@ -176,6 +184,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         current: ArcSwap::from_pointee(loaded),
         reload_state: Arc::default(),
         notifications: Arc::default(),
+        watch_failures: scraper.discovery_context().watch_failures().clone(),
         web: Arc::clone(&web),
         clock: Arc::clone(&clock),
     });

@@ -264,7 +264,14 @@ impl RunningNode {
             std::future::pending().await
         };
 
+        let show_watch_failures = |notice: Option<String>| {
+            (self.replication).set_cluster_status_message("watches", notice.as_deref());
+            let (texts, now_ms) = (Vec::from_iter(notice), self.clock.now_ms());
+            (self.notifications).replace_banners_of_topic("watches", texts, now_ms);
+        };
+
         tokio::select! {
+            never = self.scraper.discovery_context().watch_failures().follow_notice(show_watch_failures) => never,
             never = auto_reload => never,
             never = retention::show_retention_warnings(&self.replication, &self.notifications, &*self.clock) => never,
             never = self.restore_guard.monitor_restored_cluster(&self.replication, &self.notifications, self.roles.rule) => never,
