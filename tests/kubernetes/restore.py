@@ -3,9 +3,10 @@
 import json
 from pathlib import Path
 
-from kube import INSTALL, UPGRADE, api, eventually, guide, import_image, kubectl, sh, wait_healthy
+from kube import INSTALL, UPGRADE, api, eventually, get, guide, import_image, kubectl, sh, wait_for_log, wait_healthy
 
 BUCKET = Path("bucket")
+RESTORED = Path("restored-backup")
 
 
 def install() -> None:
@@ -29,19 +30,35 @@ def list_backups() -> list[str]:
     return kubectl("exec isobar-0 -- isobar tsdb restore --list file:///bucket").split()
 
 
+def restore_commands() -> str:
+    return f"BACKUP={RESTORED.read_text()}\n{guide('Restore a backup')}"
+
+
 def restore_into_new_release() -> None:
     """The writer of the next scenario finds out whether all samples are back."""
     # The next backup may have begun before the last write.
     count = len(list_backups()) + 2
     eventually("a backup has all samples", lambda: len(list_backups()) >= count)
-    backup = list_backups()[-1]
+    RESTORED.write_text(list_backups()[-1])
 
     sh(guide("Uninstall"))
-    sh(f"BACKUP={backup}\n{guide('Restore a backup')}")
+    sh(restore_commands())
     wait_healthy(3)
     assert api("cluster/status")["settings"]["replication-factor"] == "3"
 
 
 def remove_restore_values() -> None:
     sh(f"{UPGRADE} --set restore.backup= --wait")
+    wait_healthy(3)
+
+
+def second_cluster_from_the_same_parts() -> None:
+    sh(guide("Uninstall"))
+    sh(restore_commands().replace("--wait", "--no-hooks"))
+    for pod in ("isobar-0", "isobar-1", "isobar-2"):
+        wait_for_log(f"{pod} --container restore", "has been restored before")
+    assert not get("statefulset isobar")["status"].get("readyReplicas")
+
+    sh(guide("Uninstall"))
+    sh(restore_commands().replace("--wait", "--set restore.id=second --wait"))
     wait_healthy(3)

@@ -79,6 +79,15 @@ impl MockKubernetes {
         Ok(api)
     }
 
+    /// Returns the text of a kubeconfig file for this server.
+    pub fn kubeconfig(&self) -> String {
+        json!({
+            "current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+            "clusters": [{"name": "a", "cluster": {"server": format!("http://{}", self.address)}}], "users": [{"name": "a", "user": {}}],
+        })
+        .to_string()
+    }
+
     /// Adds a pod that listens at `address` (`ip:port`).
     ///
     /// # Errors

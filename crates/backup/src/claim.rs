@@ -25,7 +25,8 @@ pub(crate) async fn claim_part(
         return Ok(Ok(()));
     }
     Ok(Err(Failure::invalid(format!(
-        "part {} of this backup has been restored before, as the cluster {:016x}. For a new cluster, give all parts \
+        "part {} of this backup has been restored before, as the cluster {:016x}. If that cluster still exists, \
+         it rebuilds an empty node, and a pod of its StatefulSet continues once another is ready. For a new cluster, give all parts \
          the same new --restore-id (restore.id in the Helm chart). If no node has ever started on the earlier directory, \
          you can instead delete {key} in {name}",
         part.number(),

@@ -54,6 +54,7 @@ pub use built_in_alerts::BuiltInAlerts;
 pub use engine::{FileRetention, Storage};
 pub use federation::validate_query_frontend_config;
 pub use isobar::{Isobar, RetentionRule};
+pub use operator::parse_namespaced_name;
 pub use paging::PagingMismatch;
 pub use remote_write::RemoteWrite;
 use ruler::notifier::AlertingSection;

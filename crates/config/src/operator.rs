@@ -10,7 +10,10 @@ use crate::section::Section;
 use crate::{Env, LoadedConfig, http};
 
 /// Splits a Kubernetes `NAMESPACE/NAME` into its two parts, and validates their characters.
-pub(crate) fn parse_namespaced_name(text: &str) -> Result<(String, String), String> {
+///
+/// # Errors
+/// The text has another form.
+pub fn parse_namespaced_name(text: &str) -> Result<(String, String), String> {
     let is_name = |name: &str| {
         !name.is_empty()
             && name

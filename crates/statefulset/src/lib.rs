@@ -7,10 +7,12 @@
 //! (`scaling`).
 //!
 //! `quorum` computes the effect of stopping this node on its Raft groups, `peers` finds the nodes
-//! that are stopping too, and `zone` reads the pod's zone.
+//! that are stopping too, `zone` reads the pod's zone, and `running` checks for a restore
+//! whether the cluster runs already.
 
 mod peers;
 mod quorum;
+mod running;
 mod scaling;
 mod shutdown;
 mod zone;
@@ -64,7 +66,35 @@ pub struct StatefulSet {
 struct StatefulSetSpec {
     /// The desired number of pods; 0 if the StatefulSet is being deleted.
     replicas: usize,
+    /// The ordinal of the first pod: `spec.ordinals.start`.
+    first_ordinal: usize,
     selector: String,
+}
+
+impl StatefulSetSpec {
+    fn from_object(set: &Value) -> Result<Self, ApiError> {
+        let number = |value: &Value| usize::try_from(value.as_u64()?).ok();
+        let replicas = number(&set["spec"]["replicas"])
+            .ok_or_else(|| ApiError::from_message("the StatefulSet has no spec.replicas"))?;
+        let labels = set["spec"]["selector"]["matchLabels"]
+            .as_object()
+            .into_iter()
+            .flatten();
+        let terms: Vec<_> = labels
+            .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
+            .collect();
+
+        let is_deleted = set["metadata"]["deletionTimestamp"].is_string();
+        Ok(Self {
+            replicas: if is_deleted { 0 } else { replicas },
+            first_ordinal: number(&set["spec"]["ordinals"]["start"]).unwrap_or(0),
+            selector: terms.join(","),
+        })
+    }
+
+    fn has_ordinal(&self, ordinal: usize) -> bool {
+        (ordinal.checked_sub(self.first_ordinal)).is_some_and(|index| index < self.replicas)
+    }
 }
 
 /// A pending deletion of a pod: when it was requested, and its grace period.
@@ -94,6 +124,23 @@ async fn retry_while_overloaded<T, F: Future<Output = Result<T, ApiError>>>(
 }
 
 impl StatefulSet {
+    /// Creates a client of the StatefulSet, without sending a request.
+    pub fn new(options: StatefulSetOptions) -> Self {
+        Self {
+            client: ApiClient::from_environment(options.kubeconfig.as_deref())
+                .map_err(|error| error.to_string()),
+            namespace: options.namespace,
+            name: options.name,
+            pod: options.pod,
+            bootstrap_expect: options.bootstrap_expect,
+            expects_all_pods: false,
+            last_spec: Mutex::default(),
+            shutdown_delayed: Gauge::default(),
+            surplus_nodes: Gauge::default(),
+            errors: Counter::default(),
+        }
+    }
+
     /// Returns the StatefulSet that `options` name, if any. The metrics are registered in either
     /// case.
     pub async fn from_options_and_register_metrics(
@@ -117,28 +164,14 @@ impl StatefulSet {
             shutdown_delayed.clone(),
         );
 
-        let Some(StatefulSetOptions {
-            namespace,
-            name,
-            pod,
-            kubeconfig,
-            bootstrap_expect,
-        }) = options
-        else {
+        let Some(options) = options else {
             return Ok(None);
         };
         let mut set = Self {
-            client: ApiClient::from_environment(kubeconfig.as_deref())
-                .map_err(|error| error.to_string()),
-            namespace,
-            name,
-            pod,
-            bootstrap_expect,
-            expects_all_pods: false,
-            last_spec: Mutex::default(),
             shutdown_delayed,
             surplus_nodes,
             errors,
+            ..Self::new(options)
         };
 
         let ordinal = set.pod_ordinal(&set.pod);
@@ -178,7 +211,10 @@ impl StatefulSet {
 
     /// Whether the pods can be listed, and neither this nor another is beyond the size.
     async fn size_counts_all_pods(&self, spec: &StatefulSetSpec) -> bool {
-        let is_surplus = |pod: &String| self.pod_ordinal(pod).is_some_and(|it| it >= spec.replicas);
+        let is_surplus = |pod: &String| {
+            self.pod_ordinal(pod)
+                .is_some_and(|it| !spec.has_ordinal(it))
+        };
         (self.fetch_pods(spec).await)
             .is_ok_and(|pods| !pods.keys().chain([&self.pod]).any(is_surplus))
     }
@@ -195,7 +231,7 @@ impl StatefulSet {
         spec.replicas > 0
             && self
                 .pod_ordinal(node)
-                .is_some_and(|ordinal| ordinal >= spec.replicas)
+                .is_some_and(|ordinal| !spec.has_ordinal(ordinal))
     }
 
     async fn get_kubernetes_resource(&self, group: &str, path: &str) -> Result<Value, ApiError> {
@@ -209,24 +245,7 @@ impl StatefulSet {
         let set = self
             .get_kubernetes_resource("apis/apps/v1", &format!("statefulsets/{}", self.name))
             .await?;
-        let replicas = set["spec"]["replicas"]
-            .as_u64()
-            .and_then(|count| usize::try_from(count).ok());
-        let replicas = replicas
-            .ok_or_else(|| ApiError::from_message("the StatefulSet has no spec.replicas"))?;
-        let labels = set["spec"]["selector"]["matchLabels"]
-            .as_object()
-            .into_iter()
-            .flatten();
-        let terms: Vec<_> = labels
-            .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
-            .collect();
-
-        let is_deleted = set["metadata"]["deletionTimestamp"].is_string();
-        let spec = StatefulSetSpec {
-            replicas: if is_deleted { 0 } else { replicas },
-            selector: terms.join(","),
-        };
+        let spec = StatefulSetSpec::from_object(&set)?;
         *self.last_spec.lock() = Some(spec.clone());
         Ok(spec)
     }
@@ -260,5 +279,29 @@ impl StatefulSet {
                 Some((metadata["name"].as_str()?.to_owned(), deletion(metadata)))
             })
             .collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn surplus_pods_are_those_outside_the_range_of_ordinals() {
+        let set = StatefulSet::new(StatefulSetOptions {
+            namespace: "ns".into(),
+            name: "db".into(),
+            pod: "db-1".into(),
+            kubeconfig: Some("/dev/null".into()),
+            bootstrap_expect: 1,
+        });
+        for (first_ordinal, expected) in [(0, [3, 4]), (1, [0, 4]), (2, [0, 1])] {
+            let object =
+                serde_json::json!({"spec": {"replicas": 3, "ordinals": {"start": first_ordinal}}});
+            let spec = StatefulSetSpec::from_object(&object).unwrap();
+            let surplus =
+                (0..5).filter(|n| set.is_removed_by_scale_down(&format!("db-{n}"), &spec));
+            assert_eq!(Vec::from_iter(surplus), expected);
+        }
     }
 }

@@ -31,11 +31,7 @@ impl StatefulSet {
             pods: BTreeMap::new(),
             flags: Vec::new(),
         };
-        let kubeconfig = json!({
-            "current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
-            "clusters": [{"name": "a", "cluster": {"server": format!("http://{}", set.api.address)}}], "users": [{"name": "a", "user": {}}],
-        });
-        std::fs::write(set.kubeconfig_path(), kubeconfig.to_string())?;
+        std::fs::write(set.kubeconfig_path(), set.api.kubeconfig())?;
         set.set_replicas(replicas);
         Ok(set)
     }

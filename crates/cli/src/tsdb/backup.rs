@@ -21,6 +21,7 @@ use model::Failure;
 use model::seam::{BackupSource as _, Clock as _, SystemClock};
 use promql::quote::escape_for_terminal;
 use replication::{RestoreDir, RestoreMode, RestorePart, RestoreTarget};
+use statefulset::{StatefulSet, StatefulSetOptions};
 
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -93,6 +94,17 @@ struct RestoreCommand {
     /// The number of parts, with --pod. Further pods restore nothing.
     #[arg(long, value_name = "N", requires = "pod", value_parser = clap::value_parser!(u32).range(1..))]
     pods: Option<u32>,
+    /// The StatefulSet of --pod. If another of its pods is ready, nothing is restored, so that the
+    /// running cluster rebuilds this one.
+    #[arg(long = "cluster.statefulset", value_name = "NAMESPACE/NAME", requires = "pod", value_parser = config::parse_namespaced_name)]
+    statefulset: Option<(String, String)>,
+    /// Kubeconfig file for --cluster.statefulset; defaults to the pod's service account.
+    #[arg(
+        long = "cluster.kubeconfig-file",
+        value_name = "FILE",
+        requires = "statefulset"
+    )]
+    kubeconfig: Option<PathBuf>,
     /// Any text, the same for all parts, that distinguishes this restore from others of the backup.
     #[arg(long = "restore-id", value_name = "TEXT", conflicts_with = "list")]
     restore_id: Option<String>,
@@ -184,6 +196,24 @@ pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
     })
 }
 
+/// Returns another pod of the StatefulSet that is ready. No restored node is ready before all parts
+/// have started, so this pod's part has then been restored before, and its volume was lost since.
+async fn find_ready_pod(command: &RestoreCommand) -> Option<String> {
+    let (namespace, name) = command.statefulset.clone()?;
+    let options = StatefulSetOptions {
+        pod: format!("{name}-{}", command.pod?),
+        namespace,
+        name,
+        kubeconfig: command.kubeconfig.clone(),
+        bootstrap_expect: 1,
+    };
+    // A disaster recovery must not need the API server. The part's claim still rejects a second restore.
+    (StatefulSet::new(options).find_other_ready_pod().await).unwrap_or_else(|error| {
+        eprintln!("warning: failed to check whether the cluster runs already: {error}");
+        None
+    })
+}
+
 pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
     let command: RestoreCommand = match crate::parse_command_args("isobar tsdb restore", args, 2) {
         Ok(parsed) => parsed,
@@ -203,6 +233,14 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
     }
 
     run_with_backup_location(&command.source, async |source| {
+        if let Some(dir) = &command.data_dir
+            && let Some(other) = find_ready_pod(&command).await
+        {
+            RestoreDir::open(dir)?.discard()?;
+            println!("nothing to restore: {other} is ready, so its cluster rebuilds this pod");
+            return Ok(());
+        }
+
         let repository = Repository::open(source)?;
         let open_cold_storage = |file| {
             let (destination, _) = load_backup_destination(None, Some(file))?;

@@ -81,6 +81,32 @@ impl RestoreDir {
         Ok(restore)
     }
 
+    /// Gives up the restore, and leaves the directory empty for a new node.
+    pub fn discard(self) -> Result<(), ReplicationError> {
+        let remove_all = || {
+            for entry in fs::read_dir(&self.dir)? {
+                let entry = entry?;
+                if [RESTORING, "lost+found", "LOCK"]
+                    .map(Some)
+                    .contains(&entry.file_name().to_str())
+                {
+                    continue;
+                }
+                match entry.file_type()?.is_dir() {
+                    true => fs::remove_dir_all(entry.path())?,
+                    false => fs::remove_file(entry.path())?,
+                }
+            }
+            // Last, because it keeps a node from starting on what an interruption leaves.
+            File::open(&self.dir)?.sync_all()?;
+            fs::remove_dir_all(self.dir.join(RESTORING))
+        };
+        remove_all().map_err(ReplicationError::io(
+            self.dir.display().to_string(),
+            "empty",
+        ))
+    }
+
     /// Whether `dir` belongs to a node, and holds no incomplete restore.
     pub fn holds_existing_node_data(dir: &Path) -> bool {
         dir.join("NODE").is_file() && !dir.join(RESTORING).is_dir()

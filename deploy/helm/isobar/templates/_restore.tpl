@@ -19,6 +19,7 @@ args:
 - {{ printf "--backup=%s" $restore.backup | quote }}
 - --pod=$(POD_NAME)
 - --pods={{ int $restore.parts }}
+- --cluster.statefulset={{ $root.Release.Namespace }}/{{ include "isobar.fullname" $root }}
 - {{ printf "--restore-id=%s" ($restore.id | default (printf "%s/%s" $root.Release.Namespace $root.Release.Name)) | quote }}
 {{- if $uploads }}
 - {{ printf "--cold-storage.objstore.config-file=/etc/isobar/cold-storage/%s" $cold.objstoreKey | quote }}

@@ -1,10 +1,14 @@
 //! Tests clusters restored from a backup: with the shards split over several nodes (`--part`),
 //! above the retention size limit, before the senders resume, and as a restore drill.
 
+use std::path::Path;
+
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
+use serde_json::json;
 use testkit::node::Node;
 use tests::cluster::{self, poll_healthy};
+use tests::mock_kubernetes::MockKubernetes;
 use tests::receivers::Receivers;
 use tests::remote_write::Series;
 use tests::sink::Sink;
@@ -62,6 +66,8 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
             .then_some(()))
     })?;
 
+    check_restore_onto_a_lost_volume(dir.path(), restore_into)?;
+
     let mut nodes = vec![
         first,
         second,
@@ -76,6 +82,48 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
             .verify_query_results_unchanged(node, &expected)
             .map(Some)
     })
+}
+
+/// The init container of a pod with a new volume runs again, although its part has been restored.
+fn check_restore_onto_a_lost_volume(
+    dir: &Path,
+    restore_into: impl Fn(&str, &[&str]) -> Result<String>,
+) -> Result<()> {
+    let api = MockKubernetes::start()?;
+    let kubeconfig = dir.join("kubeconfig");
+    std::fs::write(&kubeconfig, api.kubeconfig())?;
+    let kubeconfig = format!("--cluster.kubeconfig-file={}", kubeconfig.display());
+    let flags = [
+        "--pod=db-2",
+        "--pods=3",
+        "--cluster.statefulset=ns/db",
+        &kubeconfig,
+    ];
+    let restore = || restore_into("lost", &flags);
+    let put_pod = |name: &str, ready: &str, deleted: Option<&str>| {
+        let metadata = json!({"namespace": "ns", "name": name, "deletionTimestamp": deleted});
+        let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+        api.put_object("v1/pods", json!({"metadata": metadata, "status": status}));
+    };
+
+    // Without a running cluster, this would be a second one from the same parts.
+    ensure_error_message_contains(restore(), "has been restored before")?;
+    let set = json!({"metadata": {"namespace": "ns", "name": "db"}, "spec": {"replicas": 3}});
+    api.put_object("apps/v1/statefulsets", set);
+    put_pod("db-0", "False", None);
+    put_pod("db-1", "True", Some("2030-01-01T00:00:00Z"));
+    put_pod("db-2", "True", None);
+    ensure_error_message_contains(restore(), "has been restored before")?;
+
+    put_pod("db-0", "True", None);
+    ensure!(restore()?.contains("db-0 is ready"));
+    for entry in std::fs::read_dir(dir.join("lost"))? {
+        ensure!(
+            entry?.file_name() == "LOCK",
+            "the rejected attempts left files"
+        );
+    }
+    Ok(())
 }
 
 #[test]
