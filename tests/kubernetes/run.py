@@ -13,6 +13,7 @@ from pathlib import Path
 
 import chart
 import kube_prometheus
+import namespaces
 import restore
 import web
 from kube import ROOT, eventually, query, sh
@@ -48,7 +49,9 @@ SUITES: dict[str, list[Callable[[], None]]] = {
         restore.restore_into_new_release,
         chart.lost_volume,
         restore.remove_restore_values,
+        restore.second_cluster_from_the_same_parts,
     ],
+    "namespaces": [namespaces.install, namespaces.moved_pods, namespaces.new_rule, namespaces.forbidden_watch],
     "frontend": [chart.install_one_node, chart.standalone_frontend],
     "gitops": [chart.install_rendered, chart.repeated_apply],
     "ipv6": [chart.install_subchart, chart.all_workloads_on_ipv6],
@@ -66,6 +69,7 @@ OUTAGES = (
     chart.restart_from_zero,
     chart.lost_quorum,
     restore.restore_into_new_release,
+    restore.second_cluster_from_the_same_parts,
     web.turn_on_tls_and_users,
     web.install_with_client_certificates,
 )
