@@ -44,6 +44,12 @@ impl ClassicSeries {
         }
     }
 
+    /// Returns the `_bucket` series that counts an observation of `value` first.
+    pub(crate) fn bucket_of(&self, value: f64) -> &Labels {
+        let index = self.bounds.iter().position(|bound| value <= *bound);
+        &self.series[index.unwrap_or(self.bounds.len())]
+    }
+
     /// Returns a staleness marker at `timestamp` (ms) for each of the classic series.
     pub(crate) fn into_stale_markers(self, timestamp: i64) -> Vec<ClassicSample> {
         let marker = Sample {

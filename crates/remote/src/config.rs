@@ -29,7 +29,7 @@ pub struct Settings {
     pub relabel: Vec<Rule>,
     /// Whether to send exemplars.
     pub send_exemplars: bool,
-    /// Whether to send native histograms.
+    /// Whether to send native histograms with remote write 1.0. 2.0 always sends them.
     pub send_native_histograms: bool,
     /// Whether to send native histograms with custom buckets as classic histograms.
     pub convert_nhcb_to_classic: bool,

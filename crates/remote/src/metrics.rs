@@ -257,8 +257,8 @@ impl Metrics {
         for family in &self.pending {
             drop(family.get_or_create(&metrics.labels));
         }
-        for family in &self.dropped {
-            for reason in crate::sender::DROP_REASONS {
+        for (family, reasons) in self.dropped.iter().zip(crate::sender::DROP_REASONS) {
+            for reason in reasons {
                 drop(family.get_or_create(&metrics.labels_with_reason(reason)));
             }
         }
@@ -445,8 +445,8 @@ impl EndpointMetrics {
         }
         families.duration.remove(&self.labels);
 
-        for family in &families.dropped {
-            for reason in crate::sender::DROP_REASONS {
+        for (family, reasons) in families.dropped.iter().zip(crate::sender::DROP_REASONS) {
+            for reason in reasons {
                 family.remove(&self.labels_with_reason(reason));
             }
         }

@@ -5,6 +5,7 @@
 //! arrive in order. Memory use is bounded; while the endpoint is unreachable, the backlog stays on
 //! disk.
 
+mod exemplars;
 mod send_loop;
 
 use std::collections::{HashMap, VecDeque};
@@ -22,6 +23,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
+use self::exemplars::ExemplarJoin;
 use crate::classic_histogram::ClassicSeries;
 use crate::cursor::{PendingRequest, QueueMark};
 use crate::journal::QueueEnd;
@@ -31,7 +33,9 @@ use crate::metrics::CountsByKind;
 use crate::order::{Peers, SendOrder};
 use crate::record::Item;
 use crate::segment::Position;
-use crate::sender::{DROPPED_BY_RELABELING, OutgoingRequest, QUEUE_LIMIT, Sender, TOO_OLD};
+use crate::sender::{
+    DROPPED_BY_RELABELING, NO_SAMPLE, OutgoingRequest, QUEUE_LIMIT, Sender, TOO_OLD,
+};
 
 /// The relative deviation from the desired shard count that does not trigger resharding.
 const RESHARD_TOLERANCE: f64 = 0.3;
@@ -118,6 +122,8 @@ pub(crate) struct Queue {
     /// Incremented whenever `metadata` changes.
     metadata_version: u64,
     shards: Vec<Shard>,
+    /// Only for remote write 2.0 with `send_exemplars`.
+    exemplars: Option<ExemplarJoin>,
     /// When the record that is being read entered the queue, in ms. Earlier versions omit it.
     received: Option<i64>,
     /// The time of the last resharding check, and the end of the queue at that time.
@@ -142,8 +148,11 @@ impl Queue {
             .progress
             .set_queue_read_position(start_mark);
 
+        let settings = &sender.destination.settings;
+        let joins_exemplars = settings.version == Version::V2 && settings.send_exemplars;
         let mut queue = Self {
             dir,
+            exemplars: joins_exemplars.then(ExemplarJoin::default),
             order: peers.map(|peers| SendOrder::new(peers, Arc::clone(&sender))),
             sender,
             end,
@@ -214,6 +223,12 @@ impl Queue {
             }
         }
 
+        for shard_index in 0..self.shards.len() {
+            if self.is_batch_full(shard_index) {
+                self.flush_shard(shard_index).await?;
+            }
+        }
+
         if mark.is_some() {
             self.read_mark = QueueMark {
                 position: record.end_position(),
@@ -258,7 +273,8 @@ impl Queue {
 
         let Some(mark) = mark else { return Ok(()) };
         let settings = &self.sender.destination.settings;
-        if kind == 1 && !settings.send_native_histograms && !settings.convert_nhcb_to_classic
+        let sends_histograms = settings.send_native_histograms || settings.version == Version::V2;
+        if kind == 1 && !sends_histograms && !settings.convert_nhcb_to_classic
             || kind == 2 && !settings.send_exemplars
         {
             return Ok(());
@@ -278,7 +294,10 @@ impl Queue {
             true => (state.lanes).lane_of(timestamp, self.received.unwrap_or(timestamp)),
             false => Lane::Usual,
         };
-        if is_sample && (state.lanes).would_overtake(lane, self.shards[shard_index].batch) {
+        if is_sample
+            && (self.is_batch_full(shard_index)
+                || (state.lanes).would_overtake(lane, self.shards[shard_index].batch))
+        {
             self.flush_shard(shard_index).await?;
         }
 
@@ -311,7 +330,7 @@ impl Queue {
                 .map(|classic| classic.into_stale_markers(timestamp)),
             _ => None,
         };
-        if kind == 1 && !settings.send_native_histograms && classic.is_none() {
+        if kind == 1 && !sends_histograms && classic.is_none() {
             return Ok(());
         }
 
@@ -339,11 +358,6 @@ impl Queue {
         if is_sample {
             state.lanes.record_sample(timestamp, lane, shard.batch);
         }
-        let request = &mut shard.lanes[lane as usize];
-        for (series, sample) in classic.iter().flatten() {
-            request.builder.add_sample(series, *sample, 0, metadata);
-            request.counts[0] += 1;
-        }
 
         // The original sample is not sent if it is a native histogram that was converted to classic
         // series, or a staleness marker that ends those series.
@@ -351,26 +365,65 @@ impl Queue {
             Item::Float { sample, .. } => classic.is_some() && is_stale(sample.value),
             _ => classic.is_some(),
         };
+        let request = &mut shard.lanes[lane as usize];
+        request.max_timestamp = request.max_timestamp.max(timestamp);
+        let mut record_sample = |request: &mut OpenRequest, kind: usize, series, position| {
+            request.counts[kind] += 1;
+            if let Some(exemplars) = &mut self.exemplars {
+                exemplars.record_sample(series, (shard_index, lane, position), request);
+            }
+        };
+        for (series, sample) in classic.iter().flatten() {
+            let position = request.builder.add_sample(series, *sample, 0, metadata);
+            record_sample(request, 0, series, position);
+        }
         match item {
             _ if is_replaced => {}
-            Item::Float { sample, start, .. } => request
-                .builder
-                .add_sample(outgoing, *sample, *start, metadata),
-            Item::Histogram { encoded, start, .. } => request
-                .builder
-                .add_histogram(outgoing, encoded, *start, metadata),
+            Item::Float { sample, start, .. } => {
+                let position = (request.builder).add_sample(outgoing, *sample, *start, metadata);
+                record_sample(request, kind, outgoing, position);
+            }
+            Item::Histogram { encoded, start, .. } => {
+                let position = (request.builder).add_histogram(outgoing, encoded, *start, metadata);
+                record_sample(request, kind, outgoing, position);
+            }
             Item::Exemplar { exemplar, .. } => {
-                request.builder.add_exemplar(outgoing, exemplar, metadata)
+                let series = (state.classic.as_ref())
+                    .map_or(outgoing, |classic| classic.bucket_of(exemplar.value));
+                if let Some(exemplars) = &mut self.exemplars {
+                    let batch = (shard_index, &mut shard.lanes[..]);
+                    exemplars.add_exemplar(series, exemplar, batch, settings.capacity);
+                } else {
+                    request.builder.add_exemplar_alone(series, exemplar);
+                    request.counts[kind] += 1;
+                }
             }
             Item::Series { .. } | Item::Metadata(_) | Item::Scrape { .. } | Item::Received(_) => {}
         }
-        request.counts[kind] += u64::from(!is_replaced);
-        request.max_timestamp = request.max_timestamp.max(timestamp);
 
-        if request.counts.iter().sum::<u64>() >= settings.max_samples_per_send as u64 {
+        // If exemplars need their sample, a full batch stays open for those that follow it, until
+        // the next sample or the end of the record.
+        if self.exemplars.is_none() && self.is_batch_full(shard_index) {
             self.flush_shard(shard_index).await?;
         }
         Ok(())
+    }
+
+    fn is_batch_full(&self, shard_index: usize) -> bool {
+        let limit = self.sender.destination.settings.max_samples_per_send as u64;
+        let mut requests = self.shards[shard_index].lanes.iter();
+        requests.any(|request| request.counts.iter().sum::<u64>() >= limit)
+    }
+
+    /// Counts and logs the exemplars that found no sample. If the queue `is_stopping`, none will.
+    fn report_dropped_exemplars(&mut self, is_stopping: bool) {
+        let join = self.exemplars.as_mut();
+        let exemplars = join.map_or(0, |join| join.take_dropped_count(is_stopping));
+        if exemplars > 0 {
+            let settings = &self.sender.destination.settings;
+            tracing::warn!(remote = %settings.name, url = %settings.url, exemplars, "dropped exemplars: remote write 2.0 sends them only with a sample of their series");
+            (self.sender.metrics).record_dropped_items(2, NO_SAMPLE, exemplars);
+        }
     }
 
     /// Records the labels that series `number` stands for in the queue records that follow.
@@ -441,6 +494,9 @@ impl Queue {
             return Vec::new();
         };
         shard.batch = shard.batch.wrapping_add(1).max(1);
+        if let Some(exemplars) = &mut self.exemplars {
+            exemplars.end_batch(shard_index);
+        }
 
         let metrics = &self.sender.metrics;
         let mut requests = Vec::new();

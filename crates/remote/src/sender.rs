@@ -1,8 +1,8 @@
 //! Sends requests one at a time, and retries each until it gets a final response.
 //!
 //! A request is retried with a backoff after no response, a 5xx or, if configured, a 429. Every
-//! other rejection is final, unless it may be due to zstd or to a few of the samples: the samples
-//! are counted and logged.
+//! other rejection is final, and its samples are counted and logged. A request that may have failed
+//! because of zstd or of some of its samples is sent again without them.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::config::{Destination, EndpointResponse, Request};
 use crate::cursor::PendingRequest;
 use crate::metrics::{CountsByKind, EndpointMetrics};
 use crate::order::UnconfirmedRecords;
-use crate::split;
+use crate::split::{self, Culprit};
 
 /// The `reason` label for samples of a series that relabelling dropped.
 pub(crate) const DROPPED_BY_RELABELING: &str = "dropped_series";
@@ -30,8 +30,14 @@ pub(crate) const DROPPED_BY_RELABELING: &str = "dropped_series";
 pub(crate) const TOO_OLD: &str = "too_old";
 /// The `reason` label for samples dropped by the queue's size or age limit.
 pub(crate) const QUEUE_LIMIT: &str = "queue_limit";
-/// All values of the `reason` label for dropped samples.
-pub(crate) const DROP_REASONS: [&str; 3] = [DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT];
+/// The `reason` label for exemplars that found no sample of their series to be sent with.
+pub(crate) const NO_SAMPLE: &str = "no_sample";
+/// The values of the `reason` label for dropped samples, histograms and exemplars.
+pub(crate) const DROP_REASONS: [&[&str]; 3] = [
+    &[DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT],
+    &[DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT],
+    &[DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT, NO_SAMPLE],
+];
 
 /// The longest `Retry-After` delay that is honoured. It is capped because the endpoint's clock may
 /// be wrong.
@@ -92,8 +98,8 @@ enum SendOutcome {
     Finished {
         is_accepted: bool,
     },
-    /// The endpoint has stored nothing, and may accept one of these halves.
-    Halved(Vec<OutgoingRequest>),
+    /// The endpoint has stored nothing, and may accept one of these parts.
+    Split(Culprit, Vec<OutgoingRequest>),
     Stopped,
 }
 
@@ -137,9 +143,9 @@ impl Sender {
     /// the sender was stopped first.
     async fn send_whole_or_in_parts(&self, request: &OutgoingRequest) -> bool {
         let mut outcome = self.send_with_retries(request, true).await;
-        if matches!(outcome, SendOutcome::Halved(_)) {
+        if let SendOutcome::Split(culprit, _) = &outcome {
             let settings = &self.destination.settings;
-            tracing::warn!(remote = %settings.name, url = %settings.url, "the endpoint rejected a whole request for a sample that is out of order or a duplicate; sending it in parts");
+            tracing::warn!(remote = %settings.name, url = %settings.url, "the endpoint rejected a whole request for {}; sending it in parts", culprit.description());
         }
         let (mut remaining, mut parts, mut rejections) = (Vec::new(), 0, 0);
         loop {
@@ -147,22 +153,22 @@ impl Sender {
                 SendOutcome::Stopped => return false,
                 SendOutcome::Finished { is_accepted: true } => rejections = 0,
                 SendOutcome::Finished { is_accepted: false } => rejections += 1,
-                SendOutcome::Halved(halves) => {
-                    remaining.extend(halves.into_iter().rev());
+                SendOutcome::Split(_, both) => {
+                    remaining.extend(both.into_iter().rev());
                     (parts, rejections) = (parts + 2, rejections + 1);
                 }
             }
             let Some(part) = remaining.pop() else {
                 return true;
             };
-            let may_halve =
+            let may_split =
                 parts < split::MAX_PARTS && rejections < split::MAX_CONSECUTIVE_REJECTIONS;
-            outcome = self.send_with_retries(&part, may_halve).await;
+            outcome = self.send_with_retries(&part, may_split).await;
         }
     }
 
     /// Sends a request, retrying until it gets a final response or becomes too old.
-    async fn send_with_retries(&self, request: &OutgoingRequest, may_halve: bool) -> SendOutcome {
+    async fn send_with_retries(&self, request: &OutgoingRequest, may_split: bool) -> SendOutcome {
         const DROPPED: SendOutcome = SendOutcome::Finished { is_accepted: false };
         let settings = &self.destination.settings;
         let mut backoff = Backoff::new(settings.backoff.0, settings.backoff.1);
@@ -185,17 +191,18 @@ impl Sender {
             self.metrics.observe_attempt_duration(seconds);
 
             let has_response = result.is_ok();
-            let may_halve = may_halve
-                && settings.version == Version::V1
-                && result.as_ref().is_ok_and(split::is_rollback);
+            let culprit = (result.as_ref().ok())
+                .and_then(|response| Culprit::of_rollback(response, settings.version));
             let outcome = self.classify_response(result, request.counts);
             self.outstanding.record_send_attempt(
                 has_response,
                 matches!(outcome, AttemptOutcome::Final { .. }),
             );
-            if may_halve && let Some(halves) = split::halve(request) {
+            if let Some(culprit) = culprit.filter(|_| may_split)
+                && let Some(parts) = split::split(request, settings.version, culprit)
+            {
                 self.metrics.record_retried_items(request.counts);
-                return SendOutcome::Halved(halves.into());
+                return SendOutcome::Split(culprit, parts.into());
             }
             let (reason, after) = match outcome {
                 AttemptOutcome::Final { failed, reason } => {
@@ -325,7 +332,9 @@ impl Sender {
         let [samples, histograms, exemplars, _] = counts;
         let settings = &self.destination.settings;
         let is_success = (200..300).contains(&response.status);
-        if response.status / 100 == 5 || response.status == 429 && settings.retry_on_429 {
+        let is_temporary = response.status / 100 == 5
+            && Culprit::of_rollback(&response, settings.version).is_none();
+        if is_temporary || response.status == 429 && settings.retry_on_429 {
             let after = parse_retry_after(&response.retry_after, self.clock.now_ms());
             return AttemptOutcome::Retry {
                 reason: describe_error_response(&response),

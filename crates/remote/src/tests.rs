@@ -1,5 +1,6 @@
 //! End-to-end tests of remote write against scripted endpoints.
 
+mod exemplars;
 mod order;
 mod rejections;
 
@@ -10,7 +11,7 @@ use formats::{RequestLimits, snappy};
 use model::relabel::{NameScheme, RelabelConfig, Rule};
 use model::seam::fake::ManualClock;
 use model::seam::{BoxFuture, SampleSink as _, ScrapeMark, WriteBatch};
-use model::{Labels, LabelsBuilder, Sample, TenantId, is_stale};
+use model::{Histogram, Labels, LabelsBuilder, Sample, TenantId, is_stale};
 use parking_lot::Mutex;
 
 use super::*;
@@ -34,6 +35,12 @@ struct MockEndpoint {
     compressions: Mutex<Vec<Compression>>,
     /// Whether a request is rejected whole if one sample is old or out of order, as in Prometheus.
     is_strict: bool,
+    /// Returns the error for a histogram that makes the endpoint roll a request back with 500, as
+    /// `storage/remote/write_handler.go` of Prometheus 3.0 does.
+    histogram_error: Option<fn(&Histogram) -> Option<&'static str>>,
+    histograms: Mutex<Vec<Histogram>>,
+    /// The labels of the series of each accepted exemplar, and its value.
+    exemplars: Mutex<Vec<(Labels, f64)>>,
 }
 
 impl Transport for MockEndpoint {
@@ -61,13 +68,37 @@ impl Transport for MockEndpoint {
                         .batch
                 }
             };
-            written[0] = batch.samples.len() as u64;
+            let histograms = batch.histograms.iter().map(|(_, histogram)| &**histogram);
+            if let Some(error) =
+                (self.histogram_error).and_then(|it| histograms.clone().find_map(it))
+            {
+                return Box::pin(std::future::ready(Ok(EndpointResponse {
+                    status: 500,
+                    text: format!("{error}\n"),
+                    ..EndpointResponse::default()
+                })));
+            }
+            self.histograms.lock().extend(histograms.cloned());
+            written = [batch.samples.len() as u64, batch.histograms.len() as u64, 0];
             let mut accepted = self.accepted.lock();
             let before = self.is_strict.then(|| accepted.clone());
             for series in &batch.series {
                 let labels = batch
                     .series_labels(series, &mut LabelsBuilder::new())
                     .unwrap();
+                // The specification of 2.0 requires a sample or a histogram in each series.
+                if request.version == Version::V2
+                    && series.samples.is_empty()
+                    && series.histograms.is_empty()
+                {
+                    status = 400;
+                    continue;
+                }
+                for index in series.exemplars.clone() {
+                    let value = batch.exemplars[index as usize].value;
+                    self.exemplars.lock().push((labels.clone(), value));
+                    written[2] += 1;
+                }
                 let samples =
                     &batch.samples[series.samples.start as usize..series.samples.end as usize];
                 let series_samples = accepted.entry(format!("{labels:?}")).or_default();
@@ -142,6 +173,27 @@ fn remote_write_endpoint_settings(name: &str) -> Settings {
         metadata: None,
         ..Settings::default()
     }
+}
+
+/// Returns a histogram with two observations, in one exponential or custom bucket.
+fn test_histogram(has_custom_buckets: bool) -> Arc<Histogram> {
+    Arc::new(Histogram {
+        integer: true,
+        count: 2.0,
+        sum: 1.0,
+        schema: if has_custom_buckets { -53 } else { 0 },
+        custom_values: has_custom_buckets.then(|| [1.0, 2.0].into()),
+        positive_spans: vec![model::histogram::Span {
+            offset: 0,
+            length: 1,
+        }],
+        positive_buckets: vec![2.0],
+        ..Histogram::default()
+    })
+}
+
+fn series_named(name: &str) -> Labels {
+    Labels::empty().with_label("__name__", name)
 }
 
 struct TestNode {

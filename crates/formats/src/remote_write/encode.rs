@@ -1,8 +1,9 @@
 //! Encodes remote write requests for senders. Samples are appended one at a time to a single
 //! buffer.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
+use model::varint::read_varint;
 use model::{Exemplar, Histogram, Labels, METRIC_NAME, MetricMetadata, Sample};
 
 use crate::remote_read::write_histogram_fields;
@@ -61,6 +62,10 @@ pub fn decode_histogram(encoded: &[u8]) -> Option<Histogram> {
         .map(|(histogram, ..)| histogram)
 }
 
+/// The position of a `TimeSeries` in a request that is being built.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SeriesPosition(usize);
+
 /// Builds a remote write request incrementally.
 #[derive(Debug, Default)]
 pub struct RequestBuilder {
@@ -72,6 +77,8 @@ pub struct RequestBuilder {
     symbol_table: WireWriter,
     /// A reusable buffer for the label references of a series.
     refs: Vec<u64>,
+    /// The encoded exemplars that join a `TimeSeries` when the request is finished.
+    exemplars: BTreeMap<SeriesPosition, WireWriter>,
 }
 
 impl RequestBuilder {
@@ -101,7 +108,7 @@ impl RequestBuilder {
         sample: Sample,
         start: i64,
         metadata: Option<&MetricMetadata>,
-    ) {
+    ) -> SeriesPosition {
         let is_v2 = self.version == Version::V2;
         self.add_series(labels, metadata, |series| {
             series.write_message(2, |out| {
@@ -111,7 +118,7 @@ impl RequestBuilder {
                     out.write_uint(3, start as u64);
                 }
             });
-        });
+        })
     }
 
     /// Adds a native histogram that was encoded with [`encode_histogram`].
@@ -121,7 +128,7 @@ impl RequestBuilder {
         encoded: &[u8],
         start: i64,
         metadata: Option<&MetricMetadata>,
-    ) {
+    ) -> SeriesPosition {
         let is_v2 = self.version == Version::V2;
         self.add_series(labels, metadata, |series| {
             series.write_message(if is_v2 { 3 } else { 4 }, |out| {
@@ -130,32 +137,20 @@ impl RequestBuilder {
                     out.write_uint(17, start as u64);
                 }
             });
-        });
+        })
     }
 
-    /// Adds `exemplar` to the request, as a `TimeSeries` with the given `labels`.
-    pub fn add_exemplar(
-        &mut self,
-        labels: &Labels,
-        exemplar: &Exemplar,
-        metadata: Option<&MetricMetadata>,
-    ) {
-        let refs = match self.version {
-            Version::V1 => Vec::new(),
-            Version::V2 => self.intern_labels(&exemplar.labels),
-        };
+    /// Adds `exemplar` to the `TimeSeries` at `position`, which this request must have returned.
+    pub fn attach_exemplar(&mut self, position: SeriesPosition, exemplar: &Exemplar) {
+        let refs = (self.version == Version::V2).then(|| self.intern_labels(&exemplar.labels));
+        write_exemplar(self.exemplars.entry(position).or_default(), exemplar, refs);
+    }
 
-        let is_v2 = self.version == Version::V2;
-        self.add_series(labels, metadata, |series| {
-            series.write_message(if is_v2 { 4 } else { 3 }, |out| {
-                if is_v2 {
-                    out.write_packed_varints(1, refs);
-                } else {
-                    write_labels(out, &exemplar.labels);
-                }
-                out.write_double(2, exemplar.value);
-                out.write_uint(3, exemplar.timestamp as u64);
-            });
+    /// Adds `exemplar` to a 1.0 request, in a `TimeSeries` without samples. 2.0 forbids those.
+    pub fn add_exemplar_alone(&mut self, labels: &Labels, exemplar: &Exemplar) {
+        debug_assert_eq!(self.version, Version::V1);
+        self.add_series(labels, None, |series| {
+            write_exemplar(series, exemplar, None)
         });
     }
 
@@ -173,7 +168,22 @@ impl RequestBuilder {
     /// Returns the uncompressed request and resets the builder.
     pub fn take_encoded_request(&mut self) -> Vec<u8> {
         let finished = std::mem::replace(self, Self::new(self.version));
-        [finished.symbol_table.out, finished.series.out].concat()
+        let (mut request, series) = (finished.symbol_table, finished.series.out);
+        let mut copied = 0;
+        for (SeriesPosition(at), exemplars) in finished.exemplars {
+            // The position is that of a one-byte tag, which the length of the message follows.
+            let Ok((len, len_bytes)) = read_varint(&series[at + 1..]) else {
+                continue;
+            };
+            let content = &series[at + 1 + len_bytes..][..len as usize];
+            request.out.extend_from_slice(&series[copied..=at]);
+            request.write_varint(len + exemplars.out.len() as u64);
+            request.out.extend_from_slice(content);
+            request.out.extend_from_slice(&exemplars.out);
+            copied = at + 1 + len_bytes + content.len();
+        }
+        request.out.extend_from_slice(&series[copied..]);
+        request.out
     }
 
     /// Appends a `TimeSeries` message. `write` adds the fields that follow the labels.
@@ -182,13 +192,14 @@ impl RequestBuilder {
         labels: &Labels,
         metadata: Option<&MetricMetadata>,
         write: impl FnOnce(&mut WireWriter),
-    ) {
+    ) -> SeriesPosition {
+        let position = SeriesPosition(self.series.out.len());
         if self.version == Version::V1 {
             self.series.write_message(1, |series| {
                 write_labels(series, labels);
                 write(series);
             });
-            return;
+            return position;
         }
 
         let refs = self.intern_labels(labels);
@@ -211,6 +222,7 @@ impl RequestBuilder {
             }
         });
         self.refs = refs;
+        position
     }
 
     fn intern_labels(&mut self, labels: &Labels) -> Vec<u64> {
@@ -235,6 +247,18 @@ impl RequestBuilder {
         self.symbol_table.write_bytes(4, text.as_bytes());
         u64::from(number)
     }
+}
+
+/// Writes an exemplar of a `TimeSeries`: in 2.0 if it has `label_refs`, and else in 1.0.
+fn write_exemplar(series: &mut WireWriter, exemplar: &Exemplar, label_refs: Option<Vec<u64>>) {
+    series.write_message(if label_refs.is_some() { 4 } else { 3 }, |out| {
+        match label_refs {
+            Some(refs) => out.write_packed_varints(1, refs),
+            None => write_labels(out, &exemplar.labels),
+        }
+        out.write_double(2, exemplar.value);
+        out.write_uint(3, exemplar.timestamp as u64);
+    });
 }
 
 fn write_labels(writer: &mut WireWriter, labels: &Labels) {
@@ -320,8 +344,10 @@ mod tests {
                 Some(&metadata),
             );
         }
-        builder.add_histogram(&series, &encode_histogram(8, &native), 6, Some(&metadata));
-        builder.add_exemplar(&series, &exemplar, None);
+        let position =
+            builder.add_histogram(&series, &encode_histogram(8, &native), 6, Some(&metadata));
+        builder.add_histogram(&series, &encode_histogram(9, &native), 6, Some(&metadata));
+        builder.attach_exemplar(position, &exemplar);
 
         let tenant = TenantId::anonymous();
         let batch = match version {
@@ -342,7 +368,7 @@ mod tests {
                         &decoded.batch.starts[..],
                         &decoded.batch.histogram_starts[..]
                     ),
-                    (&[9, 9][..], &[6][..])
+                    (&[9, 9][..], &[6, 6][..])
                 );
                 decoded.batch
             }
@@ -356,6 +382,7 @@ mod tests {
             "{version:?}"
         );
         assert_eq!(batch.exemplars, [exemplar]);
+        assert_eq!(batch.series[2].exemplars, 0..1);
         assert_eq!(batch.metadata, [metadata]);
         assert!(builder.is_empty());
     }

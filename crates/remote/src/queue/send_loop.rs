@@ -48,6 +48,7 @@ impl Queue {
                 // A timeout is ignored: records that cannot be sent before shutdown stay on disk.
                 let _ = self.drain_queue_on_shutdown().await;
             }
+            self.report_dropped_exemplars(true);
             self.close_shards().await;
             done.cancel();
         };
@@ -100,7 +101,10 @@ impl Queue {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                _ = reshard.tick() => self.adjust_shard_count().await?,
+                _ = reshard.tick() => {
+                    self.report_dropped_exemplars(false);
+                    self.adjust_shard_count().await?;
+                }
                 () = sleep_until_optional_deadline(next_metadata_at) => {
                     next_metadata_at = Instant::now().checked_add(interval);
                     self.send_metadata().await?;

@@ -137,3 +137,67 @@ async fn zstd_is_sent_if_offered_or_configured_and_falls_back_without_loss() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn histograms_that_an_endpoint_cannot_store_do_not_cost_the_others() {
+    type Check = fn(&Histogram) -> Option<&'static str>;
+    let no_custom_buckets: Check = |histogram| {
+        let error =
+            "custom buckets: only 0 custom bounds defined: histogram custom bounds are too few";
+        histogram.has_custom_buckets().then_some(error)
+    };
+    let invalid: Check = |histogram| {
+        let error = "positive side: histogram has a span whose offset is negative";
+        (!histogram.has_custom_buckets()).then_some(error)
+    };
+    let disabled: Check = |_| Some("native histograms are disabled");
+
+    for (version, histogram_error, stored, requests) in [
+        (Version::V1, None, 4, 1),
+        (Version::V2, None, 4, 1),
+        (Version::V1, Some(no_custom_buckets), 1, 3),
+        (Version::V1, Some(disabled), 0, 3),
+        (Version::V2, Some(disabled), 0, 3),
+        (Version::V2, Some(invalid), 3, 7),
+    ] {
+        let node = TestNode::new(LARGE_QUEUE_BYTES);
+        let endpoint = Arc::new(MockEndpoint {
+            histogram_error,
+            ..MockEndpoint::default()
+        });
+        let settings = Settings {
+            version,
+            send_native_histograms: version == Version::V1,
+            min_shards: 1,
+            max_shards: 1,
+            ..remote_write_endpoint_settings("one")
+        };
+        node.configure_endpoints(&[(&endpoint, settings)]).await;
+
+        let mut batch = WriteBatch::new(TenantId::anonymous());
+        for index in 0..4 {
+            let histogram = (NOW, test_histogram(index > 0));
+            batch.push(&series_named(&format!("h{index}")), [], [histogram]);
+            let sample = Sample {
+                timestamp: NOW,
+                value: 1.0,
+            };
+            batch.push(&series_named(&format!("f{index}")), [sample], []);
+        }
+        node.tap.write(batch).await.unwrap();
+        endpoint.wait_for_samples(4).await;
+        tokio::time::sleep(Duration::from_secs(60)).await;
+
+        let found = (
+            endpoint.histograms.lock().len(),
+            endpoint.attempts.lock().len(),
+        );
+        assert_eq!(found, (stored, requests), "{version:?}");
+        let labels = r#"{remote_name="one",url="http://receiver/"}"#;
+        node.assert_metrics_contain_line(&format!(
+            "histograms_failed_total{labels} {}",
+            4 - stored
+        ));
+        node.assert_metrics_contain_line(&format!("samples_failed_total{labels} 0"));
+    }
+}
