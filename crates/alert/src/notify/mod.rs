@@ -252,6 +252,8 @@ pub fn classify_notification_response(
         Service::Pushover(_) => pushover::classify_response(response),
         Service::RocketChat(_) => rocketchat::classify_rocketchat_response(response),
         Service::Wechat(_) => wechat::classify_wechat_response(response),
+        Service::Teams(_) | Service::OldTeams(_) => teams::classify_teams_response(response),
+        Service::VictorOps(_) => victorops::classify_victorops_response(response),
         Service::Sns(_) => sns::classify_sns_response(response),
         _ => classify_delivery_by_http_status(response, &response.body_text()),
     }

@@ -40,7 +40,11 @@ pub(super) fn build_opsgenie_requests(
             &json_object_without_empty_values([("source", source.into())]),
         )?);
     } else {
-        let message = render_field("message", 130)?;
+        let message = match render_field("message", 130)? {
+            // Opsgenie rejects an alert without a message.
+            message if message.trim().is_empty() => truncate_chars(context.group_key, 130),
+            message => message,
+        };
         let description = render_field("description", 15_000)?;
         let priority = render_field("priority", 10)?;
         let priority = if ["P1", "P2", "P3", "P4", "P5"].contains(&priority.as_str()) {

@@ -500,3 +500,104 @@ fn sns_truncates_an_sms_at_1600_bytes() {
         );
     }
 }
+
+/// Mocks the action `Publish` of SNS, by <https://docs.aws.amazon.com/sns/latest/api/API_Publish.html>
+/// and `API_MessageAttributeValue.html` beside it.
+fn mock_sns(request: &Request) -> ServiceResponse {
+    let pairs = decode_form(request);
+    let value = |name: &str| form_field_value(&pairs, name);
+    let is_attribute = |name: &str| name.starts_with("MessageAttributes.");
+    let attributes = Vec::from_iter(pairs.iter().filter(|(name, _)| is_attribute(name)));
+    let size = value("Message").len() + attributes.iter().map(|it| it.1.len()).sum::<usize>();
+    let count = |part: &str| {
+        let found = attributes.iter().filter(|(name, _)| name.ends_with(part));
+        found.filter(|(_, value)| !value.is_empty()).count()
+    };
+    let is_valid = size <= 262_144
+        && !value("Message").is_empty()
+        && value("Subject").chars().count() < 100
+        && !value("Subject").contains(char::is_control)
+        && [".Name", ".StringValue"].map(count) == [count(".DataType"); 2];
+    match is_valid {
+        true => mock_notification_service_response(200, "<PublishResponse/>"),
+        false => mock_notification_service_response(400, "<Message>Invalid parameter</Message>"),
+    }
+}
+
+#[test]
+fn sns_accepts_messages_of_any_size_with_their_attributes() {
+    for settings in [
+        "message: '{{ range .Alerts }}{{ .Labels }}{{ .Annotations }}{{ end }}'",
+        "subject: '{{ .Alerts }}', attributes: {long: '{{ (index .Alerts 0).Labels.instance }}'}",
+        "message: '{{ .CommonLabels.none }}', attributes: {team: '{{ .CommonLabels.team }}'}",
+    ] {
+        let receiver = format!("sns_configs: [{{topic_arn: t, {settings}}}]");
+        let (decision, _) =
+            send_notification_to_mock_service(&receiver, &oversized_alerts(), mock_sns);
+        assert_eq!(decision, RetryDecision::Done, "{settings}");
+    }
+}
+
+/// The bodies follow Microsoft's "Create and send messages" on rate limits of connectors, the errors
+/// of Slack's `chat.postMessage`, and WeCom's "Send application messages".
+#[test]
+fn errors_are_recognized_whatever_the_status_says() {
+    let teams = |status: u16| {
+        format!(
+            "Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error {status} with ContextId x"
+        )
+    };
+    let (connector, workflow) = (
+        "msteams_configs: [{webhook_url: 'http://t'}]",
+        "msteamsv2_configs: [{webhook_url: 'http://t'}]",
+    );
+    let slack = "slack_configs: [{app_token: t}]";
+    let wechat = "wechat_configs: [{api_secret: s, corp_id: c}]";
+    let victorops = "victorops_configs: [{api_key: k, routing_key: r}]";
+    let sns = "sns_configs: [{topic_arn: t}]";
+    for (receiver, status, body, expected) in [
+        (connector, 200, "1", "Done"),
+        (connector, 200, &teams(429), "Retry"),
+        (connector, 200, &teams(413), "Failed"),
+        (
+            connector,
+            200,
+            "Webhook message delivery failed with error: x",
+            "Retry",
+        ),
+        (workflow, 202, "", "Done"),
+        (workflow, 200, &teams(502), "Retry"),
+        (
+            slack,
+            200,
+            r#"{"ok":false,"error":"internal_error"}"#,
+            "Retry",
+        ),
+        (
+            slack,
+            200,
+            r#"{"ok":false,"error":"is_archived"}"#,
+            "Failed",
+        ),
+        (wechat, 200, r#"{"errcode":0,"invaliduser":""}"#, "Done"),
+        (
+            wechat,
+            200,
+            r#"{"errcode":0,"invaliduser":"ann"}"#,
+            "Unconfirmed",
+        ),
+        (victorops, 200, r#"{"result":"success"}"#, "Done"),
+        (
+            victorops,
+            200,
+            r#"{"result":"failure","message":"x"}"#,
+            "Failed",
+        ),
+        (sns, 400, "<Error><Code>Throttling</Code></Error>", "Retry"),
+    ] {
+        let (service, _) = build_receiver_message(receiver, &[alert_with_summary("a", i64::MAX)]);
+        let response = mock_notification_service_response(status, body);
+        let found = format!("{:?}", classify_notification_response(&service, &response));
+        assert!(found.starts_with(expected), "{receiver} {body}: {found}");
+    }
+}

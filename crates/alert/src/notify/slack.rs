@@ -295,7 +295,12 @@ pub(super) fn classify_slack_response_for_retry(response: &ServiceResponse) -> R
         Some(Value::Bool(false)) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();
             match error {
-                "ratelimited" | "rate_limited" => {
+                "ratelimited"
+                | "rate_limited"
+                | "internal_error"
+                | "fatal_error"
+                | "service_unavailable"
+                | "request_timeout" => {
                     RetryDecision::Retry(None, format!("error response from Slack: {error}"))
                 }
                 _ => RetryDecision::Failed(format!("error response from Slack: {error}")),

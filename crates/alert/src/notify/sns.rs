@@ -1,15 +1,20 @@
 //! Builds Amazon SNS notifications. The transport signs the request, and sends it to the regional
 //! endpoint if it has no URL.
 
+use std::collections::BTreeMap;
+
 use super::{
     MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
     form, truncate_chars,
 };
 use crate::config::Sns;
 
-/// The maximum size of an SNS message in bytes. An SMS is limited to `MAX_SMS_BYTES` instead.
+/// The maximum size of an SNS message in bytes, including the names, types and values of its
+/// attributes. The text of an SMS is also limited to `MAX_SMS_BYTES`.
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 const MAX_SMS_BYTES: usize = 1600;
+/// The type of all attributes.
+const DATA_TYPE: &str = "String";
 
 pub(super) fn build_sns_request(
     sns: &Sns,
@@ -23,15 +28,38 @@ pub(super) fn build_sns_request(
     };
     let topic = render_field("topic_arn")?;
     let phone = render_field("phone_number")?;
-    let full_message = render_field("message")?;
-    // The byte limits are Alertmanager's, but Alertmanager may cut within a character, while Isobar
-    // cuts at a character boundary.
-    let limit = if phone.is_empty() {
-        MAX_MESSAGE_BYTES
-    } else {
-        MAX_SMS_BYTES
+    let mut message = render_field("message")?;
+    if message.is_empty() {
+        // SNS rejects an empty message.
+        message = "(no details)".into();
+    }
+
+    let mut attributes = BTreeMap::new();
+    for (name, value) in &sns.attributes {
+        let render = |text| context.renderer.render_text(text);
+        attributes.insert(render(name)?, render(value)?);
+    }
+    // SNS also rejects an empty attribute, which a template yields for a missing label.
+    attributes.retain(|name, value| !name.is_empty() && !value.is_empty());
+    let room_for_message = |attributes: &BTreeMap<String, String>| {
+        let sizes =
+            (attributes.iter()).map(|(name, value)| name.len() + DATA_TYPE.len() + value.len());
+        let room = MAX_MESSAGE_BYTES.saturating_sub(sizes.sum());
+        if phone.is_empty() {
+            room
+        } else {
+            room.min(MAX_SMS_BYTES)
+        }
     };
-    let message = full_message[..full_message.floor_char_boundary(limit)].to_owned();
+    if message.len() > room_for_message(&attributes) {
+        attributes.insert("truncated".into(), "true".into());
+        message.truncate(message.floor_char_boundary(room_for_message(&attributes)));
+    }
+    if message.is_empty() {
+        return Err(format!(
+            "the attributes leave no room for a message in {MAX_MESSAGE_BYTES} bytes"
+        ));
+    }
 
     let mut pairs: Vec<(String, String)> = [
         ("Action", "Publish".to_owned()),
@@ -39,7 +67,7 @@ pub(super) fn build_sns_request(
         ("TopicArn", topic.clone()),
         ("PhoneNumber", phone),
         ("TargetArn", render_field("target_arn")?),
-        // The subject must be one line of at most 100 characters.
+        // The subject must be one line of fewer than 100 characters.
         (
             "Subject",
             truncate_chars(
@@ -47,10 +75,10 @@ pub(super) fn build_sns_request(
                     .split_whitespace()
                     .collect::<Vec<_>>()
                     .join(" "),
-                100,
+                99,
             ),
         ),
-        ("Message", message.clone()),
+        ("Message", message),
     ]
     .map(|(name, value)| (name.to_owned(), value))
     .into();
@@ -62,20 +90,10 @@ pub(super) fn build_sns_request(
         ));
     }
 
-    let mut attributes = Vec::new();
-    for (name, value) in &sns.attributes {
-        attributes.push((
-            context.renderer.render_text(name)?,
-            context.renderer.render_text(value)?,
-        ));
-    }
-    if message != full_message {
-        attributes.push(("truncated".into(), "true".into()));
-    }
     for (number, (name, value)) in (1..).zip(attributes) {
         let entry = format!("MessageAttributes.entry.{number}");
         pairs.push((format!("{entry}.Name"), name));
-        pairs.push((format!("{entry}.Value.DataType"), "String".into()));
+        pairs.push((format!("{entry}.Value.DataType"), DATA_TYPE.into()));
         pairs.push((format!("{entry}.Value.StringValue"), value));
     }
 
@@ -92,5 +110,10 @@ pub(super) fn classify_sns_response(response: &ServiceResponse) -> RetryDecision
     let message = text
         .split_once("<Message>")
         .and_then(|(_, rest)| rest.split_once("</Message>"));
-    classify_delivery_by_http_status(response, message.map_or("", |(message, _)| message))
+    // AWS reports throttling with status 400 too.
+    let is_throttled = text.contains("<Code>Throttl") || text.contains("<Code>KMSThrottling");
+    match classify_delivery_by_http_status(response, message.map_or("", |(message, _)| message)) {
+        RetryDecision::Failed(error) if is_throttled => RetryDecision::Retry(None, error),
+        decision => decision,
+    }
 }

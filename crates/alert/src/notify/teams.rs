@@ -3,7 +3,10 @@
 
 use golang::Value;
 
-use super::{MessageContext, Request, json_object_without_empty_values, truncate_chars};
+use super::{
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    json_object_without_empty_values, truncate_chars,
+};
 use crate::config::{LegacyTeams, Teams};
 
 /// The maximum size of a request body in bytes: the limit of Teams, minus a margin for overhead.
@@ -131,5 +134,24 @@ pub(super) fn build_legacy_teams_request(
             return Ok(request);
         }
         max_text_chars /= 2;
+    }
+}
+
+/// Classifies a Teams response. A connector, which takes both kinds of card, responds with 200 even
+/// if Teams has rejected the message, and names the real status in the body.
+pub(super) fn classify_teams_response(response: &ServiceResponse) -> RetryDecision {
+    let text = response.body_text();
+    let real_status = text
+        .split_once("Microsoft Teams endpoint returned HTTP error ")
+        .and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+    let response = ServiceResponse {
+        status: real_status.unwrap_or(response.status),
+        ..response.clone()
+    };
+    match classify_delivery_by_http_status(&response, &text) {
+        RetryDecision::Done if text.starts_with("Webhook message delivery failed") => {
+            RetryDecision::Retry(None, text)
+        }
+        decision => decision,
     }
 }

@@ -2,7 +2,10 @@
 
 use golang::Value;
 
-use super::{MessageContext, Request, truncate_chars};
+use super::{
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    truncate_chars,
+};
 use crate::config::VictorOps;
 
 pub(super) fn build_victorops_request(
@@ -65,4 +68,19 @@ pub(super) fn build_victorops_request(
         ),
         &body,
     )
+}
+
+/// Classifies a VictorOps response, whose `result` is `success` or `failure`.
+pub(super) fn classify_victorops_response(response: &ServiceResponse) -> RetryDecision {
+    let json = response.body_json();
+    let result = json
+        .as_map_entries()
+        .and_then(|it| it.get("result")?.as_text());
+    match classify_delivery_by_http_status(response, &response.body_text()) {
+        RetryDecision::Done if result == Some("failure") => RetryDecision::Failed(format!(
+            "error response from VictorOps: {}",
+            response.error_details()
+        )),
+        decision => decision,
+    }
 }

@@ -118,6 +118,18 @@ impl WechatExchange {
 pub(super) fn classify_wechat_response(response: &ServiceResponse) -> RetryDecision {
     let json = response.body_json();
     let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
+    // A message with some valid recipients succeeds, and these fields list the others.
+    let skipped = [
+        "invaliduser",
+        "invalidparty",
+        "invalidtag",
+        "unlicenseduser",
+    ]
+    .map(|name| {
+        let list = field(name)?.as_text().filter(|list| !list.is_empty())?;
+        Some(format!("{name} {list}"))
+    });
+    let skipped = Vec::from_iter(skipped.into_iter().flatten());
     match (
         classify_delivery_by_http_status(response, &response.body_text()),
         field("errcode"),
@@ -135,6 +147,10 @@ pub(super) fn classify_wechat_response(response: &ServiceResponse) -> RetryDecis
                 RetryDecision::Failed(error)
             }
         }
+        (RetryDecision::Done, _) if !skipped.is_empty() => RetryDecision::Unconfirmed(format!(
+            "some recipients were rejected: {}",
+            skipped.join(", ")
+        )),
         (decision, _) => decision,
     }
 }
