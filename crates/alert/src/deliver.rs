@@ -14,7 +14,7 @@ use crate::notify::{
 };
 use crate::redact::Redactor;
 use crate::smtp_delivery;
-use crate::state::Notification;
+use crate::state::{Notification, Receipt};
 use crate::state_store::{LeaseCheckedStore, LeaseState};
 use crate::template_data::TemplateData;
 use crate::templates::NotificationTemplates;
@@ -65,12 +65,26 @@ pub(crate) struct DeliveryOutcome {
     pub(crate) is_abandoned: bool,
     /// The ID that the service assigned to the message, or empty if it returned none.
     pub(crate) message_id: String,
+    /// The recipients that still lack an email that the others have got.
+    pub(crate) deferred: Vec<String>,
 }
 
 impl DeliveryOutcome {
     /// Whether the service received and accepted the notification.
     pub(crate) fn is_delivered(&self) -> bool {
         self.error.is_none() || self.is_accepted
+    }
+
+    /// Returns what the integration did with the notification. With `at_most_once`, one that may
+    /// have arrived counts as accepted.
+    pub(crate) fn receipt(&self, at_most_once: bool) -> Receipt {
+        if self.is_delivered() || at_most_once && self.may_have_arrived {
+            Receipt::Accepted(self.deferred.clone())
+        } else if self.may_have_arrived {
+            Receipt::Unknown
+        } else {
+            Receipt::Rejected
+        }
     }
 }
 
@@ -80,6 +94,8 @@ struct DeliveryProgress {
     message: Message,
     /// The ID that the service assigned to the message.
     message_id: String,
+    /// Whether any attempt may have delivered the message, or a part of it.
+    may_have_arrived: bool,
     redactor: Redactor,
 }
 
@@ -113,20 +129,41 @@ pub(crate) struct DeliveryContext {
 /// the attempt failed.
 type AttemptResult = (RetryDecision, bool);
 
+fn failed(attempts: u32, error: String) -> DeliveryOutcome {
+    DeliveryOutcome {
+        attempts,
+        error: Some(error),
+        ..DeliveryOutcome::default()
+    }
+}
+
 impl DeliveryContext {
     /// Delivers a notification, retrying until it succeeds, fails permanently or reaches the
     /// deadline.
     pub(crate) async fn deliver_with_retries(&self, job: &DeliveryJob<'_>) -> DeliveryOutcome {
-        let failed = |attempts, error: String| DeliveryOutcome {
-            attempts,
-            error: Some(error),
-            ..DeliveryOutcome::default()
-        };
         let mut progress = match self.render_notification_message(job).await {
             Ok(progress) => progress,
             Err(error) => return failed(0, error),
         };
+        let mut outcome = self.attempt_until_deadline(job, &mut progress).await;
+        outcome.may_have_arrived |= progress.may_have_arrived;
 
+        // Once some recipients have an email, it counts as delivered, so that they do not get it
+        // again. Only the others are left to try.
+        if let Message::Mail(mail) = progress.message
+            && mail.is_partly_sent
+        {
+            outcome.is_accepted = true;
+            outcome.deferred = mail.recipients;
+        }
+        outcome
+    }
+
+    async fn attempt_until_deadline(
+        &self,
+        job: &DeliveryJob<'_>,
+        progress: &mut DeliveryProgress,
+    ) -> DeliveryOutcome {
         let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1).with_growth_percent(50);
         let mut attempts = 0;
         loop {
@@ -146,7 +183,7 @@ impl DeliveryContext {
                 LeaseState::Held | LeaseState::Unknown => {
                     attempts += 1;
                     tokio::select! {
-                        attempt = self.attempt_delivery(job, &mut progress) => attempt,
+                        attempt = self.attempt_delivery(job, progress) => attempt,
                         () = self.wait_for_lease_loss_or_shutdown(job.lease_lost) => {
                             return DeliveryOutcome { may_have_arrived: true, is_abandoned: true, ..failed(attempts, "the node stopped".into()) };
                         }
@@ -154,12 +191,13 @@ impl DeliveryContext {
                 }
             };
 
+            progress.may_have_arrived |= may_have_arrived;
             let redact = |error: String| progress.redactor.redact_error(&error);
             let (retry_after_ms, error) = match decision {
                 RetryDecision::Done => {
                     return DeliveryOutcome {
                         attempts,
-                        message_id: progress.message_id,
+                        message_id: progress.message_id.clone(),
                         ..DeliveryOutcome::default()
                     };
                 }
@@ -169,20 +207,12 @@ impl DeliveryContext {
                         ..failed(attempts, redact(error))
                     };
                 }
-                RetryDecision::Failed(error) => {
-                    return DeliveryOutcome {
-                        may_have_arrived,
-                        ..failed(attempts, redact(error))
-                    };
-                }
+                RetryDecision::Failed(error) => return failed(attempts, redact(error)),
                 RetryDecision::Retry(retry_after_ms, error) => (retry_after_ms, redact(error)),
             };
 
             if may_have_arrived && job.at_most_once {
-                return DeliveryOutcome {
-                    may_have_arrived,
-                    ..failed(attempts, error)
-                };
+                return failed(attempts, error);
             }
             if attempts == 1 {
                 tracing::warn!(receiver = %job.receiver, integration = %job.integration.name, %error, "notification was not taken by the receiver; will retry");
@@ -192,16 +222,13 @@ impl DeliveryContext {
                 retry_after_ms.unwrap_or(0).max(0).unsigned_abs(),
             ));
             if wait >= self.time_until_deadline(job) {
-                return DeliveryOutcome {
-                    may_have_arrived,
-                    ..failed(attempts, format!("{error} ({attempts} attempts)"))
-                };
+                return failed(attempts, format!("{error} ({attempts} attempts)"));
             }
 
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = job.lease_lost.cancelled() => return DeliveryOutcome { is_abandoned: true, ..failed(attempts, error) },
-                () = self.stop.cancelled() => return DeliveryOutcome { may_have_arrived, ..failed(attempts, error) },
+                () = self.stop.cancelled() => return failed(attempts, error),
             }
         }
     }
@@ -255,15 +282,19 @@ impl DeliveryContext {
             }
             data.route_labels = &route_labels;
 
-            let message = build_notification_message(
+            let mut message = build_notification_message(
                 &integration,
                 &data,
                 &notification.key.group,
                 &templates,
             )?;
+            if let Message::Mail(mail) = &mut message {
+                mail.restrict_to(&notification.only_recipients);
+            }
             Ok(DeliveryProgress {
                 message,
                 message_id: String::new(),
+                may_have_arrived: false,
                 redactor: Redactor::for_notification_service(&integration.service),
             })
         };
@@ -280,7 +311,6 @@ impl DeliveryContext {
         job: &DeliveryJob<'_>,
         progress: &mut DeliveryProgress,
     ) -> AttemptResult {
-        let mut message = progress.message.clone();
         let integration = job.integration;
         let max_timeout = integration
             .timeout
@@ -289,7 +319,9 @@ impl DeliveryContext {
             .min(self.time_until_deadline(job))
             .max(Duration::from_secs(1));
 
-        if let (Message::Mail(mail), Service::Email(email)) = (&message, &integration.service) {
+        if let (Message::Mail(mail), Service::Email(email)) =
+            (&mut progress.message, &integration.service)
+        {
             let firewall = job
                 .tenant
                 .map(|tenant| tenant.firewall.clone())
@@ -297,6 +329,7 @@ impl DeliveryContext {
             return smtp_delivery::send_email(email, mail, &firewall, timeout).await;
         }
 
+        let mut message = progress.message.clone();
         let mut previous_response = None;
         loop {
             let request = match message.next_notification_request(previous_response.as_ref()) {
@@ -337,6 +370,7 @@ impl DeliveryContext {
                         // Record the progress, so that a retry does not repeat the requests that
                         // the service has already accepted.
                         progress.message = message.clone();
+                        progress.may_have_arrived = true;
                     }
                     previous_response = Some(response);
                 }

@@ -23,7 +23,7 @@ use crate::manager::{AlertingDependencies, GlobalAlerts, HoldPredicate};
 use crate::metrics::{Metrics, StateLabel};
 use crate::notification::{Fallbacks, send_notification};
 use crate::silence::SilenceState;
-use crate::state::{QuorumSpan, RecordChange, State};
+use crate::state::{LogKey, QuorumSpan, RecordChange, State};
 use crate::state_store::{AlertStateStore, LeaseCheckedStore, LeaseLost, PendingChanges};
 use crate::templates::NotificationTemplates;
 
@@ -86,7 +86,9 @@ pub(crate) struct DispatcherShared {
     pub(crate) changed: Notify,
     /// Whether this dispatcher handles the cluster's alerts, which the gauges describe, rather than
     /// this node's built-in alerts.
-    is_cluster_dispatcher: bool,
+    pub(crate) is_cluster_dispatcher: bool,
+    /// The store of the cluster's alerts, also for the dispatcher of built-in alerts.
+    pub(crate) cluster_store: Arc<dyn AlertStateStore>,
     started: AtomicBool,
     /// Encoded changes of the alerting state on their way to `unsaved`, the queue of changes to
     /// persist. They are kept in this field so that they are not lost if the task that persists
@@ -120,10 +122,13 @@ impl DispatcherShared {
             templates: Arc::default(),
         });
 
+        let mut state = State::default();
+        state.is_built_in = !is_cluster_dispatcher;
+
         Arc::new(Self {
             core: Arc::new(
                 DispatcherCore {
-                    state: State::default(),
+                    state,
                     loaded: Arc::clone(&loaded),
                 }
                 .into(),
@@ -140,6 +145,7 @@ impl DispatcherShared {
             serves_from_replica: AtomicBool::new(false),
             changed: Notify::new(),
             is_cluster_dispatcher,
+            cluster_store: Arc::clone(&dependencies.store),
             started: AtomicBool::new(false),
             encoded_changes: Mutex::default(),
             unsaved: PendingChanges::default(),
@@ -315,8 +321,9 @@ async fn run_dispatcher(shared: Arc<DispatcherShared>) {
 impl DispatcherCore {
     /// Replaces the state with the one decoded from `records`. Logs and skips unreadable records.
     pub(crate) fn restore_state(&mut self, records: Vec<(Vec<u8>, Vec<u8>)>, now: i64) {
-        let errors;
-        (self.state, errors) = State::from_records(records);
+        let (mut state, errors) = State::from_records(records);
+        state.is_built_in = self.state.is_built_in;
+        self.state = state;
         for error in errors {
             tracing::error!(%error, "failed to read an alerting state record; skipping it");
         }
@@ -381,6 +388,15 @@ async fn dispatch_until_lease_lost(
                 });
 
             if is_gc_due {
+                for LogKey {
+                    group,
+                    receiver,
+                    integration,
+                } in state.abandon_old_incidents(now)
+                {
+                    shared.metrics.abandoned_incidents.inc();
+                    tracing::error!(%receiver, %integration, %group, "a receiver was removed or has not accepted a resolved notification for a day; close its incident by hand");
+                }
                 state.remove_expired_alerting_records(now);
             }
             if shared.is_cluster_dispatcher {
@@ -389,9 +405,11 @@ async fn dispatch_until_lease_lost(
 
             let until = |next: i64| Duration::from_millis(u64::try_from(next - now).unwrap_or(0));
             let wake = started
-                + state
-                    .next_group_flush_time()
-                    .map_or(GC_INTERVAL, |next| until(next).min(EXPIRY_CHECK_INTERVAL));
+                + match state.next_group_flush_time() {
+                    Some(next) => until(next).min(EXPIRY_CHECK_INTERVAL),
+                    None if state.has_incidents() => EXPIRY_CHECK_INTERVAL,
+                    None => GC_INTERVAL,
+                };
             (
                 notifications,
                 Arc::clone(loaded),

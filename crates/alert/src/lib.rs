@@ -16,6 +16,9 @@
 //! blocking thread (`dispatch.rs`). An alert from a rule expires only while the node sees a quorum
 //! (`state/expiry.rs`).
 //!
+//! An integration with `send_resolved` is owed the end of each group that it was notified of, until
+//! it has accepted that end itself (`state/incidents.rs`).
+//!
 //! Tenants share one state, in which the owner of an alert, not its labels, decides routing and
 //! visibility (`tenants.rs`).
 //!
@@ -93,7 +96,7 @@ pub use state::{
 pub use state::{
     Delivery, Group, GroupId, LogEntry, LogKey, NotificationIntent, RecordChange, TrackedMap,
 };
-pub use state_store::{AlertStateStore, WriteError};
+pub use state_store::{AlertStateStore, Records, WriteError};
 pub use template_data::TemplateData;
 pub use templates::NotificationTemplates;
 pub use tenants::{TenantConfig, Tenants};

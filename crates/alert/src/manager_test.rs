@@ -1,5 +1,12 @@
 //! Tests of [`Alerting`] with a mock receiver that returns fixed responses, in paused time.
 
+#[path = "manager_test/incidents.rs"]
+mod incidents;
+#[path = "manager_test/mail.rs"]
+mod mail;
+#[path = "manager_test/world.rs"]
+mod world;
+
 use std::path::Path;
 use std::time::Duration;
 

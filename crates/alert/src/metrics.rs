@@ -62,6 +62,7 @@ pub(crate) struct Metrics {
     pub(crate) groups: Gauge,
     pub(crate) holds_lease: Gauge,
     pub(crate) fallback_deliveries: Counter,
+    pub(crate) abandoned_incidents: Counter,
     pub(crate) dropped: Arc<DropCounters>,
 }
 
@@ -90,6 +91,7 @@ impl Metrics {
             groups: Gauge::default(),
             holds_lease: Gauge::default(),
             fallback_deliveries: Counter::default(),
+            abandoned_incidents: Counter::default(),
             dropped: Arc::new(DropCounters::new(registry)),
         };
 
@@ -164,6 +166,12 @@ impl Metrics {
             "isobar_alerting_tenant_notifications_failed",
             "Failed notifications to receivers in a tenant's own Alertmanager configuration",
             metrics.tenant_failures.clone(),
+        );
+
+        registry.register(
+            "isobar_alerting_abandoned_incidents",
+            "Incidents left open because their receiver was removed or did not accept the resolved notification for a day",
+            metrics.abandoned_incidents.clone(),
         );
 
         let help = "Failed executions of notification templates";

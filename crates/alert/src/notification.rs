@@ -12,7 +12,7 @@ use crate::config::{FALLBACK_TIMEOUT_MS, Integration};
 use crate::deliver::{DeliveryJob, DeliveryOutcome};
 use crate::dispatch::{ActiveConfig, DispatcherShared};
 use crate::metrics::IntegrationLabel;
-use crate::state::{Delivery, Notification};
+use crate::state::{Delivery, LogKey, Notification, State};
 
 /// The delivery to fallback receivers for each flush of an alert group, keyed by group, receiver
 /// and flush time, so that it runs once for all integrations of a receiver.
@@ -49,21 +49,14 @@ pub(crate) async fn send_notification(
 ) {
     let receiver_name = &notification.key.receiver;
     let route = &notification.group.0;
-    let crate::Config {
-        extras, receivers, ..
-    } = loaded.config.config_for_route(route);
-    let at_most_once = extras.no_duplicate.contains(receiver_name);
-    let integrations = receivers
-        .get(receiver_name)
-        .map(|receiver| receiver.integrations.as_slice());
-    let integration = integrations
-        .unwrap_or_default()
-        .iter()
-        .find(|i| i.name == notification.key.integration);
+    let extras = &loaded.config.config_for_route(route).extras;
+    let at_most_once = loaded.config.is_no_duplicate(&notification.key);
+    let integration = loaded.config.find_integration(&notification.key);
 
-    let fallback_receivers = extras
-        .fallback
-        .get(receiver_name)
+    // What only one integration or recipient still lacks is of no use to a fallback.
+    let is_remainder = notification.is_owed_end || !notification.only_recipients.is_empty();
+    let fallback_receivers = (extras.fallback.get(receiver_name))
+        .filter(|_| !is_remainder)
         .map_or(&[][..], Vec::as_slice);
     let deadline = match fallback_receivers {
         [] => notification.deadline,
@@ -72,7 +65,16 @@ pub(crate) async fn send_notification(
             .min(notification.now + extras.fallback_after),
     };
 
-    let outcome = match integration {
+    let outcome = match (integration, is_shared_with_cluster(shared, notification).await) {
+        (_, Ok(true)) => {
+            tracing::info!(group = notification.key.group, "the incident of a built-in alert stays open, because other alerts have fired with its key");
+            let mut core = shared.core.lock().await;
+            return core.state.finish_notification(notification, true);
+        }
+        (_, Err(error)) => DeliveryOutcome {
+            error: Some(format!("failed to check whether other alerts share the incident: {error}")),
+            ..DeliveryOutcome::default()
+        },
         _ if at_most_once && !is_persisted => DeliveryOutcome {
             error: Some(
                 "failed to persist the notification intent, and the notification must not be sent twice"
@@ -80,7 +82,7 @@ pub(crate) async fn send_notification(
             ),
             ..DeliveryOutcome::default()
         },
-        Some(integration) => {
+        (Some(integration), _) => {
             let job = DeliveryJob {
                 notification,
                 receiver: receiver_name,
@@ -93,7 +95,7 @@ pub(crate) async fn send_notification(
             };
             deliver_notification_and_update_metrics(shared, &job).await
         }
-        None => DeliveryOutcome {
+        (None, _) => DeliveryOutcome {
             error: Some("the receiver no longer exists".into()),
             ..DeliveryOutcome::default()
         },
@@ -106,18 +108,26 @@ pub(crate) async fn send_notification(
     }
 
     let mut delivered = outcome.is_delivered();
+    let key = &notification.key;
     record_delivery_outcome(
         shared,
         notification,
-        receiver_name,
-        "",
+        key,
         &outcome,
+        at_most_once,
         lease_lost,
     )
     .await;
     if !delivered && !fallback_receivers.is_empty() {
         let send_fallback = || {
-            send_to_fallback_receivers(shared, loaded, notification, fallback_receivers, lease_lost)
+            send_to_fallback_receivers(
+                shared,
+                loaded,
+                notification,
+                fallback_receivers,
+                is_persisted,
+                lease_lost,
+            )
         };
         delivered = *shared
             .fallbacks
@@ -128,7 +138,7 @@ pub(crate) async fn send_notification(
 
     // For a `no_duplicate` receiver, a notification that may have arrived counts as delivered.
     delivered |= at_most_once && outcome.may_have_arrived;
-    {
+    if !notification.is_owed_end {
         let mut core = shared.core.lock().await;
         if lease_lost.is_cancelled() {
             return;
@@ -141,10 +151,13 @@ pub(crate) async fn send_notification(
                 .record_notification_message_id(notification, &outcome.message_id);
         }
         if delivered {
-            core.state
-                .record_delivery_time(notification, shared.clock.now_ms());
+            core.state.record_delivery_details(
+                notification,
+                outcome.deferred,
+                shared.clock.now_ms(),
+            );
         }
-        core.state.finish_notification(notification, delivered);
+        core.state.complete_notification(notification, delivered);
     }
 
     tokio::select! {
@@ -156,22 +169,58 @@ pub(crate) async fn send_notification(
     }
 }
 
-/// Sends the notification to the first reachable fallback receiver. Returns whether one accepted
-/// it.
-async fn send_to_fallback_receivers(
+/// Whether this is the end of a built-in alert that an earlier version sent with the key of ordinary
+/// alerts, and those have an incident with that key. Their own end then closes it.
+async fn is_shared_with_cluster(
     shared: &DispatcherShared,
+    notification: &Notification,
+) -> Result<bool, String> {
+    if shared.is_cluster_dispatcher || notification.key.is_built_in() {
+        return Ok(false);
+    }
+    let records = shared.cluster_store.read_local_records().await?;
+    let key = notification.key.clone();
+    tokio::task::spawn_blocking(move || State::from_records(records).0.may_have_incident(&key))
+        .await
+        .map_err(|error| error.to_string())
+}
+
+/// Sends the notification to the first reachable fallback receiver. Returns whether one accepted
+/// it. `can_persist` is whether the last attempt to persist the state succeeded.
+async fn send_to_fallback_receivers(
+    shared: &Arc<DispatcherShared>,
     loaded: &ActiveConfig,
     notification: &Notification,
     fallback_receivers: &[String],
+    mut can_persist: bool,
     lease_lost: &CancellationToken,
 ) -> bool {
     for name in fallback_receivers {
         let Some(receiver) = loaded.config.receivers.get(name) else {
             continue;
         };
+        let key_of = |integration: &Integration| LogKey {
+            group: notification.key.group.clone(),
+            receiver: name.clone(),
+            integration: integration.name.clone(),
+        };
+        if !notification.is_end() {
+            let mut core = shared.core.lock().await;
+            if lease_lost.is_cancelled() {
+                return false;
+            }
+            for integration in receiver.integrations.iter().filter(|it| it.send_resolved) {
+                core.state.open_incident(&key_of(integration), notification);
+            }
+            drop(core);
+            // The page matters more than its end, so it goes out even if this fails.
+            can_persist = can_persist && shared.persist_with_timeout().await.is_ok();
+        }
+
         let deadline = shared.clock.now_ms() + FALLBACK_TIMEOUT_MS;
+        let at_most_once = loaded.config.extras.no_duplicate.contains(name);
         let send_to_integration = |integration: &Integration| {
-            let integration = integration.clone();
+            let (key, integration) = (key_of(integration), integration.clone());
             async move {
                 let job = DeliveryJob {
                     notification,
@@ -180,16 +229,16 @@ async fn send_to_fallback_receivers(
                     templates: &loaded.templates,
                     tenant: None,
                     deadline,
-                    at_most_once: loaded.config.extras.no_duplicate.contains(name),
+                    at_most_once,
                     lease_lost,
                 };
                 let outcome = deliver_notification_and_update_metrics(shared, &job).await;
                 record_delivery_outcome(
                     shared,
                     notification,
-                    name,
-                    &integration.name,
+                    &key,
                     &outcome,
+                    at_most_once,
                     lease_lost,
                 )
                 .await;
@@ -247,26 +296,22 @@ async fn deliver_notification_and_update_metrics(
     outcome
 }
 
-/// Logs the outcome of a delivery and adds it to the list of recent deliveries.
-/// `fallback_integration` is the integration of the fallback receiver, or empty for the original
-/// receiver.
+/// Logs the outcome of a delivery to the integration `key`, which may be that of a fallback, and
+/// records it in the integration's incident and in the list of recent deliveries.
 async fn record_delivery_outcome(
     shared: &DispatcherShared,
     notification: &Notification,
-    receiver: &str,
-    fallback_integration: &str,
+    key: &LogKey,
     outcome: &DeliveryOutcome,
+    at_most_once: bool,
     lease_lost: &CancellationToken,
 ) {
-    let mut key = notification.key.clone();
-    let mut instead_of = String::new();
-    if !fallback_integration.is_empty() {
-        fallback_integration.clone_into(&mut key.integration);
-        instead_of = std::mem::replace(&mut key.receiver, receiver.to_owned());
-    }
-
-    let integration = &key.integration;
-    let group = &key.group;
+    let LogKey {
+        group,
+        receiver,
+        integration,
+    } = key;
+    let instead_of = Some(&notification.key.receiver).filter(|original| *original != receiver);
     let alerts = notification.alerts.len();
     let loaded = Arc::clone(&shared.loaded.lock());
     let tenant = loaded
@@ -277,6 +322,9 @@ async fn record_delivery_outcome(
     match &outcome.error {
         None => {
             tracing::debug!(tenant, %receiver, %integration, %group, alerts, attempts = outcome.attempts, "notification delivered")
+        }
+        Some(error) if !outcome.deferred.is_empty() => {
+            tracing::warn!(tenant, %receiver, %integration, %group, alerts, %error, "some recipients have not got a notification yet");
         }
         Some(error) if outcome.is_accepted => {
             tracing::warn!(tenant, %receiver, %integration, %group, alerts, %error, "a notification was accepted with an error; it is not sent again");
@@ -312,12 +360,14 @@ async fn record_delivery_outcome(
         attempts: outcome.attempts,
         error: outcome.error.clone().unwrap_or_default(),
         labels: notification.group.1.clone(),
-        key,
-        instead_of,
+        key: key.clone(),
+        instead_of: instead_of.cloned().unwrap_or_default(),
     };
 
     let mut core = shared.core.lock().await;
     if !lease_lost.is_cancelled() {
         core.state.record_delivery(delivery);
+        core.state
+            .record_receipt(key, notification, &outcome.receipt(at_most_once));
     }
 }

@@ -23,11 +23,11 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The port of SMTP over implicit TLS.
 const SMTPS_PORT: u16 = 465;
 
-/// Makes one attempt to send an email. Also returns whether the relay may have accepted the message
-/// in spite of a failure.
+/// Makes one attempt to send an email to its remaining recipients, and removes those that need no
+/// other. Also returns whether the relay may have accepted the message in spite of a failure.
 pub(crate) async fn send_email(
     email: &Email,
-    mail: &Mail,
+    mail: &mut Mail,
     firewall: &Firewall,
     timeout: Duration,
 ) -> (RetryDecision, bool) {
@@ -51,7 +51,10 @@ pub(crate) async fn send_email(
         let _ = tokio::time::timeout(QUIT_TIMEOUT, session.send_command("QUIT")).await;
     }
 
-    let with_smarthost = |error: &str| format!("{}: {error}", email.smarthost);
+    let with_smarthost = |error: &str| {
+        let errors = mail.errors.iter().map(String::as_str).chain([error]);
+        format!("{}: {}", email.smarthost, Vec::from_iter(errors).join("; "))
+    };
     let decision = match result {
         Ok(()) if mail.errors.is_empty() => RetryDecision::Done,
         Ok(()) => {
@@ -69,7 +72,7 @@ pub(crate) async fn send_email(
 /// caller still has it after a timeout.
 async fn connect_and_submit_email(
     email: &Email,
-    mail: &Mail,
+    mail: &mut Mail,
     firewall: &Firewall,
     session_out: &mut Option<Session>,
 ) -> Result<(), SmtpError> {
@@ -109,12 +112,43 @@ async fn connect_and_submit_email(
     }
 
     auth::authenticate_smtp_session(email, session).await?;
-    let envelope = mail.message.envelope();
-    let from = envelope.from().map_or("", AsRef::as_ref);
-    let to: Vec<&str> = envelope.to().iter().map(AsRef::as_ref).collect();
+    submit_email(session, mail).await
+}
+
+/// Submits the email for the recipients that the relay accepts, since its reply to one concerns no
+/// other (RFC 5321, 3.3). Fails temporarily if it has deferred any.
+async fn submit_email(session: &mut Session, mail: &mut Mail) -> Result<(), SmtpError> {
+    let message = mail.to_wire_format();
+    let from = mail.message.envelope().from().map_or("", AsRef::as_ref);
     session
-        .send_message(from, &to, &mail.to_wire_format())
-        .await
+        .begin_message(from, &mail.recipients, &message)
+        .await?;
+
+    let (mut accepted, mut deferrals) = (Vec::new(), Vec::new());
+    for to in mail.recipients.clone() {
+        match session.add_recipient(&to).await {
+            Ok(()) => accepted.push(to),
+            Err(SmtpError::Temporary(error)) => deferrals.push(error),
+            Err(SmtpError::Permanent(error)) => {
+                mail.recipients.retain(|other| *other != to);
+                mail.errors.push(error);
+            }
+            Err(error @ SmtpError::Io(_)) => return Err(error),
+        }
+    }
+    if !accepted.is_empty() {
+        session.send_data(&message).await?;
+        mail.recipients.retain(|to| !accepted.contains(to));
+        mail.is_partly_sent = true;
+    }
+
+    if !deferrals.is_empty() {
+        Err(SmtpError::Temporary(deferrals.join("; ")))
+    } else if mail.is_partly_sent {
+        Ok(())
+    } else {
+        Err(SmtpError::Permanent("no recipient was accepted".into()))
+    }
 }
 
 async fn build_tls_client(email: &Email) -> Result<TlsClient, SmtpError> {

@@ -20,10 +20,18 @@ const LEASE_CONFIRMATION_TTL: Duration = Duration::from_secs(2);
 /// The timeout of the empty write that checks whether this node still holds the lease.
 const LEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// The keys and values of persisted records.
+pub type Records = Vec<(Vec<u8>, Vec<u8>)>;
+
 /// Durable storage for the records of the alerting state, guarded by the alerting lease.
 pub trait AlertStateStore: Send + Sync {
     /// Waits until this node holds the alerting lease, and returns all persisted records.
     fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>>;
+
+    /// Returns the persisted records as this node knows them, without the lease, or why it cannot.
+    fn read_local_records(&self) -> BoxFuture<'_, Result<Records, String>> {
+        Box::pin(async { Err("the store can be read only with the lease".into()) })
+    }
 
     /// Writes the changes atomically. On success they are durable on a quorum of nodes.
     fn write_alert_state_changes(

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use http_client::Firewall;
 use model::{LimitTable, TenantId};
 
-use crate::{Alert, Config, NotificationTemplates, Route, Transport};
+use crate::{Alert, Config, Integration, LogKey, NotificationTemplates, Route, Transport};
 
 /// The defaults of `max_alerts` and `max_silences` with multi-tenancy.
 const MAX_ALERTS: u64 = 50_000;
@@ -125,6 +125,24 @@ impl Config {
         self.tenants
             .tenant_config_for_route(id)
             .map_or(self, |tenant| &tenant.config)
+    }
+
+    /// Returns the integration that `key` names. A tenant's key never names one of the operator's,
+    /// even after the tenant's configuration was deleted.
+    pub(crate) fn find_integration(&self, key: &LogKey) -> Option<&Integration> {
+        let config = match self.tenants.tenant_config_for_route(&key.group) {
+            Some(tenant) => &tenant.config,
+            None if key.group.starts_with('{') => self,
+            None => return None,
+        };
+        let mut integrations = config.receivers.get(&key.receiver)?.integrations.iter();
+        integrations.find(|integration| integration.name == key.integration)
+    }
+
+    /// Whether the receiver of `key` must not get a notification twice.
+    pub(crate) fn is_no_duplicate(&self, key: &LogKey) -> bool {
+        let extras = &self.config_for_route(&key.group).extras;
+        extras.no_duplicate.contains(&key.receiver)
     }
 
     pub(crate) fn routes_for_alert(&self, alert: &Alert) -> Vec<&Route> {

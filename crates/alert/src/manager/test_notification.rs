@@ -69,6 +69,8 @@ impl Alerting {
                 since: now,
                 deadline: now + TIMEOUT_MS,
                 previous_message_id: String::new(),
+                only_recipients: Vec::new(),
+                is_owed_end: false,
             };
             let templates = tenant.map_or(&loaded.templates, |tenant| &tenant.templates);
             async move {

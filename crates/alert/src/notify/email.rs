@@ -15,15 +15,27 @@ use crate::config::{Email, EmailThreading};
 #[derive(Clone, Debug)]
 pub struct Mail {
     pub(crate) message: Message,
-    /// The errors of the headers and parts that were omitted. Like Alertmanager, Isobar still sends
-    /// the email if these fail to render.
+    /// The errors of the headers, parts and recipients that were omitted. The email is still sent.
     pub(crate) errors: Vec<String>,
+    /// The recipients that the relay has neither got the email for nor rejected permanently.
+    pub(crate) recipients: Vec<String>,
+    /// Whether the relay has accepted the email for some recipient.
+    pub(crate) is_partly_sent: bool,
 }
 
 impl Mail {
     /// Returns the email as the bytes that are sent over SMTP.
     pub fn to_wire_format(&self) -> Vec<u8> {
         self.message.formatted()
+    }
+
+    /// Leaves out all recipients but `remaining`, because they have the email already. Does nothing
+    /// if that is empty.
+    pub(crate) fn restrict_to(&mut self, remaining: &[String]) {
+        if !remaining.is_empty() {
+            self.recipients.retain(|to| remaining.contains(to));
+            self.is_partly_sent = true;
+        }
     }
 }
 
@@ -40,14 +52,11 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
             .render_text(email.texts.get(key))
             .map_err(|error| format!("execute {key} template: {error}"))
     };
-    let render_addresses = |key: &str| -> Result<Vec<Mailbox>, String> {
-        let list = parse_email_address_list(&render_field(key)?)
-            .map_err(|error| format!("parse '{key}' addresses: {error}"))?;
-        Ok(list.into_iter().map(email_address_to_mailbox).collect())
-    };
-
-    let from = render_addresses("from")?;
-    let to = render_addresses("to")?;
+    let from = parse_email_address_list(&render_field("from")?)
+        .map_err(|error| format!("parse 'from' addresses: {error}"))?;
+    let from = Vec::from_iter(from.into_iter().map(email_address_to_mailbox));
+    let mut errors = Vec::new();
+    let to = parse_valid_recipients(&render_field("to")?, &mut errors)?;
     let [from] = from.as_slice() else {
         return Err(format!(
             "must be exactly one 'from' address (got: {})",
@@ -59,8 +68,10 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
     let mut seen = BTreeSet::new();
     let to: Vec<Mailbox> = to
         .into_iter()
+        .map(email_address_to_mailbox)
         .filter(|to| seen.insert(to.email.clone()))
         .collect();
+    let recipients = to.iter().map(|to| to.email.to_string()).collect();
 
     let envelope = Envelope::new(
         Some(from.email.clone()),
@@ -93,7 +104,6 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
             .in_reply_to(thread_root);
     }
 
-    let mut errors = Vec::new();
     let mut ok_or_record_error = |part_name: &str, text: Result<String, String>| {
         text.map_err(|error| errors.push(format!("execute {part_name} template: {error}")))
             .ok()
@@ -152,7 +162,40 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
             .headers_mut()
             .set(header::From::from(Mailboxes::from(from.clone()))),
     }
-    Ok(Mail { message, errors })
+    Ok(Mail {
+        message,
+        errors,
+        recipients,
+        is_partly_sent: false,
+    })
+}
+
+/// Parses a list of recipients. Adds an error for each invalid item, and fails only if none is valid.
+fn parse_valid_recipients(
+    list: &str,
+    errors: &mut Vec<String>,
+) -> Result<Vec<EmailAddress>, String> {
+    let error = match parse_email_address_list(list) {
+        Ok(all) => return Ok(all),
+        Err(error) => format!("parse 'to' addresses: {error}"),
+    };
+    let mut is_quoted = false;
+    let items = list.split(|c| {
+        is_quoted ^= c == '"';
+        c == ',' && !is_quoted
+    });
+    let mut valid = Vec::new();
+    for item in items.map(str::trim).filter(|item| !item.is_empty()) {
+        match parse_email_address_list(item) {
+            Ok(addresses) => valid.extend(addresses),
+            Err(error) => errors.push(format!("parse 'to' address {item:?}: {error}")),
+        }
+    }
+    if valid.is_empty() {
+        Err(error)
+    } else {
+        Ok(valid)
+    }
 }
 
 fn email_address_to_mailbox(

@@ -189,11 +189,11 @@ impl Session {
         Ok(())
     }
 
-    /// Submits a message with the commands `MAIL`, `RCPT` and `DATA`.
-    pub(super) async fn send_message(
+    /// Begins the submission of a message with the command `MAIL`.
+    pub(super) async fn begin_message(
         &mut self,
         from: &str,
-        to: &[&str],
+        to: &[String],
         message: &[u8],
     ) -> Result<(), SmtpError> {
         let mut mail_command = format!("MAIL FROM:<{from}>");
@@ -208,13 +208,25 @@ impl Session {
 
         self.send_command(&mail_command)
             .await?
-            .expect_reply_class(2, "send MAIL command")?;
-        for to in to {
-            self.send_command(&format!("RCPT TO:<{to}>"))
-                .await?
-                .expect_reply_class(2, "send RCPT command")?;
-        }
+            .expect_reply_class(2, "send MAIL command")
+            .map(drop)
+    }
 
+    /// Names a recipient of the message with the command `RCPT`.
+    pub(super) async fn add_recipient(&mut self, to: &str) -> Result<(), SmtpError> {
+        let reply = self.send_command(&format!("RCPT TO:<{to}>")).await?;
+        // Old relays reply 552 instead of 452 to too many recipients (RFC 5321, 4.5.3.1.10).
+        let may_be_temporary = reply.code == 552;
+        match reply.expect_reply_class(2, &format!("send RCPT command for {to}")) {
+            Err(SmtpError::Permanent(error)) if may_be_temporary => {
+                Err(SmtpError::Temporary(error))
+            }
+            result => result.map(drop),
+        }
+    }
+
+    /// Completes the submission with the command `DATA`.
+    pub(super) async fn send_data(&mut self, message: &[u8]) -> Result<(), SmtpError> {
         self.send_command("DATA")
             .await?
             .expect_reply_class(3, "send DATA command")?;

@@ -139,7 +139,7 @@ impl MockRelay {
         let Service::Email(email) = &integration.service else {
             panic!("{integration:?}")
         };
-        let Ok(Message::Mail(mail)) =
+        let Ok(Message::Mail(mut mail)) =
             build_notification_for_integration(integration, &[alert_with_summary("a", i64::MAX)])
         else {
             panic!("{text}")
@@ -147,7 +147,15 @@ impl MockRelay {
 
         let mut received = Vec::new();
         let (outcome, _) = tokio::join!(
-            async { send_email(email, &mail, &Firewall::default(), Duration::from_secs(60)).await },
+            async {
+                send_email(
+                    email,
+                    &mut mail,
+                    &Firewall::default(),
+                    Duration::from_secs(60),
+                )
+                .await
+            },
             self.clone().serve_one_connection(listener, &mut received)
         );
         (received, outcome)

@@ -39,6 +39,11 @@ impl State {
             |intent| intent.deadline = (intent.deadline - rewind_entry(&mut intent.entry)).max(0),
         );
 
+        self.incidents.update_matching_entries(
+            |_, incident| incident.ending.is_some_and(|it| is_ahead(it.last_at)),
+            |incident| incident.ending = None,
+        );
+
         // A group's flush time needs correcting if it is further in the future than the route's
         // `group_wait` and `group_interval` allow.
         let routes = config.all_routes();

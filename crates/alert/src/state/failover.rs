@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{State, alert_group_key};
+use super::State;
 use crate::config::Config;
 
 impl State {
@@ -30,16 +30,17 @@ impl State {
             .unwrap_or(now);
         self.extend_alerts_after_takeover(config, last_seen, now);
 
+        self.rebuild_alert_groups(config, now);
+        self.adopt_incidents_of_earlier_versions(config, now);
+        self.resume_ends_in_flight(config);
+
         let mut unfinished_groups = BTreeSet::new();
         for (key, mut intent) in (*self.intents).clone() {
             unfinished_groups.insert(key.group.clone());
-            if intent.deadline != 0
-                && config
-                    .config_for_route(&key.group)
-                    .extras
-                    .no_duplicate
-                    .contains(&key.receiver)
-            {
+            if intent.deadline != 0 && config.is_no_duplicate(&key) {
+                if intent.entry.firing.is_empty() {
+                    self.incidents.remove(&key);
+                }
                 self.intents.remove(&key);
                 self.log.insert(key, intent.entry);
             } else {
@@ -48,12 +49,11 @@ impl State {
             }
         }
 
-        self.rebuild_alert_groups(config, now);
         let routes = config.all_routes();
         let key_of = |id: &super::GroupId| {
             routes
                 .get(id.0.as_str())
-                .map(|route| alert_group_key(route, &id.1))
+                .map(|route| self.group_key(route, &id.1))
         };
         let due: Vec<_> = self
             .groups

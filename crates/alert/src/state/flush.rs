@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::inhibit::InhibitSources;
 use super::notification_log::reason_to_send_notification;
 use super::{
-    GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, State,
-    alert_group_key,
+    GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, Receipt, State,
 };
 use crate::alert::Alert;
 use crate::config::{Config, Integration};
@@ -15,7 +14,7 @@ use crate::route::Route;
 
 /// The minimum time for which a notification is retried, in ms, however short `group_interval` is.
 const MIN_RETRY_WINDOW_MS: i64 = 10_000;
-/// How often a group that is postponed because of held-back alerts is checked again, in ms.
+/// How often a group that is postponed is checked again, in ms.
 const HOLD_CHECK_INTERVAL_MS: i64 = 1000;
 /// The maximum repeat interval, in ms, of a firing alert group for which an unreachable region
 /// might send a resolved notification. It is below the default `group_interval`, so that the firing
@@ -45,6 +44,17 @@ pub struct Notification {
     /// The ID that the receiving service assigned to the previous message, which this notification
     /// may update. Empty if there is none.
     pub previous_message_id: String,
+    /// If not empty, the only email recipients to notify, because the others have this notification.
+    pub only_recipients: Vec<String>,
+    /// Whether this is an end that the integration is still owed after its group is gone.
+    pub is_owed_end: bool,
+}
+
+impl Notification {
+    /// Whether the notification reports that no alert of the group fires.
+    pub(crate) fn is_end(&self) -> bool {
+        self.reason == NotifyReason::AllResolved
+    }
 }
 
 /// The result of deciding whether to notify an integration.
@@ -89,20 +99,25 @@ impl State {
         let mut due: Vec<GroupId> = due.collect();
         let disputed = self.alerts_firing_only_in_other_regions(&due, now);
         let held = self.postpone_groups_with_held_alerts(&mut due, &disputed, now, is_held);
+        let mut notifications = self.plan_owed_ends(config, now, is_held);
         if due.is_empty() {
-            return Vec::new();
+            return notifications;
         }
 
         let mut muted = self.muted_fingerprints(config, &due, now);
         muted.extend(&held);
         let routes = config.all_routes();
 
-        let mut notifications = Vec::new();
         for id in due {
             let Some(route) = routes.get(id.0.as_str()) else {
                 self.timers.remove(&id);
                 continue;
             };
+            if self.is_end_in_flight(&self.group_key(route, &id.1), now) {
+                self.timers
+                    .insert_untracked(id, now + HOLD_CHECK_INTERVAL_MS);
+                continue;
+            }
             notifications.extend(self.flush_group(
                 config.config_for_route(&id.0),
                 route,
@@ -241,7 +256,7 @@ impl State {
         let due = DueGroup {
             id,
             route,
-            key: alert_group_key(route, &id.1),
+            key: self.group_key(route, &id.1),
             alerts,
             now,
         };
@@ -302,6 +317,19 @@ impl State {
             return Decision::InFlight;
         }
 
+        // An end that did not complete may have closed the incident all the same.
+        let logged_at = self.log.get(&key).map_or(i64::MIN, |entry| entry.at);
+        let is_end =
+            |it: &NotificationIntent| it.entry.firing.is_empty() && it.entry.at >= logged_at;
+        if self.intents.get(&key).is_some_and(is_end)
+            && alerts.iter().any(|alert| !alert.is_resolved(now))
+        {
+            self.intents.remove(&key);
+            if let Some(entry) = self.log.get_mut(&key) {
+                entry.resolve_all(now);
+            }
+        }
+
         let last_entry = self.log.get(&key);
         let alerts: Vec<&Alert> = alerts
             .iter()
@@ -318,16 +346,20 @@ impl State {
         };
         let firing = fingerprints(&firing);
         let resolved = fingerprints(&resolved);
-        let Some(reason) = reason_to_send_notification(
+        let reason = reason_to_send_notification(
             last_entry,
             &firing,
             &resolved,
             integration.send_resolved,
             repeat,
             now,
-        ) else {
+        );
+        let incomplete = last_entry
+            .filter(|it| reason.is_none() && !firing.is_empty() && !it.deferred.is_empty());
+        let Some(reason) = reason.or(incomplete.map(|_| NotifyReason::Repeat)) else {
             return Decision::UpToDate;
         };
+        let only_recipients = incomplete.map_or(Vec::new(), |it| it.deferred.clone());
 
         // The timestamp `since` is part of the notification's idempotency key, so derive it only
         // from data that is the same on every node.
@@ -347,13 +379,14 @@ impl State {
         // The notification log entry must outlive the group's next flush, which would otherwise not
         // report resolved alerts.
         let expires_at = now + 2 * route.timers.repeat.max(route.timers.interval);
-        let entry = LogEntry {
+        let entry = incomplete.cloned().unwrap_or_else(|| LogEntry {
             firing,
             resolved,
             at: now,
             expires_at,
             message: message_id.clone(),
-        };
+            deferred: Vec::new(),
+        });
         if !integration.send_resolved && entry.firing.is_empty() {
             // All alerts are resolved and `send_resolved` is off, so send nothing, but record the
             // resolution in the notification log.
@@ -366,7 +399,7 @@ impl State {
         let included = alerts
             .into_iter()
             .filter(|alert| integration.send_resolved || !alert.is_resolved(now));
-        Decision::Notify(Box::new(Notification {
+        let notification = Notification {
             key,
             group: due.id.clone(),
             route_labels: route.labels.clone(),
@@ -376,7 +409,13 @@ impl State {
             since,
             deadline,
             previous_message_id: message_id,
-        }))
+            only_recipients,
+            is_owed_end: false,
+        };
+        if integration.send_resolved {
+            self.open_incident(&notification.key, &notification);
+        }
+        Decision::Notify(Box::new(notification))
     }
 
     /// Returns the interval after which a group with these `firing` alerts is notified again, in
@@ -409,8 +448,8 @@ impl State {
     }
 
     /// Records the ID that the service assigned to a message. An empty ID also clears the ID of the
-    /// previous message. Call this before [`State::finish_notification`].
-    pub fn record_notification_message_id(
+    /// previous message. Call this before [`State::complete_notification`].
+    pub(crate) fn record_notification_message_id(
         &mut self,
         notification: &Notification,
         message_id: &str,
@@ -425,18 +464,39 @@ impl State {
         }
     }
 
-    /// Starts the repeat interval at the notification's delivery instead of the group's flush, as
-    /// Alertmanager does. Call this before [`State::finish_notification`].
-    pub(crate) fn record_delivery_time(&mut self, notification: &Notification, now: i64) {
+    /// Records the time of a delivery, at which the repeat interval starts as in Alertmanager, and
+    /// the email recipients that were `deferred`. Call this before [`State::complete_notification`].
+    pub(crate) fn record_delivery_details(
+        &mut self,
+        notification: &Notification,
+        deferred: Vec<String>,
+        now: i64,
+    ) {
         if let Some(NotificationIntent { entry, .. }) = self.intents.get_mut(&notification.key) {
-            entry.expires_at += now - entry.at;
-            entry.at = now;
+            entry.deferred = deferred;
+            if notification.only_recipients.is_empty() {
+                entry.expires_at += now - entry.at;
+                entry.at = now;
+            }
         }
     }
 
-    /// Records the outcome of a notification. An undelivered notification is retried at the next
-    /// flush.
-    pub fn finish_notification(&mut self, notification: &Notification, delivered: bool) {
+    /// Records that the integration has accepted or rejected a notification. A rejected one is
+    /// retried at the next flush.
+    pub fn finish_notification(&mut self, notification: &Notification, is_accepted: bool) {
+        let receipt = match is_accepted {
+            true => Receipt::Accepted(Vec::new()),
+            false => Receipt::Rejected,
+        };
+        self.record_receipt(&notification.key, notification, &receipt);
+        self.complete_notification(notification, is_accepted);
+    }
+
+    /// Records whether a notification was `delivered`, to its integration or to a fallback.
+    pub(crate) fn complete_notification(&mut self, notification: &Notification, delivered: bool) {
+        if notification.is_owed_end {
+            return;
+        }
         if !delivered {
             if let Some(intent) = self.intents.get_mut(&notification.key) {
                 intent.deadline = 0;
@@ -486,7 +546,7 @@ impl State {
 }
 
 /// Returns the names of the time intervals that mute `route` at `now`.
-fn muting_time_intervals(config: &Config, route: &Route, now: i64) -> Vec<String> {
+pub(super) fn muting_time_intervals(config: &Config, route: &Route, now: i64) -> Vec<String> {
     let contains_now = |name: &&String| {
         config.intervals.get(*name).is_some_and(|intervals| {
             intervals

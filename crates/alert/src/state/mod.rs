@@ -13,6 +13,7 @@ mod delivery_history;
 mod expiry;
 mod failover;
 mod flush;
+mod incidents;
 mod inhibit;
 mod intake;
 mod notification_log;
@@ -34,6 +35,7 @@ use model::Labels;
 pub use delivery_history::Delivery;
 pub use expiry::QuorumSpan;
 pub use flush::Notification;
+pub(crate) use incidents::Receipt;
 pub(crate) use inhibit::InhibitSources;
 pub use intake::Overflow;
 pub use notification_log::{LogEntry, LogKey, NotificationIntent, NotifyReason};
@@ -57,6 +59,8 @@ pub(crate) const SILENCE_RETENTION_MS: i64 = 120 * 3_600_000;
 const MAX_INHIBITORS: usize = 10;
 /// The maximum total number of silences.
 const MAX_SILENCES: usize = 100_000;
+/// Ends the group keys of built-in alerts. Every other group key ends with a brace.
+const BUILT_IN_KEY_SUFFIX: &str = ":built-in";
 
 /// Identifies an alert group by its route's ID and its group labels.
 pub type GroupId = (String, Labels);
@@ -104,6 +108,10 @@ pub struct State {
     pub log: TrackedMap<LogKey, LogEntry>,
     /// The notifications that are in flight or have failed.
     pub intents: TrackedMap<LogKey, NotificationIntent>,
+    /// The integrations that are owed the end of a group.
+    incidents: TrackedMap<LogKey, incidents::Incident>,
+    /// Whether this is the state of a node's built-in alerts, and not that of the cluster's alerts.
+    pub(crate) is_built_in: bool,
     /// The delivery history, by sequence number.
     pub journal: TrackedMap<u64, Arc<Delivery>>,
     /// How long this region defers notifications of global alerts so that another region can send
@@ -153,14 +161,40 @@ impl Suppression {
     }
 }
 
+impl LogKey {
+    /// Whether the group is one of built-in alerts, and has a key of its own.
+    pub(crate) fn is_built_in(&self) -> bool {
+        self.group.ends_with(BUILT_IN_KEY_SUFFIX)
+    }
+}
+
 impl State {
+    /// Returns the ID of the group of `alert` in `route`.
+    fn group_id(&self, route: &Route, alert: &Alert) -> GroupId {
+        let labels = route.group_labels_for_alert(&alert.labels);
+        // Different nodes may send different built-in alerts, and none knows those of the others.
+        // In a shared group, the end of one would close the incident of another.
+        let labels = match alert.labels.get("alertname") {
+            Some(name) if self.is_built_in => labels.with_label("alertname", name),
+            _ => labels,
+        };
+        (route.id.clone(), labels)
+    }
+
+    /// Returns the key that identifies a group in the notification log and to receivers, which
+    /// derive their incident keys from it. It names no node, so that any node can end an incident.
+    fn group_key(&self, route: &Route, labels: &Labels) -> String {
+        let key = alert_group_key(route, labels);
+        match self.is_built_in {
+            true => key + BUILT_IN_KEY_SUFFIX,
+            false => key,
+        }
+    }
+
     /// Adds an alert to the group of each matching route, and starts the timer of a new group.
     fn add_alert_to_groups(&mut self, config: &Config, fingerprint: u64, alert: &Alert, now: i64) {
         for route in config.routes_for_alert(alert) {
-            let id = (
-                route.id.clone(),
-                route.group_labels_for_alert(&alert.labels),
-            );
+            let id = self.group_id(route, alert);
             if !self.timers.contains_key(&id) {
                 // A new group is flushed at once if its first alert is already older than
                 // `group_wait`.
@@ -185,10 +219,8 @@ impl State {
     /// Removes an alert from the group of each matching route.
     fn remove_alert_from_groups(&mut self, config: &Config, alert: &Alert) {
         for route in config.routes_for_alert(alert) {
-            if let Some(group) = self.groups.get_mut(&(
-                route.id.clone(),
-                route.group_labels_for_alert(&alert.labels),
-            )) {
+            let id = self.group_id(route, alert);
+            if let Some(group) = self.groups.get_mut(&id) {
                 group.alerts.remove(&alert.fingerprint());
             }
         }
@@ -396,8 +428,11 @@ impl State {
             .values()
             .flat_map(|group| group.alerts.keys().copied())
             .collect();
+        let in_incidents = BTreeSet::from_iter(self.incidents.values().flat_map(|it| &it.alerts));
         self.alerts.retain(|fingerprint, alert| {
-            alert.ends_at + ALERT_RETENTION_MS > now || grouped.contains(fingerprint)
+            alert.ends_at + ALERT_RETENTION_MS > now
+                || grouped.contains(fingerprint)
+                || in_incidents.contains(fingerprint)
         });
 
         self.remove_old_silences(now);
@@ -426,8 +461,8 @@ impl State {
     }
 }
 
-/// Returns the key that identifies a group to receivers and in the notification log.
-pub(crate) fn alert_group_key(route: &Route, labels: &Labels) -> String {
+/// Returns Alertmanager's key of a group.
+fn alert_group_key(route: &Route, labels: &Labels) -> String {
     let format_label = |(name, value): (&str, &str)| {
         let is_legacy_name = model::relabel::NameScheme::Legacy.is_valid_label_name(name);
         let name = if is_legacy_name {

@@ -35,6 +35,17 @@ pub struct LogEntry {
     /// messages.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// The email recipients that the relay has deferred. Each flush tries them again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deferred: Vec<String>,
+}
+
+impl LogEntry {
+    /// Records that none of the alerts has to be considered firing from `now` on.
+    pub(super) fn resolve_all(&mut self, now: i64) {
+        self.resolved.append(&mut self.firing);
+        self.at = now;
+    }
 }
 
 /// A notification that may have been sent. It is persisted before sending and removed after a

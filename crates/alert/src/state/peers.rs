@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::notification_log::reason_to_send_notification;
 use super::peer_alert_states::Findings;
-use super::{GroupId, LogEntry, LogKey, State, alert_group_key};
+use super::{GroupId, LogEntry, LogKey, State};
 use crate::{Alert, Config, Route, Silence, Standby};
 
 /// How often a deferred flush checks the notification log, in ms.
@@ -77,7 +77,13 @@ impl State {
                 && entry.expires_at > now
                 && self.should_adopt_peer_notification_log_entry(key, entry, now)
             {
-                self.log.insert(key.clone(), entry.clone());
+                // The region that has notified last owes what is still missing.
+                let entry = LogEntry {
+                    deferred: Vec::new(),
+                    ..entry.clone()
+                };
+                self.log.insert(key.clone(), entry);
+                self.incidents.remove(key);
             }
         }
         self.merge_silences_from_region(region, &peer.silences, now)
@@ -155,7 +161,7 @@ impl State {
                 .flat_map(|receiver| &receiver.integrations)
                 .all(|integration| {
                     let key = LogKey {
-                        group: alert_group_key(route, &id.1),
+                        group: self.group_key(route, &id.1),
                         receiver: route.receiver.clone(),
                         integration: integration.name.clone(),
                     };

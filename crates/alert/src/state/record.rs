@@ -1,8 +1,8 @@
 //! Encoding of the persisted state, as JSON so that later versions can add fields.
 //!
 //! There is one record per alert, silence, group timer, delivery, and global alert state reported
-//! by another region. Each receiver and group has records of its last and its in-flight
-//! notification.
+//! by another region. Each receiver and group has records of its last notification, with its
+//! incident, and of the one in flight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,9 +10,10 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::incidents::Incident;
 use super::peer_alert_states::Finding;
 use super::tracked_map::TrackedMap;
-use super::{GroupId, LogEntry, LogKey, NotificationIntent, State};
+use super::{GroupId, LogEntry, LogKey, NotificationIntent, SILENCE_RETENTION_MS, State};
 use crate::encoding::{labels, sha256_hex};
 
 /// A change to a persisted record: its key, and its new value or `None` to delete it.
@@ -33,6 +34,17 @@ const TIMER_PREFIX: &str = "timer/";
 struct KeyedRecord<K, V> {
     key: K,
     value: V,
+}
+
+/// A notification log entry and the incident with the same key. They share a record so that a
+/// version without incidents can read it, and drops the incident when it notifies the group itself.
+#[derive(Serialize, Deserialize)]
+struct LogRecord {
+    key: LogKey,
+    /// An entry without alerts stands for none.
+    value: LogEntry,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    incident: Option<Incident>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -97,12 +109,24 @@ impl State {
             );
         }
 
-        for (key, value) in self.log.take_changes() {
+        for key in &self.log.take_changed_keys() | &self.incidents.take_changed_keys() {
             let id = hash_notification_log_key(&key);
+            let incident = self.incidents.get(&key).cloned();
+            let no_entry = incident.as_ref().map(|incident| LogEntry {
+                at: incident.since,
+                // A version without incidents deletes the record at this time.
+                expires_at: incident.since.saturating_add(SILENCE_RETENTION_MS),
+                ..LogEntry::default()
+            });
+            let value = self.log.get(&key).cloned().or(no_entry);
             push_json_encoded_state_change(
                 &mut changes,
                 format!("{LOG_PREFIX}{id}"),
-                value.map(|value| KeyedRecord { key, value }),
+                value.map(|value| LogRecord {
+                    key,
+                    value,
+                    incident,
+                }),
             );
         }
         for (key, value) in self.intents.take_changes() {
@@ -142,6 +166,7 @@ impl State {
         let mut silences = BTreeMap::new();
         let mut journal = BTreeMap::new();
         let mut log = BTreeMap::new();
+        let mut incidents = BTreeMap::new();
         let mut intents = BTreeMap::new();
         let mut timers = BTreeMap::new();
         let mut findings = BTreeMap::new();
@@ -166,11 +191,18 @@ impl State {
                         findings.insert(record.key, record.value);
                     })
                 }
-                LOG_PREFIX => {
-                    decode_json_record(&value, |record: KeyedRecord<LogKey, LogEntry>| {
-                        log.insert(record.key, record.value);
-                    })
-                }
+                LOG_PREFIX => decode_json_record(&value, |record: LogRecord| {
+                    let LogRecord {
+                        key,
+                        value,
+                        incident,
+                    } = record;
+                    let has_alerts = !value.firing.is_empty() || !value.resolved.is_empty();
+                    if has_alerts || incident.is_none() {
+                        log.insert(key.clone(), value);
+                    }
+                    incidents.extend(incident.map(|incident| (key, incident)));
+                }),
                 INTENT_PREFIX => {
                     decode_json_record(&value, |record: KeyedRecord<LogKey, NotificationIntent>| {
                         intents.insert(record.key, record.value);
@@ -198,6 +230,8 @@ impl State {
             index: Default::default(),
             log: TrackedMap::from_persisted(log),
             intents: TrackedMap::from_persisted(intents),
+            incidents: TrackedMap::from_persisted(incidents),
+            is_built_in: false,
             journal: TrackedMap::from_persisted(journal),
             standby_delay: 0,
             findings: TrackedMap::from_persisted(findings),

@@ -1,6 +1,7 @@
 //! Tests of the timing of notifications. They advance the state minute by minute, without real
 //! receivers or clocks.
 
+mod incidents;
 mod ownership;
 mod peers;
 mod region_silences;

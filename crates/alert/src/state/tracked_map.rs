@@ -85,11 +85,15 @@ impl<K: Ord + Clone, V> TrackedMap<K, V> {
         });
     }
 
+    /// Returns the keys that have changed since the last call of this or [`Self::take_changes`].
+    pub(super) fn take_changed_keys(&mut self) -> BTreeSet<K> {
+        std::mem::take(&mut self.changed)
+    }
+
     /// Returns the keys that have changed since the last call, each with its current value or
     /// `None` if it was removed.
     pub(super) fn take_changes(&mut self) -> Vec<(K, Option<&V>)> {
-        let changed = std::mem::take(&mut self.changed);
-        changed
+        self.take_changed_keys()
             .into_iter()
             .map(|key| (key.clone(), self.map.get(&key)))
             .collect()

@@ -263,20 +263,7 @@ impl Alerting {
 
     /// Serves alerts and silences from this node's replica of the meta group.
     pub(super) async fn serve_alerts_from_local_replica(&self) -> Result<(), Failure> {
-        let coordinator = self.coordinator.clone();
-        let read = move || {
-            let records = coordinator
-                .list_entries_with_key_prefix(state_store::PREFIX)?
-                .into_iter();
-            Ok::<_, Failure>(
-                records
-                    .map(|(key, value)| (key[state_store::PREFIX.len()..].to_vec(), value))
-                    .collect(),
-            )
-        };
-        let records = tokio::task::spawn_blocking(read)
-            .await
-            .map_err(|e| Failure::internal(e.to_string()))??;
+        let records = state_store::read_local_records(&self.coordinator).await?;
         self.alerting
             .load_read_only_alerting_state(Some(records))
             .await;

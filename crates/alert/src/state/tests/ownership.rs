@@ -209,11 +209,13 @@ fn rolling_upgrade_notifies_the_operator_only_once() {
         sent.extend(harness.insert_alert_and_flush(LABELS, OPERATOR, 6, 999));
         sent.extend(harness.insert_alert_and_flush(LABELS, OPERATOR, 8, 8));
 
-        let expected = [
+        let mut expected = vec![
             "shop 1+0 first notification",
             "operator 1+0 first notification",
+            "shop 0+1 all alerts resolved",
             "operator 0+1 all alerts resolved",
         ];
-        assert_eq!(sent, expected[usize::from(!has_config)..]);
+        expected.retain(|it| has_config || it.starts_with("operator"));
+        assert_eq!(sent, expected);
     }
 }

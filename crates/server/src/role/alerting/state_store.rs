@@ -4,7 +4,7 @@
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
-use alert::{RecordChange, WriteError};
+use alert::{RecordChange, Records, WriteError};
 use model::Failure;
 use model::seam::BoxFuture;
 use parking_lot::Mutex;
@@ -52,7 +52,7 @@ impl ReplicatedStateStore {
         if let Some(tenants) = self.tenants.get().and_then(Weak::upgrade) {
             tenants.load_stored_configs().await?;
         }
-        self.coordinator.list_entries_with_key_prefix(PREFIX)
+        read_local_records(&self.coordinator).await
     }
 
     /// Waits until this node's permission to hold the alerting lease equals `wanted`. Never returns
@@ -70,7 +70,30 @@ impl ReplicatedStateStore {
     }
 }
 
+/// Reads the alerting records in this node's replica, which needs neither the lease nor a quorum.
+pub(super) async fn read_local_records(coordinator: &Coordinator) -> Result<Records, Failure> {
+    let coordinator = coordinator.clone();
+    let read = move || {
+        let records = coordinator
+            .list_entries_with_key_prefix(PREFIX)?
+            .into_iter();
+        Ok(Vec::from_iter(
+            records.map(|(key, value)| (key[PREFIX.len()..].to_vec(), value)),
+        ))
+    };
+    tokio::task::spawn_blocking(read)
+        .await
+        .map_err(|error| Failure::internal(error.to_string()))?
+}
+
 impl alert::AlertStateStore for ReplicatedStateStore {
+    fn read_local_records(&self) -> BoxFuture<'_, Result<Records, String>> {
+        Box::pin(async {
+            let records = read_local_records(&self.coordinator).await;
+            records.map_err(|failure| failure.message)
+        })
+    }
+
     fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(async move {
             loop {
@@ -91,10 +114,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
                 match self.load_state().await {
                     Ok(records) => {
                         *self.held_lease.lock() = lease.map(|lease| (lease, lease_updates));
-                        return records
-                            .into_iter()
-                            .map(|(key, value)| (key[PREFIX.len()..].to_vec(), value))
-                            .collect();
+                        return records;
                     }
                     Err(error) => {
                         tracing::error!(%error, "failed to read alerting state; will retry");
