@@ -1,6 +1,8 @@
 //! A mock receiver that records notifications and responds as configured, and a rule that triggers
 //! them.
 
+mod services;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +16,8 @@ use testkit::mock_http::{
     response_with_endless_body,
 };
 
+use self::services::{Effect, Service};
+
 /// A notification that the mock receiver got.
 #[derive(Clone, Debug, Default)]
 pub struct Received {
@@ -21,7 +25,7 @@ pub struct Received {
     pub path: String,
     /// The request headers, with their names in lower case.
     pub headers: BTreeMap<String, String>,
-    /// The request body, parsed as JSON.
+    /// The request body, parsed as JSON. A form becomes an object.
     pub body: Value,
     /// The time at which the notification arrived, in Unix milliseconds.
     pub received_ms: i64,
@@ -34,6 +38,8 @@ pub struct Received {
 pub enum ReceiverBehavior {
     /// Responds to every request with the given HTTP status code.
     Status(u16),
+    /// Responds with status 200 and the given body, which reports that nothing was delivered.
+    ErrorInBody(&'static str),
     /// Responds with status 429 and the given number of seconds in `Retry-After`.
     Busy(u32),
     /// Responds with status 422 if the request body contains the given word, and with 200
@@ -52,12 +58,15 @@ struct State {
     received: Vec<Received>,
     /// The configured behavior for each URL path. Other paths respond with status 200.
     behaviors: BTreeMap<String, ReceiverBehavior>,
+    /// The summary of each open incident, by receiver and incident key.
+    incidents: BTreeMap<(String, String), String>,
 }
 
 type Shared = (Mutex<State>, Condvar);
 
-/// A mock webhook server with one receiver per path. `/hang…` never responds, `/endless…` responds
-/// with an error whose body never ends, and other paths respond `ok` by default.
+/// A mock server with one receiver per path. `/hang…` never responds, and `/endless…` responds with
+/// an error whose body never ends. `/pagerduty…`, `/opsgenie…`, `/slack…`, `/msteams…` and `/sns…`
+/// reject what those services reject. Other paths are webhooks, which respond `ok` by default.
 #[derive(Clone)]
 pub struct Receivers {
     /// The address that the mock server listens on, as `127.0.0.1:PORT`.
@@ -115,6 +124,16 @@ impl Receivers {
             .collect()
     }
 
+    /// Returns the summaries of the open incidents of the receivers whose path begins with `prefix`,
+    /// sorted. For a webhook, these are the keys of the groups that were last accepted as firing.
+    pub fn open_incidents(&self, prefix: &str) -> Vec<String> {
+        let state = self.state.0.lock();
+        let open = (state.incidents.iter()).filter(|((path, _), _)| path.starts_with(prefix));
+        let mut summaries = Vec::from_iter(open.map(|(_, summary)| summary.clone()));
+        summaries.sort();
+        summaries
+    }
+
     /// Returns the first body received at `path` that satisfies `predicate`.
     pub fn find_notification_body(
         &self,
@@ -133,13 +152,16 @@ fn receive_notification(
     (state, changed): &Shared,
 ) -> Result<TestResponse> {
     let path = &request.uri;
+    let service = Service::at_path(path);
     let received = Received {
         path: path.clone(),
         headers: request.headers_by_name(),
-        body: serde_json::from_slice(&request.body)?,
+        body: service.parse_body(&request.body)?,
         received_ms: SystemClock::new().now_ms(),
         status: 0,
     };
+
+    let verdict = service.check_request(&received, request.body.len());
 
     let (index, behavior) = {
         let mut state = state.lock();
@@ -176,7 +198,8 @@ fn receive_notification(
     }
 
     let response = match behavior {
-        ReceiverBehavior::Status(status) => http_response(status, &[], "ok"),
+        ReceiverBehavior::Status(status @ 201..) => http_response(status, &[], "ok"),
+        ReceiverBehavior::ErrorInBody(body) => http_response(200, &[], body),
         ReceiverBehavior::Busy(seconds) => {
             http_response(429, &[("retry-after", &seconds.to_string())], "ok")
         }
@@ -185,9 +208,18 @@ fn receive_notification(
         {
             http_response(422, &[], "ok")
         }
-        ReceiverBehavior::Cut => response_cut_before_body(),
-        ReceiverBehavior::Delayed(_) | ReceiverBehavior::Held | ReceiverBehavior::Rejects(_) => {
-            http_response(200, &[], "ok")
+        _ => {
+            let incident = |key| (service.receiver_of(path).to_owned(), key);
+            let incidents = &mut state.lock().incidents;
+            match verdict.effect {
+                Effect::None => None,
+                Effect::Open(key, summary) => incidents.insert(incident(key), summary),
+                Effect::Close(key) => incidents.remove(&incident(key)),
+            };
+            match behavior {
+                ReceiverBehavior::Cut => response_cut_before_body(),
+                _ => http_response(verdict.status, &[], verdict.body),
+            }
         }
     };
     state.lock().received[index].status = response.status().as_u16();

@@ -21,7 +21,7 @@ type Handler = fn(&Value) -> Outcome;
 /// body of the response.
 type Outcome = (Option<String>, &'static str, String);
 
-/// Handles a message like a Slack incoming webhook.
+/// Handles a message like a Slack incoming webhook: <https://api.slack.com/messaging/webhooks>.
 fn handle_slack_message(message: &Value) -> Outcome {
     let attachment = &message["attachments"][0];
     let texts = [&attachment["title"], &attachment["text"], &message["text"]];
@@ -41,7 +41,8 @@ fn handle_slack_message(message: &Value) -> Outcome {
     )
 }
 
-/// Handles an event like PagerDuty's Events API v2.
+/// Handles an event like PagerDuty's Events API v2, whose schema is
+/// <https://github.com/PagerDuty/api-schema/blob/main/reference/events-v2/openapiv3.json>.
 fn handle_pagerduty_event(event: &Value) -> Outcome {
     let text = |value: &Value| {
         value
@@ -51,13 +52,17 @@ fn handle_pagerduty_event(event: &Value) -> Outcome {
     };
     let action = text(&event["event_action"]);
     let payload = &event["payload"];
-    let has_required_fields = ["summary", "source", "severity"]
-        .iter()
-        .all(|field| text(&payload[field]).is_some());
+    let length = |value: &Value| value.as_str().unwrap_or_default().chars().count();
+    let has_valid_payload = (1..=1024).contains(&length(&payload["summary"]))
+        && length(&payload["source"]) > 0
+        && ["critical", "error", "warning", "info"]
+            .iter()
+            .any(|severity| payload["severity"] == *severity);
 
-    match (text(&event["routing_key"]), action.as_deref()) {
-        (Some(_), Some("trigger")) if has_required_fields => {}
-        (Some(_), Some("acknowledge" | "resolve")) if text(&event["dedup_key"]).is_some() => {}
+    let key_lengths = (length(&event["routing_key"]), length(&event["dedup_key"]));
+    match (key_lengths, action.as_deref()) {
+        ((32, ..=255), Some("trigger")) if has_valid_payload => {}
+        ((32, 1..=255), Some("acknowledge" | "resolve")) => {}
         _ => {
             let response = json!({"status": "invalid event", "message": "Event object is invalid"});
             return (None, "400 Bad Request", response.to_string());

@@ -314,6 +314,8 @@ receivers:
             && receivers.notifications_at("/never").is_empty()
     );
 
+    ensure!(receivers.open_incidents("/mail") == [r#"{}:{alertname="First"}"#]);
+
     let notification_log = node.get_api_data("/api/v1/notification_log")?;
     let fallback_entry = notification_log
         .as_array()

@@ -256,7 +256,7 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
         "slos/shop.yml",
         &read_docs_example("operate/slos.md", "slos/shop.yml")?,
     )?;
-    write("pagerduty-key", "key")?;
+    write("pagerduty-key", &"k".repeat(32))?;
     write("slack-url", &format!("http://{}/slack", receivers.address))?;
 
     // Use the documented examples as they are, adding only the address of the mock PagerDuty and
@@ -270,7 +270,7 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
         .replace(
             "global:\n",
             &format!(
-                "global:\n  pagerduty_url: http://{}/pager\n",
+                "global:\n  pagerduty_url: http://{}/pagerduty\n",
                 receivers.address
             ),
         )
@@ -312,7 +312,10 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
             == 204
     );
 
-    for (path, severity, other) in [("/pager", "page", "ticket"), ("/slack", "ticket", "page")] {
+    for (path, severity, other) in [
+        ("/pagerduty", "page", "ticket"),
+        ("/slack", "ticket", "page"),
+    ] {
         let body = node
             .wait_for_some_within(TIMEOUT, path, |_| {
                 Ok(receivers.find_notification_body(path, |_| true))

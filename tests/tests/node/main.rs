@@ -4,6 +4,7 @@ mod access;
 mod admin;
 mod alerting;
 mod alerting_mail;
+mod alerting_services;
 mod bad_config;
 mod bad_input;
 mod bad_targets;

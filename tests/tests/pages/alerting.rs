@@ -79,7 +79,7 @@ receivers:
   webhook_configs: [{{url: 'http://127.0.0.1:1/'}}]
 - name: team
   slack_configs: [{{api_url: 'http://{slack}/services/a/b/c', channel: '#ops', title: '{{{{ .CommonLabels.alertname }}}}', text: '{{{{ len .Alerts }}}} <!channel>'}}]
-  pagerduty_configs: [{{url: 'http://{pagerduty}/v2/enqueue', routing_key: k, description: '{{{{ .CommonLabels.alertname }}}}'}}]
+  pagerduty_configs: [{{url: 'http://{pagerduty}/v2/enqueue', routing_key: 0123456789abcdef0123456789abcdef, description: '{{{{ .CommonLabels.alertname }}}}'}}]
 "
     );
     std::fs::write(dir.join("am.yml"), text)?;

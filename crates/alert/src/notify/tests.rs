@@ -291,7 +291,8 @@ fn slack_updates_the_previous_message() {
     );
 }
 
-/// Mocks PagerDuty's Events API v2: validates an event and returns the response.
+/// Mocks PagerDuty's Events API v2: validates an event and returns the response. Follows
+/// <https://github.com/PagerDuty/api-schema/blob/main/reference/events-v2/openapiv3.json>.
 fn mock_pagerduty(request: &Request, event: &Json) -> ServiceResponse {
     let mut errors = Vec::new();
     let payload = &event["payload"];
