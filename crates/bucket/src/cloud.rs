@@ -1,35 +1,29 @@
 //! Google Cloud Storage and Azure Blob Storage, through the `object_store` library. Its requests go
 //! through `transport`, and so have the same retries, TLS and proxy settings as all others.
 
+mod authorizer;
+mod azure;
+mod connector;
+#[cfg(test)]
+mod tests;
+
 use std::fmt;
 use std::sync::Arc;
 
-use http_body_util::BodyExt as _;
+use http_client::auth::azure::read_azure_environment_variables;
 use http_client::auth::environment::{EnvLookup, Environment};
 use http_client::auth::google::read_google_sdk_environment;
 use http_client::{HttpConfig, ProxyConfig, Secret};
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-};
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 use object_store::prefix::PrefixStore;
-use object_store::{ClientOptions, ObjectStore, RetryConfig};
+use object_store::{ObjectStore, RetryConfig, StaticCredentialProvider};
 
-use crate::google::DefaultCredentials;
-use crate::store::{LibraryStore, describe_error, parse_object_key_as_path};
-use crate::transport::{Cause, Request, Transport, interpret_response};
-
-/// The variables of Azure's SDKs for an application, a workload identity or a managed identity,
-/// with their keys in `object_store`.
-const AZURE_VARIABLES: [(&str, &str); 6] = [
-    ("AZURE_TENANT_ID", "tenant_id"),
-    ("AZURE_CLIENT_ID", "client_id"),
-    ("AZURE_CLIENT_SECRET", "client_secret"),
-    ("AZURE_FEDERATED_TOKEN_FILE", "federated_token_file"),
-    ("AZURE_AUTHORITY_HOST", "authority_host"),
-    ("IDENTITY_ENDPOINT", "msi_endpoint"),
-];
+use crate::store::{LibraryStore, Store, describe_error, parse_object_key_as_path};
+use crate::transport::Transport;
+use authorizer::Authorizer;
+use azure::AzureStore;
+use connector::Connector;
 
 /// A service other than S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +32,32 @@ pub enum CloudProvider {
     Gcs,
     /// Azure Blob Storage.
     Azure,
+}
+
+/// How requests to Google Cloud Storage or Azure Blob Storage are authorized.
+#[derive(Clone, Debug, PartialEq)]
+pub enum CloudCredentials {
+    /// With the identity that the provider's SDK would find in the environment.
+    Default,
+    /// Not at all, for an emulator.
+    Anonymous,
+    /// With the JSON key of a Google service account.
+    ServiceAccountKey(Secret),
+    /// With the key of an Azure storage account.
+    AccountKey(Secret),
+    /// With an Azure shared access signature.
+    SharedAccessSignature(Secret),
+    /// With the tokens of a Microsoft Entra application.
+    Application {
+        /// The tenant ID.
+        tenant: String,
+        /// The client ID.
+        client: String,
+        /// The client secret.
+        secret: Secret,
+    },
+    /// With the tokens of the Azure managed identity that has this client ID.
+    ManagedIdentity(String),
 }
 
 /// A location in Google Cloud Storage or Azure Blob Storage, and its client settings.
@@ -51,12 +71,12 @@ pub struct CloudConfig {
     pub prefix: String,
     /// The name of the Azure storage account.
     pub account: String,
-    /// The URL of the service, unless it is the provider's default.
+    /// The URL of the service. Only Google Cloud Storage has a default.
     pub endpoint: Option<String>,
-    /// The credentials, by their configuration keys in `object_store`.
-    pub credentials: Vec<(&'static str, Secret)>,
-    /// The variables of Google's SDK, which select the credentials if none are configured.
-    pub google_environment: Option<Environment>,
+    /// The source of the credentials.
+    pub credentials: CloudCredentials,
+    /// The variables of the provider's SDK.
+    pub environment: Environment,
     /// The maximum number of retries of a failed request.
     pub max_retries: Option<u64>,
     /// The TLS and proxy settings.
@@ -79,39 +99,48 @@ impl fmt::Display for CloudConfig {
 }
 
 impl CloudConfig {
-    /// Reads the proxy and, unless credentials are configured, the variables of the provider's SDKs.
+    /// Reads the proxy and the variables of the provider's SDK.
     pub(crate) fn read_env_variables(&mut self, env: EnvLookup<'_>) {
         let variable = |name: &str| env(name).filter(|value| !value.is_empty());
         self.http.proxy = ProxyConfig::from_environment(env);
-        if self.provider == CloudProvider::Azure && self.credentials.is_empty() {
-            let read =
-                |(name, key): &(&str, &'static str)| Some((*key, Secret::new(variable(name)?)));
-            (self.credentials).extend(AZURE_VARIABLES.iter().filter_map(read));
-        }
+        self.environment = match self.provider {
+            CloudProvider::Gcs => read_google_sdk_environment(env),
+            CloudProvider::Azure => read_azure_environment_variables(env),
+        };
 
         let emulator = variable("STORAGE_EMULATOR_HOST");
         if let Some(host) = emulator.filter(|_| self.provider == CloudProvider::Gcs) {
             let scheme = if host.contains("://") { "" } else { "http://" };
             self.endpoint = Some(format!("{scheme}{host}"));
-            if self.credentials.is_empty() && variable("GOOGLE_APPLICATION_CREDENTIALS").is_none() {
-                self.credentials
-                    .push(("skip_signature", Secret::new("true")));
+            if self.credentials == CloudCredentials::Default
+                && variable("GOOGLE_APPLICATION_CREDENTIALS").is_none()
+            {
+                self.credentials = CloudCredentials::Anonymous;
             }
         }
-        if self.provider == CloudProvider::Gcs && self.credentials.is_empty() {
-            self.google_environment = Some(read_google_sdk_environment(env));
-        }
     }
 
-    pub(crate) fn open(&self) -> Result<LibraryStore, String> {
-        let transport = Arc::new(Transport::new(&self.http, self.max_retries)?);
-        let store = self.build_client(Connector(Arc::clone(&transport)));
-        let store = store.map_err(|error| describe_error(&error))?;
+    pub(crate) fn open(&self) -> Result<Arc<dyn Store>, String> {
+        let describe = |error| describe_error(&error);
+        let connector = Connector {
+            transport: Arc::new(Transport::new(&self.http, self.max_retries)?),
+            authorizer: Arc::new(Authorizer::new(self).map_err(describe)?),
+        };
+        let store = self.build_client(connector.clone()).map_err(describe)?;
         let store = PrefixStore::new(store, parse_object_key_as_path(&self.prefix)?);
-        Ok(LibraryStore(Box::new(store), Some(transport)))
+        let library = LibraryStore(Box::new(store), Some(Arc::clone(&connector.transport)));
+        Ok(match self.provider {
+            CloudProvider::Gcs => Arc::new(library),
+            CloudProvider::Azure => Arc::new(AzureStore {
+                library,
+                connector,
+                config: self.clone(),
+            }),
+        })
     }
 
-    fn build_client(&self, transport: Connector) -> object_store::Result<Box<dyn ObjectStore>> {
+    /// Builds a client that leaves retries and credentials to `connector`.
+    fn build_client(&self, connector: Connector) -> object_store::Result<Box<dyn ObjectStore>> {
         let retry = RetryConfig {
             max_retries: 0,
             ..RetryConfig::default()
@@ -124,77 +153,33 @@ impl CloudConfig {
                 if let Some(endpoint) = &self.endpoint {
                     builder = builder.with_base_url(endpoint);
                 }
-                if let Some(environment) = &self.google_environment {
-                    let credentials = DefaultCredentials::new(environment, self.http.proxy.clone());
-                    builder = builder.with_credentials(Arc::new(credentials));
-                }
-                for (key, value) in &self.credentials {
-                    builder = builder.with_config(key.parse()?, value.expose());
-                }
-                let builder = builder.with_retry(retry).with_http_connector(transport);
+                builder = match &self.credentials {
+                    // The library signs its own tokens with a key, which takes no request.
+                    CloudCredentials::ServiceAccountKey(key) => {
+                        builder.with_service_account_key(key.expose())
+                    }
+                    // Without a provider, the library would parse the default credentials itself.
+                    _ => {
+                        let none = StaticCredentialProvider::new(GcpCredential {
+                            bearer: String::new(),
+                        });
+                        builder
+                            .with_credentials(Arc::new(none))
+                            .with_skip_signature(true)
+                    }
+                };
+                let builder = builder.with_retry(retry).with_http_connector(connector);
                 Ok(Box::new(builder.build()?))
             }
             CloudProvider::Azure => {
-                let mut builder = MicrosoftAzureBuilder::new()
+                let builder = MicrosoftAzureBuilder::new()
                     .with_account(&self.account)
-                    .with_container_name(&self.bucket);
-                if let Some(endpoint) = &self.endpoint {
-                    builder = builder.with_endpoint(endpoint.clone());
-                }
-                for (key, value) in &self.credentials {
-                    builder = builder.with_config(key.parse()?, value.expose());
-                }
-                let builder = builder.with_retry(retry).with_http_connector(transport);
+                    .with_container_name(&self.bucket)
+                    .with_endpoint(self.endpoint.clone().unwrap_or_default())
+                    .with_skip_signature(true);
+                let builder = builder.with_retry(retry).with_http_connector(connector);
                 Ok(Box::new(builder.build()?))
             }
         }
-    }
-}
-
-/// Connects the library to a [`Transport`].
-#[derive(Clone)]
-struct Connector(Arc<Transport>);
-
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Connector")
-    }
-}
-
-impl HttpConnector for Connector {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
-    }
-}
-
-#[async_trait::async_trait]
-impl HttpService for Connector {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (parts, body) = request.into_parts();
-        let (parts, body) = (&parts, &body.collect().await?.to_bytes());
-        let attempt = |earlier| async move {
-            let request = Request {
-                method: &parts.method,
-                url: parts.uri.to_string(),
-                headers: &parts.headers,
-                body,
-            };
-            let response = self.0.send_once(request, earlier).await?;
-            match interpret_response(&response) {
-                // The library takes any 404 for a missing object. It describes other rejections itself.
-                Err(error) if error.cause != Cause::Permanent || response.status == 404 => {
-                    Err(error)
-                }
-                _ => Ok(response),
-            }
-        };
-        let failed = |error: String| HttpError::new_boxed(HttpErrorKind::Unknown, error.into());
-        let received = self.0.retrier.run(attempt).await.map_err(failed)?;
-
-        let mut response = HttpResponse::new(received.body.into());
-        let status = received.status.try_into();
-        *response.status_mut() = status.map_err(|_| failed("invalid status".to_owned()))?;
-        *response.headers_mut() = received.headers;
-        Ok(response)
     }
 }

@@ -42,8 +42,9 @@ pub struct S3Config {
     pub region: Option<String>,
     /// Whether to use HTTP instead of HTTPS.
     pub insecure: bool,
-    /// Whether the bucket is part of the host name instead of the path.
-    pub is_virtual_hosted: bool,
+    /// Whether the bucket is part of the host name instead of the path. By default, the
+    /// endpoint decides.
+    pub is_virtual_hosted: Option<bool>,
     /// The configured access keys and the AWS environment variables.
     pub account: Account,
     /// The session token of the configured keys, if they are temporary.
@@ -77,6 +78,8 @@ pub struct S3Config {
     pub omit_content_md5: bool,
     /// Whether to list S3 objects with `ListObjects` (version 1) instead of `ListObjectsV2`.
     pub list_objects_v1: bool,
+    /// The maximum number of objects in one page of a listing, instead of the server's.
+    pub page_size: Option<u32>,
     /// The maximum number of retries of a failed request.
     pub max_retries: Option<u64>,
     /// The TLS and proxy settings.

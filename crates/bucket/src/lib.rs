@@ -5,14 +5,14 @@
 //! |---|---|
 //! | `destination` | where objects are stored; the `config` crate parses into these types |
 //! | `store` | the interface, and its implementation with the `object_store` library |
-//! | `transport` | sends all requests, with timeouts and retries |
+//! | `transport` | sends all requests, with timeouts and the retries of `http_client` |
 //! | `s3` | the S3 client, which shares the AWS credentials of `http_client` |
 //! | `cloud` | connects `object_store` to Google Cloud Storage and Azure |
-//! | `google` | the default credentials of Google Cloud Storage |
+//! | `check` | tries a bucket with each kind of request |
 
+mod check;
 mod cloud;
 mod destination;
-mod google;
 mod s3;
 mod store;
 mod transport;
@@ -21,10 +21,11 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use cloud::{CloudConfig, CloudProvider};
+pub use check::{BucketCheck, CheckOutcome};
+pub use cloud::{CloudConfig, CloudCredentials, CloudProvider};
 pub use destination::{ChecksumAlgorithm, Destination, Encryption, LoadDestination, S3Config};
+pub use http_client::retry::Outage;
 pub use store::{ObjectInfo, Store};
-pub use transport::Outage;
 
 impl Destination {
     /// Opens an existing destination, without sending any request.
@@ -33,7 +34,7 @@ impl Destination {
             Ok(match self {
                 Self::Directory(dir) => Arc::new(store::LibraryStore::open_directory(dir)?),
                 Self::S3(config) => Arc::new(s3::S3Store::open(config)?),
-                Self::Cloud(config) => Arc::new(config.open()?),
+                Self::Cloud(config) => config.open()?,
             })
         };
         open().map_err(|error| format!("failed to open {self}: {error}"))

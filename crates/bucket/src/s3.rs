@@ -17,9 +17,9 @@ use http_client::api::percent_encode;
 use http_client::xml;
 use serde_json::Value;
 
+use crate::Outage;
 use crate::destination::{ChecksumAlgorithm, S3Config};
 use crate::store::{ObjectInfo, Store, slice_within};
-use crate::transport::Outage;
 use client::{S3Client, S3Request};
 
 pub(crate) struct S3Store {
@@ -31,6 +31,7 @@ pub(crate) struct S3Store {
     send_content_md5: bool,
     checksum: Option<ChecksumAlgorithm>,
     list_objects_v1: bool,
+    page_size: Option<u32>,
 }
 
 impl S3Store {
@@ -55,6 +56,7 @@ impl S3Store {
             send_content_md5: !config.omit_content_md5 && !config.is_directory_bucket,
             checksum: config.checksum,
             list_objects_v1: config.list_objects_v1,
+            page_size: config.page_size,
         })
     }
 
@@ -94,11 +96,12 @@ impl Store for S3Store {
             "&list-type=2"
         }
         .to_owned();
+        let limit = (self.page_size).map_or_else(String::new, |size| format!("&max-keys={size}"));
         let mut objects = BTreeMap::new();
 
         loop {
             let request = S3Request {
-                target: format!("?prefix={prefix}{parameters}"),
+                target: format!("?prefix={prefix}{limit}{parameters}"),
                 ..S3Request::default()
             };
             let body = self

@@ -9,7 +9,8 @@ use futures::TryStreamExt as _;
 use object_store::local::LocalFileSystem;
 use object_store::{ObjectStore, ObjectStoreExt};
 
-use crate::transport::{Outage, Transport};
+use crate::Outage;
+use crate::transport::Transport;
 
 /// The size and modification time of a listed object.
 #[derive(Clone, Copy, Debug)]

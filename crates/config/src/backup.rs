@@ -172,7 +172,7 @@ mod tests {
              put_user_metadata: {X-Amz-Acl: private, Team: db}",
         );
         assert_eq!(config.endpoint.as_deref(), Some("h:1"));
-        assert!(config.insecure && !config.is_virtual_hosted && !config.omit_content_md5);
+        assert!(config.insecure && config.is_virtual_hosted.is_none() && !config.omit_content_md5);
         assert_eq!(config.max_retries, Some(2));
         assert_eq!(config.put_user_metadata["X-Amz-Acl"], "private");
         assert_eq!(config.put_user_metadata["Team"], "db");

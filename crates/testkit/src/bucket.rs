@@ -1,22 +1,24 @@
 //! A bucket that records requests, and can delay, throttle or fail them. It has the part of the XML
-//! API that S3 and Google Cloud Storage share, and checks no signatures.
+//! API that S3 and Google Cloud Storage share. It rejects invalid requests as they do, but
+//! does not compute signatures.
 
 mod conditions;
 mod link;
 mod objects;
+mod validation;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use http_body::Body as _;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::{Value, json};
 
-pub use self::conditions::Conditions;
 use self::conditions::{Admission, Gate};
-use self::objects::{Objects, percent_decode, requested_range};
+pub use self::conditions::{Conditions, Permission};
+use self::objects::{Objects, error_response, percent_decode, requested_range};
 use crate::mock_http::{BackgroundServer, RecordedRequest, TestResponse, http_response};
 
 /// A kind of request of cold storage.
@@ -220,19 +222,22 @@ impl MockBucket {
     )]
     fn respond(&self, request: &RecordedRequest) -> Result<TestResponse> {
         ensure!(!self.is_unreachable(), "the bucket is unreachable");
-        let (delay, admission) = self.state().gate.admit(request);
+        let path = request.path().trim_start_matches('/');
+        let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+        if bucket != "mock" {
+            return Ok(error_response(404, "NoSuchBucket"));
+        }
+        let key = percent_decode(key);
+        if let Some((status, code)) = validation::find_violation(request, &key) {
+            return Ok(error_response(status, code));
+        }
+        let exists = self.state().objects.contains(&key);
+        let (delay, admission) = self.state().gate.admit(request, &key, exists);
         std::thread::sleep(delay);
 
-        let path = request
-            .path()
-            .strip_prefix("/mock")
-            .context("another bucket")?;
-        let key = percent_decode(path.trim_start_matches('/'));
         let response = match admission {
             Admission::Served => self.apply_with_fault(request, &key)?,
-            Admission::Rejected(status, code) => {
-                http_response(status, &[], format!("<Error><Code>{code}</Code></Error>"))
-            }
+            Admission::Rejected(status, code) => error_response(status, code),
             Admission::Stalled => http_response(500, &[], ""),
         };
         self.state().requests.push(BucketRequest {

@@ -34,6 +34,7 @@ const USUAL: Conditions = Conditions {
     throttle_every: None,
     stall_every: None,
     credential: None,
+    denied: None,
 };
 
 fn measure(setup: &Setup, history: &History, report: &mut Report) -> Result<()> {

@@ -7,13 +7,14 @@ use http::{HeaderMap, Method};
 use http_client::OutboundResponse;
 use http_client::api::{ApiError, json_scalar_to_string};
 use http_client::auth::aws::{S3Service, S3Signer};
+use http_client::retry::Failure;
 use model::seam::SystemClock;
 use tokio::sync::Mutex;
 
 use super::{endpoint, headers};
 use crate::destination::S3Config;
 use crate::transport::{
-    AttemptError, Cause, Outcome, Request, Transport, interpret_response, parse_xml_body,
+    Outcome, Request, Transport, credentials_failure, interpret_response, parse_xml_body,
 };
 
 /// An unsigned S3 request that can be retried.
@@ -26,19 +27,24 @@ pub(super) struct S3Request {
     pub(super) body: Bytes,
 }
 
+impl S3Request {
+    /// Returns whether a response with status 200 is an error document, which AWS's SDKs treat as a
+    /// 500. Only the content of an object may look like one.
+    fn hides_error_in(&self, response: &OutboundResponse) -> bool {
+        let reads_object = self.method == Method::GET && self.target.starts_with('/');
+        if response.status != 200 || reads_object {
+            return false;
+        }
+        let text = String::from_utf8_lossy(&response.body);
+        let root = text.split('<').skip(1).find(|tag| !tag.starts_with('?'));
+        root.is_some_and(|tag| tag.split(['>', ' ']).next() == Some("Error"))
+    }
+}
+
 #[derive(Clone)]
 struct BucketLocation {
     region: String,
     url: String,
-}
-
-impl From<ApiError> for AttemptError {
-    fn from(error: ApiError) -> Self {
-        Self {
-            message: format!("failed to get credentials: {error}"),
-            cause: Cause::Credentials,
-        }
-    }
 }
 
 pub(super) struct S3Client {
@@ -84,32 +90,41 @@ impl S3Client {
         &self,
         request: &S3Request,
     ) -> Result<Option<Bytes>, String> {
-        let attempt = |earlier| Box::pin(self.send_without_retry(request, earlier));
-        self.transport.retrier.run(attempt).await
+        let credentials = self.signer.credentials_client();
+        let attempt = |earlier| {
+            credentials.renew_if_rejected(move || self.send_without_retry(request, earlier))
+        };
+        let outcome = self.transport.retrier.run(attempt).await;
+        outcome.map_err(|error| error.message)
     }
 
     async fn send_without_retry(
         &self,
         request: &S3Request,
         earlier_attempts: u32,
-    ) -> Result<Option<Bytes>, AttemptError> {
-        let location = self.current_bucket_location().await?;
+    ) -> Result<Option<Bytes>, Failure> {
+        let location = self
+            .current_bucket_location()
+            .await
+            .map_err(credentials_failure)?;
         let mut response = self
             .sign_and_send(request, &location, earlier_attempts)
             .await?;
 
         if let Some(region) = self.discover_bucket_region(&response, &location).await? {
-            let location = self.bucket_location_in_region(region).await?;
+            let location = self
+                .bucket_location_in_region(region)
+                .await
+                .map_err(credentials_failure)?;
             *self.location.lock().await = Some(location.clone());
             response = self
                 .sign_and_send(request, &location, earlier_attempts)
                 .await?;
         }
-        let outcome = interpret_response(&response);
-        if (outcome.as_ref()).is_err_and(|error| error.cause == Cause::Credentials) {
-            self.signer.credentials_client().clear_credentials().await;
+        if request.hides_error_in(&response) {
+            response.status = 500;
         }
-        Ok(match outcome? {
+        Ok(match interpret_response(&response)? {
             Outcome::Success => Some(response.body.into()),
             Outcome::Missing => None,
             Outcome::BeyondEnd => Some(Bytes::new()),
@@ -121,7 +136,7 @@ impl S3Client {
         request: &S3Request,
         location: &BucketLocation,
         earlier_attempts: u32,
-    ) -> Result<OutboundResponse, AttemptError> {
+    ) -> Result<OutboundResponse, Failure> {
         let mut headers = request.headers.clone();
         headers.extend(self.common_headers.clone());
         let mut url = format!("{}{}", location.url, request.target);
@@ -135,7 +150,8 @@ impl S3Client {
                     &request.body,
                     &location.region,
                 )
-                .await?;
+                .await
+                .map_err(credentials_failure)?;
         }
 
         let signed = Request {
@@ -195,9 +211,11 @@ impl S3Client {
         let has_bucket =
             self.config.endpoint.is_none() && server.contains(&format!("://{bucket}."));
 
+        let is_virtual_hosted =
+            is_virtual_hosted.unwrap_or_else(|| endpoint::prefers_virtual_host(&server, bucket));
         let url = match zonal_server {
             Some(server) => server.replacen("://", &format!("://{bucket}."), 1),
-            None if !*is_virtual_hosted => format!("{server}/{bucket}"),
+            None if !is_virtual_hosted => format!("{server}/{bucket}"),
             None if has_bucket => server,
             None => server.replacen("://", &format!("://{bucket}."), 1),
         };
@@ -210,7 +228,7 @@ impl S3Client {
         &self,
         response: &OutboundResponse,
         assumed: &BucketLocation,
-    ) -> Result<Option<String>, AttemptError> {
+    ) -> Result<Option<String>, Failure> {
         if self.config.region.is_some() || !matches!(response.status, 301 | 307 | 400 | 403) {
             return Ok(None);
         }
@@ -253,4 +271,45 @@ fn region_from_response(response: &OutboundResponse) -> Option<String> {
         str::to_owned,
     );
     (!region.is_empty()).then_some(region)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Destination;
+
+    #[tokio::test]
+    async fn the_bucket_is_in_the_host_name_on_aws_unless_the_file_says_otherwise() {
+        let aws = Some("s3.eu-west-1.amazonaws.com");
+        for (bucket, endpoint, is_virtual_hosted, expected) in [
+            ("b", None, None, "b.s3-fips.eu-west-1.amazonaws.com"),
+            ("b", aws, None, "b.s3.eu-west-1.amazonaws.com"),
+            ("b", aws, Some(false), "s3.eu-west-1.amazonaws.com/b"),
+            ("a.b", aws, None, "s3.eu-west-1.amazonaws.com/a.b"),
+            ("A_b", aws, None, "s3.eu-west-1.amazonaws.com/A_b"),
+            ("b", Some("minio:9000"), None, "minio:9000/b"),
+            ("b", Some("minio:9000"), Some(true), "b.minio:9000"),
+        ] {
+            let config = S3Config {
+                bucket: bucket.to_owned(),
+                endpoint: endpoint.map(str::to_owned),
+                region: Some("eu-west-1".to_owned()),
+                is_virtual_hosted,
+                ..S3Config::default()
+            };
+            let environment =
+                |name: &str| (name == "AWS_USE_FIPS_ENDPOINT").then(|| "true".to_owned());
+            let configured = Some(Destination::S3(Box::new(config)));
+            let Ok(Destination::S3(config)) =
+                Destination::from_url_config_and_env(None, configured, &environment)
+            else {
+                panic!("{bucket} is invalid");
+            };
+            let location = S3Client::new(&config)
+                .unwrap()
+                .current_bucket_location()
+                .await;
+            assert_eq!(location.unwrap().url, format!("https://{expected}"));
+        }
+    }
 }

@@ -15,8 +15,11 @@ pub(super) fn parse_aws_region_from_host(endpoint: &str) -> Option<&str> {
         .strip_suffix(".amazonaws.com")?;
     let label = labels.trim_end_matches(".vpce").rsplit('.').next()?;
     let region = label.trim_start_matches("s3-").trim_start_matches("fips-");
-    (region.matches('-').count() >= 2 && region.ends_with(|c: char| c.is_ascii_digit()))
-        .then_some(region)
+    is_region(region).then_some(region)
+}
+
+fn is_region(label: &str) -> bool {
+    label.matches('-').count() >= 2 && label.ends_with(|c: char| c.is_ascii_digit())
 }
 
 /// Returns the endpoint for a bucket in `region`. A public AWS endpoint serves only the buckets of
@@ -37,6 +40,22 @@ pub(super) fn s3_endpoint_for_region(endpoint: &str, region: &str) -> String {
         }
         _ => endpoint.to_owned(),
     }
+}
+
+/// Returns whether `bucket` belongs in the host name of the URL `server` by default, as in Thanos.
+/// Alibaba Cloud and the FIPS endpoints of AWS have no other style.
+pub(super) fn prefers_virtual_host(server: &str, bucket: &str) -> bool {
+    let host = strip_port(server.split_once("://").map_or(server, |(_, host)| host));
+    let Some(labels) = host.trim_end_matches(".cn").strip_suffix(".amazonaws.com") else {
+        return host.ends_with(".aliyuncs.com");
+    };
+    // Load balancers and VPC endpoints are in that domain too, with more labels.
+    let mut labels = labels.split('.').filter(|label| *label != "dualstack");
+    let is_s3 = (labels.next()).is_some_and(|first| first == "s3" || first.starts_with("s3-"));
+    // The certificate covers one label, and old buckets have names that no host can have.
+    let is_label =
+        (bucket.chars()).all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+    is_s3 && labels.all(is_region) && is_label
 }
 
 /// Extracts the availability zone from the name of a directory bucket or of an access point to one.
@@ -77,6 +96,27 @@ mod tests {
             ("minio:9000", None),
         ] {
             assert_eq!(parse_aws_region_from_host(endpoint), region, "{endpoint}");
+        }
+    }
+
+    #[test]
+    fn virtual_hosts_are_the_default_only_on_the_endpoints_of_aws_and_alibaba() {
+        for (host, expected) in [
+            ("s3.amazonaws.com", true),
+            ("s3-eu-west-1.amazonaws.com:443", true),
+            ("s3-fips.dualstack.us-east-1.amazonaws.com", true),
+            ("s3.cn-north-1.amazonaws.com.cn", true),
+            ("oss-cn-hangzhou.aliyuncs.com", true),
+            ("s3-proxy-1.eu-west-1.elb.amazonaws.com", false),
+            ("bucket.vpce-1.s3.us-east-2.vpce.amazonaws.com", false),
+            ("s3-data.s3.eu-west-1.amazonaws.com", false),
+            ("s3.example.org", false),
+        ] {
+            assert_eq!(
+                prefers_virtual_host(&format!("https://{host}"), "b"),
+                expected,
+                "{host}"
+            );
         }
     }
 

@@ -198,6 +198,76 @@ async fn s3_request_retries_are_limited_by_max_retries() {
     }
 }
 
+/// The expected values are those of boto3 1.45, apart from the checksum: it sends CRC32.
+#[tokio::test]
+async fn an_empty_s3_upload_has_the_length_and_hash_that_the_aws_sdk_sends() {
+    let server = MockServer::start(|_| prometheus_text_format_response("")).await;
+    let store = open_s3_store_on_mock_server(&server, s3_config_with_access_keys(), &[]);
+    store.put("a b/ü+~=&", Bytes::new()).await.unwrap();
+
+    let request = server.take_requests().remove(0);
+    assert_eq!(request.uri, "/b/a%20b/%C3%BC%2B~%3D%26");
+    assert_eq!(request.header("content-length"), "0");
+    assert_eq!(
+        request.header("x-amz-content-sha256"),
+        "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
+    );
+}
+
+#[tokio::test]
+async fn an_s3_error_with_status_200_is_retried_unless_it_is_the_content_of_an_object() {
+    const ERROR: &str = "<?xml version=\"1.0\"?>\n<Error><Code>InternalError</Code></Error>";
+    let server = MockServer::start(|_| prometheus_text_format_response(ERROR)).await;
+    let settings = S3Config {
+        max_retries: Some(1),
+        ..s3_config_with_access_keys()
+    };
+    let store = open_s3_store_on_mock_server(&server, settings, &[]);
+
+    let errors = [
+        store.put("a", Bytes::new()).await.unwrap_err(),
+        store.delete("a").await.unwrap_err(),
+        store.list("").await.unwrap_err(),
+    ];
+    assert_eq!(errors, ["status 500 InternalError"; 3]);
+    assert_eq!(server.take_requests().len(), 6);
+    assert_eq!(store.get("a").await, Ok(Some(ERROR.into())));
+}
+
+#[tokio::test]
+async fn throttled_sts_requests_are_retried_and_expired_keys_are_renewed() {
+    let requests = AtomicUsize::new(0);
+    let server = MockServer::start(move |_| match requests.fetch_add(1, Ordering::SeqCst) {
+        0 => s3_error_response(400, "<Code>Throttling</Code>"),
+        2 => s3_error_response(400, "<Code>ExpiredToken</Code>"),
+        position => prometheus_text_format_response(format!(
+            "<R><Result><Credentials><AccessKeyId>key{position}</AccessKeyId>\
+             <SecretAccessKey>s</SecretAccessKey></Credentials></Result></R>"
+        )),
+    })
+    .await;
+    let token = tempfile::NamedTempFile::new().unwrap();
+    let variables = [
+        (
+            "AWS_WEB_IDENTITY_TOKEN_FILE",
+            token.path().to_str().unwrap(),
+        ),
+        ("AWS_ROLE_ARN", "role"),
+        ("AWS_ENDPOINT_URL_STS", &server.url("")),
+    ];
+    let settings = S3Config {
+        region: Some("r".into()),
+        ..S3Config::default()
+    };
+    let store = open_s3_store_on_mock_server(&server, settings, &variables);
+    store.delete("a").await.unwrap();
+
+    let requests = server.take_requests();
+    let methods = Vec::from_iter(requests.iter().map(|request| &request.method));
+    assert_eq!(methods, ["POST", "POST", "DELETE", "POST", "DELETE"]);
+    assert!(requests[4].header("authorization").contains("=key3/"));
+}
+
 #[tokio::test]
 async fn legacy_s3_encryption_environment_variables_are_honored() {
     const SSE: &str = "x-amz-server-side-encryption";

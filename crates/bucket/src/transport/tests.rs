@@ -1,16 +1,6 @@
-//! Tests of the retry loop in virtual time.
-
-use std::cell::Cell;
-
-use futures::future::join_all;
-use tokio::time::sleep;
+//! Tests of the timeouts, and of the interpretation of responses.
 
 use super::*;
-
-fn error(cause: Cause) -> AttemptError {
-    let message = format!("{cause:?}");
-    AttemptError { cause, message }
-}
 
 fn interpret(status: u16, body: &str) -> Result<Outcome, Cause> {
     let response = OutboundResponse {
@@ -30,46 +20,7 @@ fn an_object_is_missing_only_if_the_bucket_says_so() {
     assert_eq!(interpret(404, "404 page not found"), Err(Cause::Transient));
     assert_eq!(interpret(404, ""), Err(Cause::Transient));
     assert_eq!(interpret(503, &code("SlowDown")), Err(Cause::Busy));
-}
-
-#[tokio::test(start_paused = true)]
-async fn every_request_succeeds_behind_a_limit_on_the_request_rate() {
-    let (retrier, started) = (Retrier::new(None), Instant::now());
-    let served = Cell::new(0);
-    let attempt = async |_| {
-        sleep(Duration::from_millis(30)).await;
-        if served.get() >= 5 * started.elapsed().as_secs() + 5 {
-            return Err(error(Cause::Busy));
-        }
-        served.set(served.get() + 1);
-        Ok(())
-    };
-    let results = join_all((0..1000).map(|_| retrier.run(attempt))).await;
-    assert!(results.iter().all(Result::is_ok));
-    assert!((199..230).contains(&started.elapsed().as_secs()));
-}
-
-#[tokio::test(start_paused = true)]
-async fn retries_end_according_to_their_cause() {
-    for (cause, expected) in [
-        (Cause::Permanent, 1),
-        (Cause::Credentials, 4),
-        (Cause::Transient, 11),
-        (Cause::Busy, 11),
-    ] {
-        let (retrier, attempts, started) = (Retrier::new(None), Cell::new(0), Instant::now());
-        let attempt = async |earlier| {
-            attempts.set(earlier + 1);
-            Err::<(), _>(error(cause))
-        };
-        assert_eq!(retrier.run(attempt).await, Err(format!("{cause:?}")));
-        assert_eq!(attempts.get(), expected);
-        let since = retrier.outage().map(|outage| outage.since);
-        assert_eq!(since, (cause != Cause::Permanent).then_some(started));
-
-        retrier.run(async |_| Ok(())).await.unwrap();
-        assert!(retrier.outage().is_none());
-    }
+    assert_eq!(interpret(400, &code("Throttling")), Err(Cause::Busy));
 }
 
 #[test]

@@ -174,19 +174,15 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         .to_lowercase()
         .as_str()
     {
-        "virtual-hosted" => true,
-        "path" => false,
-        // Alibaba Cloud rejects path-style bucket addressing, so its endpoints default to
-        // virtual-hosted style.
-        "auto" | "" => endpoint
-            .as_ref()
-            .is_some_and(|endpoint| endpoint.ends_with(".aliyuncs.com")),
+        "virtual-hosted" => Some(true),
+        "path" => Some(false),
+        "auto" | "" => None,
         _ => {
             config.report_validation_error(
                 "bucket_lookup_type",
                 "bucket_lookup_type must be auto, virtual-hosted or path",
             );
-            false
+            None
         }
     };
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bucket::{CloudConfig, CloudProvider};
+use bucket::{CloudConfig, CloudCredentials, CloudProvider};
 use http_client::Secret;
+use http_client::auth::environment::Environment;
 
 use super::objstore::{mark_config_keys_as_ignored, read_http_config};
 use crate::section::Section;
@@ -28,12 +29,12 @@ fn read_common_settings(
     }
     CloudConfig {
         provider,
-        google_environment: None,
+        environment: Environment::default(),
         bucket,
         prefix,
         account: String::new(),
         endpoint: None,
-        credentials: Vec::new(),
+        credentials: CloudCredentials::Default,
         max_retries: (config.read_raw_number("max_retries")).filter(|retries| *retries > 0),
         http: read_http_config(config),
     }
@@ -41,8 +42,9 @@ fn read_common_settings(
 
 pub(super) fn read_gcs_config(config: &mut Section<'_>, prefix: String) -> CloudConfig {
     let mut gcs = read_common_settings(config, CloudProvider::Gcs, ("bucket", prefix));
-    let key = read_trimmed(config, "service_account");
-    (gcs.credentials).extend(key.map(|key| ("service_account_key", Secret::new(key))));
+    if let Some(key) = read_trimmed(config, "service_account") {
+        gcs.credentials = CloudCredentials::ServiceAccountKey(Secret::new(key));
+    }
     mark_config_keys_as_ignored(
         config,
         &["use_grpc", "grpc_conn_pool_size", "chunk_size_bytes"],
@@ -79,26 +81,25 @@ pub(super) fn read_azure_config(config: &mut Section<'_>, prefix: String) -> Clo
     // The order of precedence is that of Thanos.
     let credentials = match (connection, key, (tenant, client, secret)) {
         (Some(connection), ..) => apply_connection_string(&mut azure, &connection)
-            .map_err(|problem| config.report_validation_error("storage_connection_string", problem))
-            .into_iter()
-            .collect(),
-        (_, Some(key), _) => vec![("access_key", key)],
-        (.., (Some(tenant), Some(client), Some(secret))) => {
-            vec![
-                ("tenant_id", tenant),
-                ("client_id", client),
-                ("client_secret", secret),
-            ]
+            .map_err(|problem| ("storage_connection_string", problem)),
+        (_, Some(key), _) => Ok(CloudCredentials::AccountKey(Secret::new(key))),
+        (.., (Some(tenant), Some(client), Some(secret))) => Ok(CloudCredentials::Application {
+            tenant,
+            client,
+            secret: Secret::new(secret),
+        }),
+        (.., (None, None, None)) => {
+            Ok(identity.map_or(CloudCredentials::Default, CloudCredentials::ManagedIdentity))
         }
-        (.., (None, None, None)) => Vec::from_iter(identity.map(|id| ("client_id", id))),
-        _ => {
-            let problem = "az_tenant_id, client_id and client_secret must be set together";
-            config.report_validation_error("client_id", problem);
-            Vec::new()
-        }
+        _ => Err((
+            "client_id",
+            "az_tenant_id, client_id and client_secret must be set together",
+        )),
     };
-    let credentials = credentials.into_iter();
-    azure.credentials = Vec::from_iter(credentials.map(|(key, value)| (key, Secret::new(value))));
+    match credentials {
+        Ok(credentials) => azure.credentials = credentials,
+        Err((key, problem)) => config.report_validation_error(key, problem),
+    }
     if azure.account.is_empty() {
         config.report_validation_error("storage_account", "storage_account is required");
     }
@@ -118,7 +119,7 @@ pub(super) fn read_azure_config(config: &mut Section<'_>, prefix: String) -> Clo
 fn apply_connection_string(
     azure: &mut CloudConfig,
     text: &str,
-) -> Result<(&'static str, String), &'static str> {
+) -> Result<CloudCredentials, &'static str> {
     let fields = BTreeMap::from_iter(
         text.split(';')
             .filter_map(|pair| pair.trim().split_once('=')),
@@ -135,8 +136,10 @@ fn apply_connection_string(
     );
     azure.endpoint = Some(field("BlobEndpoint").map_or(default_endpoint, str::to_owned));
     match (field("AccountKey"), field("SharedAccessSignature")) {
-        (Some(key), _) => Ok(("access_key", key.to_owned())),
-        (_, Some(signature)) => Ok(("sas_key", signature.to_owned())),
+        (Some(key), _) => Ok(CloudCredentials::AccountKey(Secret::new(key))),
+        (_, Some(signature)) => Ok(CloudCredentials::SharedAccessSignature(Secret::new(
+            signature,
+        ))),
         _ => Err("storage_connection_string needs AccountKey or SharedAccessSignature"),
     }
 }

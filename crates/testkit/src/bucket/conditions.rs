@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::objects::requested_range;
+use super::validation::is_for_s3;
 use crate::mock_http::RecordedRequest;
 
 /// Longer than the timeout of a query.
@@ -23,6 +24,36 @@ pub struct Conditions {
     pub stall_every: Option<u64>,
     /// Requests whose `Authorization` header lacks this text get 403.
     pub credential: Option<&'static str>,
+    /// Requests that need this permission get 403.
+    pub denied: Option<Permission>,
+}
+
+/// A permission that the credentials of a bucket may lack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Permission {
+    /// `s3:ListBucket` or `storage.objects.list`.
+    List,
+    /// `s3:GetObject` or `storage.objects.get`.
+    Read,
+    /// `s3:PutObject` or `storage.objects.create`.
+    Write,
+    /// `s3:DeleteObject` or `storage.objects.delete`.
+    Delete,
+}
+
+impl Permission {
+    fn is_needed_for(self, request: &RecordedRequest, key: &str, exists: bool) -> bool {
+        let is_s3 = is_for_s3(request);
+        match (self, &*request.method) {
+            // https://docs.aws.amazon.com/AmazonS3/latest/API/API_GetObject.html
+            (Self::List, "GET") => key.is_empty() || is_s3 && !exists,
+            (Self::Read, "GET") => !key.is_empty(),
+            (Self::Write, "PUT") | (Self::Delete, "DELETE") => true,
+            // https://cloud.google.com/storage/docs/access-control/iam-permissions
+            (Self::Delete, "PUT") => exists && !is_s3,
+            _ => false,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +77,12 @@ pub(super) struct Gate {
 #[allow(clippy::disallowed_methods, reason = "the limits are in real time")]
 impl Gate {
     /// Returns the delay of a request, and what happens to it then.
-    pub(super) fn admit(&mut self, request: &RecordedRequest) -> (Duration, Admission) {
+    pub(super) fn admit(
+        &mut self,
+        request: &RecordedRequest,
+        key: &str,
+        exists: bool,
+    ) -> (Duration, Admission) {
         let conditions = self.conditions;
         (self.second).take_if(|(start, _)| start.elapsed() >= Duration::from_secs(1));
         let (_, in_second) = self.second.get_or_insert((Instant::now(), 0));
@@ -59,6 +95,8 @@ impl Gate {
         let authorization = request.header("authorization");
         let admission = if !authorization.contains(conditions.credential.unwrap_or_default()) {
             Admission::Rejected(403, "InvalidAccessKeyId")
+        } else if (conditions.denied).is_some_and(|it| it.is_needed_for(request, key, exists)) {
+            Admission::Rejected(403, "AccessDenied")
         } else if is_due(&mut self.requests, conditions.throttle_every)
             || *in_second > conditions.requests_per_second.unwrap_or(u64::MAX)
         {

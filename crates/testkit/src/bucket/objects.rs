@@ -10,7 +10,11 @@ use anyhow::Result;
 use bytes::Bytes;
 use jiff::Timestamp;
 
+use super::validation::is_for_s3;
 use crate::mock_http::{RecordedRequest, TestResponse, http_response};
+
+/// <https://docs.aws.amazon.com/AmazonS3/latest/API/API_ListObjectsV2.html>
+const MAX_KEYS: usize = 1000;
 
 #[derive(Debug)]
 enum Content {
@@ -51,6 +55,10 @@ impl Objects {
             by_key: BTreeMap::new(),
             dir: Some(dir.to_owned()),
         }
+    }
+
+    pub(super) fn contains(&self, key: &str) -> bool {
+        self.by_key.contains_key(key)
     }
 
     pub(super) fn sizes(&self) -> BTreeMap<String, usize> {
@@ -94,12 +102,12 @@ impl Objects {
         let empty = |status| object_response(status, &[], Bytes::new());
         Ok(match (&*request.method, self.by_key.get(key)) {
             ("GET", _) if key.is_empty() => object_response(200, &[], self.list(request).into()),
-            ("GET" | "DELETE", None) => {
-                object_response(404, &[], "<Error><Code>NoSuchKey</Code></Error>".into())
-            }
+            ("DELETE", None) if is_for_s3(request) => empty(204),
+            ("GET" | "DELETE", None) => error_response(404, "NoSuchKey"),
+            ("HEAD", Some(object)) => object_response(200, &[], object.read(0..object.size)?),
             ("GET", Some(object)) => match requested_range(request) {
                 None => object_response(200, &[], object.read(0..object.size)?),
-                Some((first, _)) if first >= object.size => empty(416),
+                Some((first, _)) if first >= object.size => error_response(416, "InvalidRange"),
                 Some((first, last)) => {
                     let last = last.min(object.size - 1);
                     let range = format!("bytes {first}-{last}/{}", object.size);
@@ -116,17 +124,43 @@ impl Objects {
     }
 
     fn list(&self, request: &RecordedRequest) -> String {
-        let prefix = percent_decode(request.query_parameter("prefix").unwrap_or_default());
-        let mut contents = String::new();
-        let objects = self.by_key.iter();
-        for (key, Object { size, modified, .. }) in objects.filter(|it| it.0.starts_with(&prefix)) {
+        let parameter = |name| {
+            request
+                .query_parameter(name)
+                .map(|value| percent_decode(&value.replace('+', " ")))
+        };
+        let prefix = parameter("prefix").unwrap_or_default();
+        let limit = parameter("max-keys").and_then(|limit| limit.parse().ok());
+        // As on S3, a token has characters that must be escaped in a URL.
+        let token = parameter("continuation-token")
+            .and_then(|token| Some(token.strip_prefix("+/=")?.to_owned()));
+        let after = token.or_else(|| parameter("marker")).unwrap_or_default();
+        let mut objects =
+            (self.by_key.iter()).filter(|(key, _)| key.starts_with(&prefix) && **key > after);
+
+        let (mut contents, mut last) = (String::new(), String::new());
+        for (key, Object { size, modified, .. }) in objects
+            .by_ref()
+            .take(limit.unwrap_or(MAX_KEYS).min(MAX_KEYS))
+        {
+            last = key.replace('&', "&amp;").replace('<', "&lt;");
             contents += &format!(
-                "<Contents><Key>{key}</Key><Size>{size}</Size>\
+                "<Contents><Key>{last}</Key><Size>{size}</Size>\
                  <LastModified>{modified:.3}</LastModified></Contents>"
             );
         }
-        format!("<ListBucketResult><IsTruncated>false</IsTruncated>{contents}</ListBucketResult>")
+        let is_truncated = objects.next().is_some();
+        if is_truncated && parameter("list-type").is_some() {
+            contents += &format!("<NextContinuationToken>+/={last}</NextContinuationToken>");
+        }
+        format!(
+            "<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>{contents}</ListBucketResult>"
+        )
     }
+}
+
+pub(super) fn error_response(status: u16, code: &str) -> TestResponse {
+    http_response(status, &[], format!("<Error><Code>{code}</Code></Error>"))
 }
 
 /// Adds the headers that the client of Google Cloud Storage requires.
