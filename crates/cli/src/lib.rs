@@ -59,6 +59,7 @@ isobar tsdb dump                   write stored samples as OpenMetrics, from whi
 isobar tsdb analyze                show which metrics, labels and jobs have grown, and which metrics are unread
 isobar tsdb backup DESTINATION     back up a cluster incrementally, to a directory or to S3
 isobar tsdb restore SOURCE         create a data directory from a backup
+isobar tsdb check-bucket           try a bucket with each kind of request that backups and cold storage need
 isobar tsdb salvage DIR            quarantine corrupt records of a stopped node, so that it starts
 isobar version                     print the version
 

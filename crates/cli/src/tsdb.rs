@@ -4,6 +4,7 @@
 
 mod analyze;
 mod backup;
+mod check_bucket;
 mod cold;
 mod import;
 
@@ -18,16 +19,18 @@ Usage: isobar tsdb import [OPTIONS] SOURCE
        isobar tsdb analyze [OPTIONS]
        isobar tsdb backup [OPTIONS] DESTINATION
        isobar tsdb restore [OPTIONS] SOURCE
+       isobar tsdb check-bucket [OPTIONS] [LOCATION]
        isobar tsdb cold verify|recover|allow-deletion [OPTIONS]
        isobar tsdb salvage DIR
 
-import   Imports history from Prometheus, Thanos or Mimir, and verifies it. See isobar tsdb import --help.
-dump     Writes the samples of a server as OpenMetrics. See isobar tsdb dump --help.
-analyze  Shows which metrics, labels and jobs have grown. See isobar tsdb analyze --help.
-backup   Backs up a cluster incrementally, to a directory or to S3. See isobar tsdb backup --help.
-restore  Creates a data directory from a backup. See isobar tsdb restore --help.
-cold     Checks and repairs cold storage, and recovers a cluster from it. See isobar tsdb cold --help.
-salvage  Makes a corrupt data directory usable again. See isobar tsdb salvage --help.
+import        Imports history from Prometheus, Thanos or Mimir, and verifies it. See isobar tsdb import --help.
+dump          Writes the samples of a server as OpenMetrics. See isobar tsdb dump --help.
+analyze       Shows which metrics, labels and jobs have grown. See isobar tsdb analyze --help.
+backup        Backs up a cluster incrementally, to a directory or to S3. See isobar tsdb backup --help.
+restore       Creates a data directory from a backup. See isobar tsdb restore --help.
+check-bucket  Tries a bucket for backups and cold storage. See isobar tsdb check-bucket --help.
+cold          Checks and repairs cold storage, and recovers a cluster from it. See isobar tsdb cold --help.
+salvage       Makes a corrupt data directory usable again. See isobar tsdb salvage --help.
 ";
 
 const SALVAGE_USAGE: &str = "\
@@ -53,6 +56,7 @@ pub fn run_tsdb_command(args: &[String]) -> ExitCode {
         Some(&"import") => return import::run_import_command(args[1..].to_vec()),
         Some(&"backup") => return backup::run_backup(args[1..].to_vec()),
         Some(&"restore") => return backup::run_restore(args[1..].to_vec()),
+        Some(&"check-bucket") => return check_bucket::run_check_bucket_command(args[1..].to_vec()),
         Some(&"cold") => return cold::run_cold_command(args[1..].to_vec()),
         _ => {}
     }

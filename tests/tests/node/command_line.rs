@@ -19,7 +19,7 @@ fn run_isobar(args: &[&str]) -> Result<(Option<i32>, String, String)> {
 #[test]
 fn every_command_prints_help() -> Result<()> {
     let top_commands = "serve,query,alert,cluster,federation,check,check config,check metrics,check rules,check web-config,test,test rules,\
-                 backfill,backfill rules,tsdb,tsdb dump,tsdb salvage,version";
+                 backfill,backfill rules,tsdb,tsdb check-bucket,tsdb dump,tsdb salvage,version";
     let mut pending: Vec<String> = top_commands.split(',').map(str::to_owned).collect();
     let mut checked = 0;
 

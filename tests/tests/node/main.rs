@@ -8,6 +8,7 @@ mod alerting_services;
 mod bad_config;
 mod bad_input;
 mod bad_targets;
+mod check_bucket;
 mod clients;
 mod command_line;
 mod corruption;

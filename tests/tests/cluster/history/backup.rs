@@ -82,6 +82,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         "SignatureDoesNotMatch",
     )?;
     std::fs::write(&config, s3.objstore_config("secret"))?;
+    run_tsdb_command(&["check-bucket", &objstore, "s3://backups/a b+"])?;
 
     let mut outcomes = Vec::new();
     for requests in 0..100 {

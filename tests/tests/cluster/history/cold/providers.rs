@@ -32,6 +32,7 @@ fn use_bucket_for_cold_days_and_backups(
     backups["prefix"] = json!("backups/eu");
     std::fs::write(&file, backups.to_string())?;
     let objstore = format!("--objstore.config-file={}", file.display());
+    original.run_tsdb(&["check-bucket", &objstore])?;
     let server = format_server_url_flag(original.node());
     for outcome in ["6 day files transferred", "6 day files unchanged"] {
         let output = original.run_tsdb(&["backup", &server, &objstore, "--keep=1"])?;
