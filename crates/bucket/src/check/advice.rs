@@ -29,6 +29,7 @@ const SYMPTOMS: [(&[&str], &str); 12] = [
             "InvalidAccessKeyId",
             "SignatureDoesNotMatch",
             "AuthenticationFailed",
+            "failed to authenticate",
             "ExpiredToken",
             "InvalidToken",
             "status 401",

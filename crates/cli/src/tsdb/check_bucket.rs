@@ -47,7 +47,7 @@ pub(super) fn run_check_bucket_command(args: Vec<String>) -> ExitCode {
 }
 
 async fn check_bucket(destination: &Destination) -> Result<(), Failure> {
-    let root = escape_for_terminal(destination.to_string().trim_end_matches('/')).to_string();
+    let root = escape_for_terminal(destination.to_string().trim_end_matches('/'));
     let directory = format!("check-{:016x}", RandomState::new().hash_one(0));
     let (mut total, mut failed) = (0, 0);
     let mut print = |request, outcome| {
