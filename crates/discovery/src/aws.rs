@@ -4,29 +4,34 @@ pub mod ec2;
 pub mod lightsail;
 
 use http_client::api::{Api, ApiError, Request, encode_url_query_string};
-use http_client::auth::aws::{Account, Credentials};
+use http_client::auth::aws::Account;
 use http_client::xml;
 use serde_json::Value;
-
-use crate::retry;
 
 /// A client that signs requests to one AWS service with valid credentials.
 struct Session<'a> {
     api: &'a Api,
+    account: &'a Account,
     service: &'static str,
-    credentials: Credentials,
+    region: String,
+    endpoint: String,
 }
 
 impl<'a> Session<'a> {
     async fn authenticate(
         api: &'a Api,
-        account: &Account,
+        account: &'a Account,
         service: &'static str,
     ) -> Result<Self, ApiError> {
+        let credentials = api
+            .retry(|| account.discovery_credentials(api, service))
+            .await?;
         Ok(Self {
             api,
+            account,
             service,
-            credentials: account.discovery_credentials(api, service).await?,
+            region: credentials.region,
+            endpoint: credentials.endpoint,
         })
     }
 
@@ -40,9 +45,8 @@ impl<'a> Session<'a> {
                 form,
             )
             .await?;
-        xml::parse_xml_to_json(&String::from_utf8_lossy(&body)).map_err(|reason| {
-            ApiError::from_message(format!("{}: {reason}", self.credentials.endpoint))
-        })
+        xml::parse_xml_to_json(&String::from_utf8_lossy(&body))
+            .map_err(|reason| ApiError::from_message(format!("{}: {reason}", self.endpoint)))
     }
 
     async fn send_signed_request(
@@ -51,20 +55,18 @@ impl<'a> Session<'a> {
         target: Option<&str>,
         body: String,
     ) -> Result<Vec<u8>, ApiError> {
-        let mut request = Request::post(
-            format!("{}/", self.credentials.endpoint),
-            content_type,
-            body,
-        );
-        if let Some(target) = target {
-            request = request.with_header("x-amz-target", target)?;
-        }
-        let request =
-            request.with_aws_signature(&self.credentials, self.service, self.api.now_ms())?;
-        Ok(
-            retry::send_discovery_request_with_retries(self.api, request)
-                .await?
-                .body,
-        )
+        let sign = || async {
+            let credentials = self
+                .account
+                .discovery_credentials(self.api, self.service)
+                .await?;
+            let url = format!("{}/", self.endpoint);
+            let mut request = Request::post(url, content_type, body.clone());
+            if let Some(target) = target {
+                request = request.with_header("x-amz-target", target)?;
+            }
+            request.with_aws_signature(&credentials, self.service, self.api.now_ms())
+        };
+        Ok(self.api.send_authorized(sign).await?.body)
     }
 }

@@ -1,7 +1,9 @@
 //! Azure virtual machines, including those in scale sets (`azure_sd_configs`). Source: upstream
 //! `discovery/azure/azure.go`.
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
 use http_client::api::{
     Api, ApiError, Request, json_scalar_to_string, parse_json_response, percent_encode,
 };
@@ -11,12 +13,14 @@ use http_client::{Secret, Url};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port};
 use crate::pages::take_page_items;
-use crate::retry;
 
-/// The number of VMs whose network interfaces are fetched concurrently.
-const MAX_CONCURRENT_REQUESTS: usize = 16;
+/// For how many refreshes the addresses of an unchanged VM are reused, as in Prometheus: Azure
+/// throttles the whole subscription. The range spreads the requests over several refreshes.
+const REUSES: std::ops::Range<u64> = 9..13;
+const MACHINE: &str = "virtual machine";
 const COMPUTE_API_VERSION: &str = "api-version=2024-07-01";
 const EXPAND_PUBLIC_IP: &str = "$expand=IPConfigurations/PublicIPAddress";
 
@@ -63,16 +67,54 @@ struct Machine {
     scale_set: String,
 }
 
-impl Azure {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let token = self
-            .azure_ad_config()
-            .access_token(api)
-            .await?
-            .expose()
-            .to_owned();
+/// What the network interfaces of a VM yielded.
+#[derive(Clone)]
+struct Network {
+    /// `None` if the VM is stopped or was just deleted.
+    addresses: Option<Addresses>,
+    /// The hash of the VM's description at that time.
+    version: u64,
+    reuses_left: u64,
+}
 
-        let mut machines: Vec<Machine> = Vec::new();
+#[derive(Clone)]
+struct Addresses {
+    private: String,
+    /// May be empty.
+    public: String,
+}
+
+impl Azure {
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
+        let machines = &self.fetch_machines(api, lookups).await?;
+        let fetch = |id: String| async move {
+            let last = lookups.last_item_result(MACHINE, &id);
+            self.fetch_or_reuse_network(api, &machines[&id], last).await
+        };
+        let ids = machines.keys().cloned().collect();
+        let networks = lookups.look_up_each(MACHINE, ids, fetch).await;
+
+        let target = |(id, network): (String, Network)| {
+            let Addresses { private, public } = network.addresses?;
+            let mut labels = self.machine_labels(&machines[&id]);
+            labels
+                .set("machine_public_ip", public)
+                .set("machine_private_ip", &*private);
+            Some(labels.into_target_group(join_host_port(&private, self.port), "Azure"))
+        };
+        Ok(networks.into_iter().filter_map(target).collect())
+    }
+
+    /// Fetches the VMs, including those of scale sets, keyed by ID.
+    async fn fetch_machines(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<BTreeMap<String, Machine>, ApiError> {
         let group_path = match self.resource_group.as_str() {
             "" => String::new(),
             group => format!("/resourceGroups/{}", percent_encode(group)),
@@ -81,71 +123,55 @@ impl Azure {
             "/subscriptions/{}{group_path}/providers/Microsoft.Compute",
             percent_encode(&self.subscription_id)
         );
+        let single = self
+            .list_all_pages(api, format!("{compute_path}/virtualMachines"))
+            .await?;
 
-        for value in self
-            .list_all_pages(
-                api,
-                &token,
-                &format!("{compute_path}/virtualMachines?{COMPUTE_API_VERSION}"),
-            )
-            .await?
-        {
-            machines.push(Machine {
-                value,
-                scale_set: String::new(),
-            });
-        }
-        for set in self
-            .list_all_pages(
-                api,
-                &token,
-                &format!("{compute_path}/virtualMachineScaleSets?{COMPUTE_API_VERSION}"),
-            )
-            .await?
-        {
-            let path = format!(
-                "{}/virtualMachines?{COMPUTE_API_VERSION}",
-                json_scalar_to_string(&set["id"])
-            );
-            for value in self.list_all_pages(api, &token, &path).await? {
-                machines.push(Machine {
-                    value,
-                    scale_set: json_scalar_to_string(&set["name"]),
-                });
+        let sets = self.list_all_pages(api, format!("{compute_path}/virtualMachineScaleSets"));
+        let sets = lookups.look_up("scale sets", sets).await?;
+        let set_names: BTreeMap<String, String> = sets
+            .iter()
+            .map(|set| {
+                (
+                    json_scalar_to_string(&set["id"]),
+                    json_scalar_to_string(&set["name"]),
+                )
+            })
+            .collect();
+        let list = |id: String| self.list_all_pages(api, format!("{id}/virtualMachines"));
+        let ids = set_names.keys().cloned().collect();
+        let members = lookups.look_up_each("scale set", ids, list).await;
+
+        let mut machines = BTreeMap::new();
+        let members = members
+            .into_iter()
+            .map(|(id, values)| (set_names[&id].clone(), values));
+        for (scale_set, values) in members.chain([(String::new(), single)]) {
+            for value in values {
+                let scale_set = scale_set.clone();
+                machines.insert(
+                    json_scalar_to_string(&value["id"]),
+                    Machine { value, scale_set },
+                );
             }
         }
-
-        let token = &token;
-        let target =
-            |machine: Machine| async move { self.fetch_target(api, token, &machine).await };
-        let targets: Vec<Option<TargetGroup>> = stream::iter(machines)
-            .map(target)
-            .buffered(MAX_CONCURRENT_REQUESTS)
-            .try_collect()
-            .await?;
-        Ok(targets.into_iter().flatten().collect())
+        Ok(machines)
     }
 
-    async fn get_json(&self, api: &Api, token: &str, url: &str) -> Result<Value, ApiError> {
-        let request = Request::get(url).with_header("authorization", &format!("Bearer {token}"))?;
-        parse_json_response(
-            url,
-            &retry::send_discovery_request_with_retries(api, request)
-                .await?
-                .body,
-        )
+    async fn get_json(&self, api: &Api, url: &str) -> Result<Value, ApiError> {
+        let identity = self.azure_ad_config();
+        let authorize = || async {
+            let token = identity.access_token(api).await?;
+            Request::get(url).with_header("authorization", &format!("Bearer {}", token.expose()))
+        };
+        parse_json_response(url, &api.send_authorized(authorize).await?.body)
     }
 
-    async fn list_all_pages(
-        &self,
-        api: &Api,
-        token: &str,
-        path: &str,
-    ) -> Result<Vec<Value>, ApiError> {
+    async fn list_all_pages(&self, api: &Api, path: String) -> Result<Vec<Value>, ApiError> {
         let mut items = Vec::new();
-        let mut url = format!("{}{path}", self.cloud.manager);
+        let mut url = format!("{}{path}?{COMPUTE_API_VERSION}", self.cloud.manager);
         while !url.is_empty() {
-            let mut page = self.get_json(api, token, &url).await?;
+            let mut page = self.get_json(api, &url).await?;
             items.extend(take_page_items(&mut page, "value")?);
             url = json_scalar_to_string(&page["nextLink"]);
             // The access token must not be sent to another server. Compare origins, because Azure's
@@ -157,14 +183,40 @@ impl Azure {
         Ok(items)
     }
 
-    /// Fetches the VM's primary network interface and builds its target. Returns `None` if the VM
-    /// has no address because it is stopped or was just deleted.
-    async fn fetch_target(
+    async fn fetch_or_reuse_network(
         &self,
         api: &Api,
-        token: &str,
         machine: &Machine,
-    ) -> Result<Option<TargetGroup>, ApiError> {
+        last: Option<Network>,
+    ) -> Result<Network, ApiError> {
+        let mut hasher = DefaultHasher::new();
+        machine.value.to_string().hash(&mut hasher);
+        let version = hasher.finish();
+
+        // A VM without addresses is looked up every time, so that it is found as soon as it starts.
+        if let Some(last) = last
+            && last.addresses.is_some()
+            && last.version == version
+            && let Some(reuses_left) = last.reuses_left.checked_sub(1)
+        {
+            return Ok(Network {
+                reuses_left,
+                ..last
+            });
+        }
+        Ok(Network {
+            addresses: self.fetch_addresses(api, machine).await?,
+            version,
+            reuses_left: REUSES.start + version % (REUSES.end - REUSES.start),
+        })
+    }
+
+    /// Fetches the addresses of the VM's primary network interface.
+    async fn fetch_addresses(
+        &self,
+        api: &Api,
+        machine: &Machine,
+    ) -> Result<Option<Addresses>, ApiError> {
         let value = &machine.value;
         let interfaces = value["properties"]["networkProfile"]["networkInterfaces"].as_array();
         for interface in interfaces.into_iter().flatten() {
@@ -180,8 +232,11 @@ impl Azure {
                 "{}{id}?api-version={version}&{EXPAND_PUBLIC_IP}",
                 self.cloud.manager
             );
-            let interface = match self.get_json(api, token, &url).await {
-                Err(error) if error.status() == Some(404) => return Ok(None),
+            let interface = match self.get_json(api, &url).await {
+                Err(error) if error.status() == Some(404) => {
+                    tracing::warn!(%id, "the network interface of an Azure VM does not exist");
+                    return Ok(None);
+                }
                 outcome => outcome?,
             };
 
@@ -200,14 +255,7 @@ impl Azure {
                             "unable to find a private IP for VM {name}"
                         )));
                     }
-
-                    let mut labels = self.machine_labels(machine);
-                    labels
-                        .set("machine_public_ip", public)
-                        .set("machine_private_ip", &*private);
-                    return Ok(Some(
-                        labels.into_target_group(join_host_port(&private, self.port), "Azure"),
-                    ));
+                    return Ok(Some(Addresses { private, public }));
                 }
                 _ => {}
             }

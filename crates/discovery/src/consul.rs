@@ -3,22 +3,18 @@
 //!
 //! Source: upstream `discovery/consul/consul.go`, for the label names and the requests per service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt as _, stream};
 use http_client::api::{
     Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode,
 };
 use serde_json::Value;
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{
     MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
 };
-use crate::refresh::TargetsByQuery;
-
-/// The number of Consul services that are queried concurrently.
-const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// The settings of one `consul_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,25 +38,24 @@ pub struct Consul {
 }
 
 impl Consul {
-    pub(crate) async fn fetch_targets_by_service(
+    pub(crate) async fn fetch_targets(
         &self,
         api: &Api,
-    ) -> Result<TargetsByQuery, ApiError> {
-        let fetch = |name: String| async move {
-            let outcome = self.fetch_instances(api, &name).await;
-            (name, outcome)
-        };
-        Ok(stream::iter(self.fetch_service_names(api).await?)
-            .map(fetch)
-            .buffered(MAX_CONCURRENT_REQUESTS)
-            .collect()
-            .await)
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
+        let names = self.fetch_service_names(api).await?;
+        let fetch = |name: String| async move { self.fetch_instances(api, &name).await };
+        let services = lookups.look_up_each("service", names, fetch).await;
+        Ok(services
+            .into_iter()
+            .flat_map(|(_, groups)| groups)
+            .collect())
     }
 
     /// Returns the names of the services to discover.
-    async fn fetch_service_names(&self, api: &Api) -> Result<Vec<String>, ApiError> {
+    async fn fetch_service_names(&self, api: &Api) -> Result<BTreeSet<String>, ApiError> {
         if !self.services.is_empty() && self.tags.is_empty() && self.filter.is_empty() {
-            return Ok(self.services.clone());
+            return Ok(self.services.iter().cloned().collect());
         }
 
         let url = format!(

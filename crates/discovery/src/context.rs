@@ -1,14 +1,20 @@
 //! The state that all discovery sources of a process share.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use http_client::ClientContext;
+use http_client::{ClientContext, ProxyConfig};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use crate::config::Discovery;
 use crate::kubernetes::{Clusters, WatchFailures};
+use crate::lookups::LastResults;
 use crate::metrics::{MechanismLabel, Metrics};
+use crate::refresh::Refreshed;
+
+/// The last results of the lookups of each configuration that has a source.
+type LastResultsByConfig = Vec<(Refreshed, Weak<LastResults>)>;
 
 /// The HTTP resources, metrics and Kubernetes watches that all discovery sources use. Clones share
 /// them.
@@ -17,6 +23,10 @@ pub struct Context {
     pub(crate) client: ClientContext,
     pub(crate) metrics: Metrics,
     pub(crate) clusters: Arc<Clusters>,
+    /// The proxy of the process's environment. It is not part of a job's configuration, which must
+    /// be equal on all nodes.
+    pub(crate) environment_proxy: Option<ProxyConfig>,
+    last_results: Arc<Mutex<LastResultsByConfig>>,
     /// The value of the metric label `config`; see [`Context::for_config`].
     config: String,
 }
@@ -28,6 +38,8 @@ impl Context {
             client,
             metrics: Metrics::new(registry),
             clusters: Arc::default(),
+            environment_proxy: ProxyConfig::from_environment(&|name| std::env::var(name).ok()),
+            last_results: Arc::default(),
             config: String::new(),
         }
     }
@@ -44,6 +56,21 @@ impl Context {
     /// Returns the Kubernetes watches that are not running.
     pub fn watch_failures(&self) -> &WatchFailures {
         &self.clusters.failures
+    }
+
+    /// Returns the last results of the lookups of `config`. A reload creates each source again
+    /// before it stops the old one, so the results survive it.
+    pub(crate) fn last_results(&self, config: &Refreshed) -> Arc<LastResults> {
+        let mut all = self.last_results.lock();
+        all.retain(|(_, results)| results.strong_count() > 0);
+        let shared = all.iter().find(|(other, _)| other == config);
+        shared
+            .and_then(|(_, results)| results.upgrade())
+            .unwrap_or_else(|| {
+                let results = Arc::<LastResults>::default();
+                all.push((config.clone(), Arc::downgrade(&results)));
+                results
+            })
     }
 
     fn mechanism_label(&self, mechanism: &'static str) -> MechanismLabel {

@@ -9,12 +9,11 @@ mod resolver;
 
 use std::path::Path;
 
-use futures::future::join_all;
 use http_client::api::ApiError;
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port};
-use crate::refresh::TargetsByQuery;
 use message::Record;
 pub use message::RecordType;
 use resolver::Resolver;
@@ -34,27 +33,30 @@ pub struct Dns {
 }
 
 impl Dns {
-    pub(crate) async fn fetch_targets_by_dns_name(&self) -> Result<TargetsByQuery, ApiError> {
+    pub(crate) async fn fetch_targets(
+        &self,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         // Read `resolv.conf` at each refresh, because it changes with the network.
         let resolver = Resolver::from_file(Path::new(RESOLV_CONF)).await?;
-        Ok(self.resolve_dns_names_to_targets(&resolver).await)
+        Ok(self.resolve_dns_names_to_targets(&resolver, lookups).await)
     }
 
-    async fn resolve_dns_names_to_targets(&self, resolver: &Resolver) -> TargetsByQuery {
-        let resolve = |name: &String| {
-            let name = name.clone();
-            async move {
-                let records = resolver.look_up_records(&name, self.kind).await;
-                let targets = records.map(|records| {
-                    records
-                        .iter()
-                        .filter_map(|record| self.build_target_from_dns_record(&name, record))
-                        .collect()
-                });
-                (name, targets)
-            }
+    async fn resolve_dns_names_to_targets(
+        &self,
+        resolver: &Resolver,
+        lookups: &Lookups<'_>,
+    ) -> Vec<TargetGroup> {
+        let resolve = |name: String| async move {
+            let records = resolver.look_up_records(&name, self.kind).await?;
+            let targets = records
+                .iter()
+                .filter_map(|record| self.build_target_from_dns_record(&name, record));
+            Ok(targets.collect::<Vec<_>>())
         };
-        join_all(self.names.iter().map(resolve)).await
+        let names = self.names.iter().cloned().collect();
+        let results = lookups.look_up_each("name", names, resolve).await;
+        results.into_iter().flat_map(|(_, groups)| groups).collect()
     }
 
     fn build_target_from_dns_record(&self, name: &str, record: &Record) -> Option<TargetGroup> {

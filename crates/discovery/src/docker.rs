@@ -13,6 +13,7 @@ use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port};
 use crate::refresh::Filter;
 
@@ -69,7 +70,10 @@ async fn fetch_docker_objects(
 
     let host = host.expose().trim_end_matches('/');
     match host.strip_prefix("unix://") {
-        Some(file) => socket::fetch_json_over_unix_socket(file, &path).await,
+        Some(file) => {
+            api.retry(|| socket::fetch_json_over_unix_socket(file, &path))
+                .await
+        }
         None => {
             api.get_json(&format!("{}{path}", host.replacen("tcp://", "http://", 1)))
                 .await
@@ -77,13 +81,15 @@ async fn fetch_docker_objects(
     }
 }
 
-/// Fetches the labels of all Docker networks, keyed by network ID.
-async fn fetch_network_labels(
+/// Looks up the labels of all Docker networks, keyed by network ID.
+async fn look_up_network_labels(
     api: &Api,
+    lookups: &Lookups<'_>,
     host: &Secret,
     prefix: &'static str,
 ) -> Result<BTreeMap<String, MetaLabels>, ApiError> {
-    let networks = fetch_docker_objects(api, host, "/networks", &[]).await?;
+    let networks = fetch_docker_objects(api, host, "/networks", &[]);
+    let networks = lookups.look_up("networks", networks).await?;
     let labels = |network: &Value| {
         let mut labels = MetaLabels::new(prefix);
         let flag = |name: &str| network[name].as_bool().unwrap_or(false).to_string();
@@ -108,10 +114,11 @@ impl Docker {
     pub(crate) async fn fetch_container_targets(
         &self,
         api: &Api,
+        lookups: &Lookups<'_>,
     ) -> Result<Vec<TargetGroup>, ApiError> {
         let containers =
             fetch_docker_objects(api, &self.host, "/containers/json", &self.filters).await?;
-        let networks = fetch_network_labels(api, &self.host, "__meta_docker_").await?;
+        let networks = look_up_network_labels(api, lookups, &self.host, "__meta_docker_").await?;
         let by_id: BTreeMap<String, &Value> = containers
             .iter()
             .map(|container| (json_scalar_to_string(&container["Id"]), container))
@@ -227,7 +234,9 @@ impl Docker {
 #[cfg(test)]
 mod tests {
     use super::super::refresh::Kind;
-    use super::super::refresh::tests::{discover_and_format_targets, start_mock_service};
+    use super::super::refresh::tests::{
+        assert_failed_lookup_keeps_targets, discover_and_format_targets, start_faulty_service,
+    };
     use super::*;
 
     const CONTAINERS: &str = r#"[
@@ -254,7 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn docker_discovery_yields_a_target_per_container_port_and_network() {
-        let server = start_mock_service(PAGES).await;
+        let (server, fault) = start_faulty_service(PAGES).await;
         let host = Secret::new(format!("tcp://{}", server.host_and_port()));
         let docker = Docker {
             host,
@@ -279,6 +288,7 @@ mod tests {
             discover_and_format_targets(Kind::Docker(docker.clone())).await,
             want.concat()
         );
+        assert_failed_lookup_keeps_targets(Kind::Docker(docker.clone()), &fault, "/networks").await;
         let all_networks = Docker {
             match_first_network: false,
             ..docker.clone()

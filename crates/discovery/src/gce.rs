@@ -2,7 +2,8 @@
 //! `discovery/gce/gce.go`.
 
 use http_client::api::{
-    Api, ApiError, Request, encode_url_query_string, json_scalar_to_string, percent_encode,
+    Api, ApiError, Request, encode_url_query_string, json_scalar_to_string, parse_json_response,
+    percent_encode,
 };
 use http_client::auth::environment::Environment;
 use http_client::auth::google::{self, GoogleIam};
@@ -53,7 +54,6 @@ impl Gce {
             scope: SCOPE,
             environment: self.environment.clone(),
         };
-        let (token, quota_project) = identity.access_token(api).await?;
 
         let url = format!(
             "{}/compute/v1/projects/{}/zones/{}/instances",
@@ -68,14 +68,17 @@ impl Gce {
             let options = [("filter", &*self.filter), ("pageToken", &*next_token)];
             let options =
                 encode_url_query_string(options.into_iter().filter(|(_, value)| !value.is_empty()));
-            let mut request = Request::get(format!("{url}?{options}"));
-            if !quota_project.is_empty() {
-                request = request.with_header("x-goog-user-project", &quota_project)?;
-            }
-            let request =
-                request.with_header("authorization", &format!("Bearer {}", token.expose()))?;
+            let authorize = || async {
+                let (token, quota_project) = identity.access_token(api).await?;
+                let mut request = Request::get(format!("{url}?{options}"));
+                if !quota_project.is_empty() {
+                    request = request.with_header("x-goog-user-project", &quota_project)?;
+                }
+                request.with_header("authorization", &format!("Bearer {}", token.expose()))
+            };
 
-            let page: Value = api.send_for_json(request).await?;
+            let response = api.send_authorized(authorize).await?;
+            let page: Value = parse_json_response(&url, &response.body)?;
             let instances = page["items"].as_array().into_iter().flatten();
             targets
                 .extend(instances.filter_map(|instance| self.build_gce_instance_target(instance)));

@@ -104,7 +104,11 @@ impl HttpSource {
             paced: false,
             timeout: self.refresh_interval,
         };
-        let response = self.client.fetch(&fetch).await.map_err(|e| e.to_string())?;
+        let response = self
+            .client
+            .fetch_with_retries(&fetch)
+            .await
+            .map_err(|e| e.to_string())?;
 
         let content_type = response
             .content_type

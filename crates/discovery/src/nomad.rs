@@ -7,6 +7,7 @@ use http_client::api::{
 use serde_json::Value;
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{
     MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
 };
@@ -27,7 +28,11 @@ pub struct Nomad {
 }
 
 impl Nomad {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         let mut options =
             encode_url_query_string([("namespace", &*self.namespace), ("region", &*self.region)]);
         if self.allow_stale {
@@ -42,18 +47,22 @@ impl Nomad {
             .iter()
             .flat_map(|namespace| namespace["Services"].as_array())
             .flatten();
-        let names: Vec<String> = services
-            .map(|service| percent_encode(&json_scalar_to_string(&service["ServiceName"])))
+        let names = services
+            .map(|service| json_scalar_to_string(&service["ServiceName"]))
             .collect();
 
-        let mut targets = Vec::new();
-        for name in names {
-            let instances: Vec<Value> = api
-                .get_json(&format!("{server}/v1/service/{name}?{options}"))
-                .await?;
-            targets.extend(instances.iter().map(|instance| self.build_target(instance)));
-        }
-        Ok(targets)
+        let options = &options;
+        let fetch = |name: String| async move {
+            let url = format!("{server}/v1/service/{}?{options}", percent_encode(&name));
+            let instances: Vec<Value> = api.get_json(&url).await?;
+            let targets = instances.iter().map(|instance| self.build_target(instance));
+            Ok(targets.collect::<Vec<_>>())
+        };
+        let services = lookups.look_up_each("service", names, fetch).await;
+        Ok(services
+            .into_iter()
+            .flat_map(|(_, groups)| groups)
+            .collect())
     }
 
     fn build_target(&self, instance: &Value) -> TargetGroup {
@@ -92,12 +101,14 @@ impl Nomad {
 #[cfg(test)]
 mod tests {
     use super::super::refresh::Kind;
-    use super::super::refresh::tests::{discover_and_format_targets, start_mock_service};
+    use super::super::refresh::tests::{
+        assert_failed_lookup_keeps_targets, discover_and_format_targets, start_faulty_service,
+    };
     use super::*;
 
     #[tokio::test]
     async fn services_are_discovered_with_their_instances() {
-        let server = start_mock_service(&[
+        let (server, fault) = start_faulty_service(&[
             (
                 "/v1/services?namespace=default&region=global&stale=",
                 r#"[{"Namespace": "default", "Services": [{"ServiceName": "web", "Tags": []}, {"ServiceName": "db"}]}]"#,
@@ -126,6 +137,7 @@ mod tests {
             "10.0.0.1:8080 nomad_address=10.0.0.1 nomad_dc=dc1 nomad_namespace=default nomad_node_id=n nomad_service=web \
              nomad_service_address=10.0.0.1 nomad_service_id=_nomad-1 nomad_service_port=8080 nomad_tags=,a,b,\n"
         );
+        assert_failed_lookup_keeps_targets(nomad(""), &fault, "/service/web").await;
         assert!(
             discover_and_format_targets(nomad("/other"))
                 .await

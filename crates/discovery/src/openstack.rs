@@ -6,10 +6,11 @@ mod identity;
 use std::collections::{BTreeMap, BTreeSet};
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
+use http_client::api::{Api, ApiError, Request, json_scalar_to_string, parse_json_response};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port, json_array_to_strings};
 use crate::pages::take_page_items;
 use identity::Project;
@@ -66,21 +67,26 @@ pub struct OpenStack {
 }
 
 impl OpenStack {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let project =
-            Project::authenticate(api, &self.identity, &self.region, &self.availability).await?;
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
+        let project = api.retry(|| Project::cached(api, self)).await?;
         match self.role {
             Role::Hypervisor => {
                 let url = format!("{}os-hypervisors/detail", project.service_url("compute")?);
-                let hypervisors =
-                    fetch_paginated_openstack_list(api, &project, &url, "hypervisors").await?;
+                let hypervisors = self.list_all_pages(api, url, "hypervisors").await?;
                 Ok(hypervisors
                     .iter()
                     .map(|hypervisor| self.build_hypervisor_target(hypervisor))
                     .collect())
             }
             Role::Instance => self.fetch_instance_targets(api, &project).await,
-            Role::LoadBalancer => self.fetch_load_balancer_targets(api, &project).await,
+            Role::LoadBalancer => {
+                self.fetch_load_balancer_targets(api, lookups, &project)
+                    .await
+            }
         }
     }
 
@@ -113,9 +119,9 @@ impl OpenStack {
         project: &Project,
     ) -> Result<Vec<TargetGroup>, ApiError> {
         let network = openstack_network_api_url(project)?;
-        let ports =
-            fetch_paginated_openstack_list(api, project, &format!("{network}ports"), "ports")
-                .await?;
+        let ports = self
+            .list_all_pages(api, format!("{network}ports"), "ports")
+            .await?;
         let devices: BTreeMap<String, String> = ports
             .iter()
             .map(|port| {
@@ -129,14 +135,8 @@ impl OpenStack {
         // Floating IPs, keyed by instance ID and fixed IP.
         let mut floating_by_fixed = BTreeMap::new();
         let mut floating_ips = BTreeSet::new();
-        for ip in fetch_paginated_openstack_list(
-            api,
-            project,
-            &format!("{network}floatingips"),
-            "floatingips",
-        )
-        .await?
-        {
+        let url = format!("{network}floatingips");
+        for ip in self.list_all_pages(api, url, "floatingips").await? {
             let port = json_scalar_to_string(&ip["port_id"]);
             let fixed = json_scalar_to_string(&ip["fixed_ip_address"]);
             let public = json_scalar_to_string(&ip["floating_ip_address"]);
@@ -156,7 +156,7 @@ impl OpenStack {
             project.service_url("compute")?
         );
         let mut targets = Vec::new();
-        for server in fetch_paginated_openstack_list(api, project, &url, "servers").await? {
+        for server in self.list_all_pages(api, url, "servers").await? {
             let Some(common) = openstack_instance_labels(&server) else {
                 continue;
             };
@@ -186,31 +186,18 @@ impl OpenStack {
     async fn fetch_load_balancer_targets(
         &self,
         api: &Api,
+        lookups: &Lookups<'_>,
         project: &Project,
     ) -> Result<Vec<TargetGroup>, ApiError> {
         // Some clouds already include the API version in the service URL.
         let service = project.service_url("load-balancer")?.replace("v2.0/", "");
-        let balancers = fetch_paginated_openstack_list(
-            api,
-            project,
-            &format!("{service}v2.0/lbaas/loadbalancers"),
-            "loadbalancers",
-        )
-        .await?;
-        let listeners = fetch_paginated_openstack_list(
-            api,
-            project,
-            &format!("{service}v2.0/lbaas/listeners"),
-            "listeners",
-        )
-        .await?;
-        let floating = fetch_paginated_openstack_list(
-            api,
-            project,
-            &format!("{}floatingips", openstack_network_api_url(project)?),
-            "floatingips",
-        )
-        .await?;
+        let url = format!("{service}v2.0/lbaas/loadbalancers");
+        let balancers = self.list_all_pages(api, url, "loadbalancers").await?;
+        let url = format!("{service}v2.0/lbaas/listeners");
+        let listeners = self.list_all_pages(api, url, "listeners").await?;
+        let url = format!("{}floatingips", openstack_network_api_url(project)?);
+        let floating = self.list_all_pages(api, url, "floatingips");
+        let floating = lookups.look_up("floating IPs", floating).await?;
 
         let target = |balancer: &Value| {
             let listener = listeners.iter().find(|listener| {
@@ -258,6 +245,40 @@ impl OpenStack {
         };
         Ok(balancers.iter().filter_map(target).collect())
     }
+
+    /// Fetches all pages of the list at `url` and returns the items of their array `name`.
+    async fn list_all_pages(
+        &self,
+        api: &Api,
+        mut url: String,
+        name: &str,
+    ) -> Result<Vec<Value>, ApiError> {
+        let mut items = Vec::new();
+        loop {
+            let authorize = || async {
+                let project = Project::cached(api, self).await?;
+                // Send the token only to servers in the service catalogue.
+                if !project.is_catalog_origin(&url) {
+                    return Err(ApiError::from_message(format!(
+                        "the next page of {name} is on another server"
+                    )));
+                }
+                Request::get(&url).with_header("x-auth-token", &project.token)
+            };
+            let response = api.send_authorized(authorize).await?;
+            let mut page: Value = parse_json_response(&url, &response.body)?;
+            items.extend(take_page_items(&mut page, name)?);
+
+            let mut links = page[format!("{name}_links")]
+                .as_array()
+                .into_iter()
+                .flatten();
+            match links.find(|link| link["rel"] == "next") {
+                Some(next) => url = json_scalar_to_string(&next["href"]),
+                None => return Ok(items),
+            }
+        }
+    }
 }
 
 fn openstack_network_api_url(project: &Project) -> Result<String, ApiError> {
@@ -287,39 +308,6 @@ fn openstack_instance_labels(server: &Value) -> Option<MetaLabels> {
         .set("instance_flavor", flavor)
         .set_labels_from_json_map("tag_", &server["metadata"]);
     Some(labels)
-}
-
-/// Fetches all pages of the OpenStack list at `url` and returns the items of their array `name`.
-async fn fetch_paginated_openstack_list(
-    api: &Api,
-    project: &Project,
-    url: &str,
-    name: &str,
-) -> Result<Vec<Value>, ApiError> {
-    let mut items = Vec::new();
-    let mut url = url.to_owned();
-    loop {
-        let mut page: Value = api
-            .send_for_json(Request::get(&url).with_header("x-auth-token", &project.token)?)
-            .await?;
-        items.extend(take_page_items(&mut page, name)?);
-        let links = page[format!("{name}_links")]
-            .as_array()
-            .into_iter()
-            .flatten();
-        match links.into_iter().find(|link| link["rel"] == "next") {
-            // Send the token only to servers in the service catalogue.
-            Some(next) if project.is_catalog_origin(&json_scalar_to_string(&next["href"])) => {
-                url = json_scalar_to_string(&next["href"])
-            }
-            Some(_) => {
-                return Err(ApiError::from_message(format!(
-                    "the next page of {name} is on another server"
-                )));
-            }
-            None => return Ok(items),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -4,21 +4,27 @@
 //!
 //! Source: upstream `discovery/refresh/refresh.go`.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http_client::HttpConfig;
 use http_client::api::{Api, ApiError};
+use http_client::retry::Cause;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::config::TargetGroup;
 use crate::context::Context;
+use crate::lookups::{LastResults, Lookups, Report};
 use crate::{
     Sender, SourceHealth, aws, azure, consul, dns, docker, gce, hosting, nomad, openstack,
     registries,
 };
+
+/// A request may take the refresh interval, but at least this long: a short interval does not make
+/// a service faster.
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of a discovery mechanism that is polled for its targets.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,10 +75,6 @@ pub struct Filter {
     pub values: Vec<String>,
 }
 
-/// The targets that each request of a service discovery refresh found, keyed by Consul service or
-/// DNS name. A request that fails keeps its last targets without affecting the others.
-pub(crate) type TargetsByQuery = Vec<(String, Result<Vec<TargetGroup>, ApiError>)>;
-
 impl Kind {
     /// Returns the name of the mechanism, as in `<name>_sd_configs`.
     pub fn name(&self) -> &'static str {
@@ -119,35 +121,37 @@ impl Kind {
         )
     }
 
-    /// Fetches the current targets, with one result per Consul service or DNS name, and a single
-    /// result for the other mechanisms.
-    async fn fetch_discovered_target_groups(&self, api: &Api) -> Result<TargetsByQuery, ApiError> {
-        let fetch: BoxFuture<'_, _> = match self {
-            Self::Consul(kind) => return kind.fetch_targets_by_service(api).await,
-            Self::Dns(kind) => return kind.fetch_targets_by_dns_name().await,
-            Self::Azure(kind) => kind.fetch_targets(api).boxed(),
+    /// Fetches the current targets.
+    fn fetch_targets<'a>(
+        &'a self,
+        api: &'a Api,
+        lookups: &'a Lookups<'a>,
+    ) -> BoxFuture<'a, Result<Vec<TargetGroup>, ApiError>> {
+        match self {
+            Self::Azure(kind) => kind.fetch_targets(api, lookups).boxed(),
+            Self::Consul(kind) => kind.fetch_targets(api, lookups).boxed(),
             Self::DigitalOcean(kind) => kind.fetch_digitalocean_targets(api).boxed(),
-            Self::Docker(kind) => kind.fetch_container_targets(api).boxed(),
-            Self::DockerSwarm(kind) => kind.fetch_targets(api).boxed(),
-            Self::Ec2(kind) => kind.fetch_targets(api).boxed(),
+            Self::Dns(kind) => kind.fetch_targets(lookups).boxed(),
+            Self::Docker(kind) => kind.fetch_container_targets(api, lookups).boxed(),
+            Self::DockerSwarm(kind) => kind.fetch_targets(api, lookups).boxed(),
+            Self::Ec2(kind) => kind.fetch_targets(api, lookups).boxed(),
             Self::Eureka(kind) => kind.fetch_eureka_targets(api).boxed(),
             Self::Gce(kind) => kind.fetch_targets(api).boxed(),
-            Self::Hetzner(kind) => kind.fetch_targets(api).boxed(),
+            Self::Hetzner(kind) => kind.fetch_targets(api, lookups).boxed(),
             Self::Ionos(kind) => kind.fetch_ionos_targets(api).boxed(),
             Self::Kuma(kind) => kind.fetch_targets(api).boxed(),
             Self::Lightsail(kind) => kind.fetch_targets(api).boxed(),
-            Self::Linode(kind) => kind.fetch_linode_targets(api).boxed(),
-            Self::Marathon(kind) => kind.fetch_targets(api).boxed(),
-            Self::Nomad(kind) => kind.fetch_targets(api).boxed(),
-            Self::OpenStack(kind) => kind.fetch_targets(api).boxed(),
-            Self::OvhCloud(kind) => kind.fetch_targets(api).boxed(),
+            Self::Linode(kind) => kind.fetch_linode_targets(api, lookups).boxed(),
+            Self::Marathon(kind) => kind.fetch_targets(api, lookups).boxed(),
+            Self::Nomad(kind) => kind.fetch_targets(api, lookups).boxed(),
+            Self::OpenStack(kind) => kind.fetch_targets(api, lookups).boxed(),
+            Self::OvhCloud(kind) => kind.fetch_targets(api, lookups).boxed(),
             Self::PuppetDb(kind) => kind.fetch_puppetdb_targets(api).boxed(),
-            Self::Scaleway(kind) => kind.fetch_targets(api).boxed(),
+            Self::Scaleway(kind) => kind.fetch_targets(api, lookups).boxed(),
             Self::Triton(kind) => kind.fetch_targets(api).boxed(),
             Self::Uyuni(kind) => kind.fetch_targets(api).boxed(),
             Self::Vultr(kind) => kind.fetch_targets(api).boxed(),
-        };
-        Ok(vec![(String::new(), Ok(fetch.await?))])
+        }
     }
 }
 
@@ -155,6 +159,7 @@ impl Kind {
 pub(crate) struct RefreshedSource {
     config: Refreshed,
     api: Api,
+    last_results: Arc<LastResults>,
     failures: Counter,
     pub(crate) health: SourceHealth,
 }
@@ -184,8 +189,16 @@ impl RefreshedSource {
             http.auth = http_client::Auth::None;
         }
 
+        if matches!(config.kind, Kind::Gce(_) | Kind::OvhCloud(_)) {
+            // These have no keys for a proxy. In Prometheus, their SDKs use Go's default transport,
+            // which follows the environment.
+            http.proxy.clone_from(&context.environment_proxy);
+        }
+
+        let timeout = refresh.max(MIN_REQUEST_TIMEOUT);
         Self {
-            api: Api::new(&http, &context.client.connection, refresh),
+            api: Api::new(&http, &context.client.connection, timeout).with_retries(),
+            last_results: context.last_results(&config),
             failures: context.refresh_failures(config.kind.name()),
             config,
             health: SourceHealth::default(),
@@ -197,177 +210,67 @@ impl RefreshedSource {
     pub(crate) async fn poll_discovery_and_send_changed_targets(self, sender: &Sender) {
         let mut ticks = tokio::time::interval(self.config.refresh);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut previous: Option<BTreeMap<String, Vec<TargetGroup>>> = None;
-        let mut previous_missing = 0;
+        let mut previous: Option<(Vec<TargetGroup>, usize)> = None;
 
         loop {
             ticks.tick().await;
-            let results = match self
-                .config
-                .kind
-                .fetch_discovered_target_groups(&self.api)
-                .await
-            {
-                Ok(results) => results,
-                Err(error) => {
-                    self.health.record_discovery_failure();
-                    self.report_discovery_failure_and_clear_cached_credentials(&error)
-                        .await;
-                    continue;
-                }
-            };
-            let queries = results.len();
-            let has_failed = queries > 0 && results.iter().all(|(_, outcome)| outcome.is_err());
+            let (outcome, report) = self.refresh().await;
+            self.log_and_count_failures(outcome.as_ref().err(), &report);
 
-            let mut current = BTreeMap::new();
-            for (name, outcome) in results {
-                match outcome {
-                    Ok(groups) => {
-                        current.insert(name, groups);
-                    }
-                    Err(error) => {
-                        self.report_discovery_failure_and_clear_cached_credentials(&error)
-                            .await;
-                        let last = previous.as_ref().and_then(|previous| previous.get(&name));
-                        current.extend(last.map(|groups| (name, groups.clone())));
-                    }
-                }
-            }
-
-            if !has_failed {
-                self.health.record_discovery_success();
-            } else {
+            // If lookups left the first list empty, the targets are unknown, which sending it would
+            // conceal.
+            let groups = outcome
+                .ok()
+                .filter(|groups| !groups.is_empty() || report.missing == 0 || previous.is_some());
+            if groups.is_none() || report.has_every_item_failed() {
                 self.health.record_discovery_failure();
-                if previous.is_none() {
-                    // The targets are unknown, which an empty list would conceal.
-                    continue;
-                }
+            } else {
+                self.health.record_discovery_success();
             }
 
-            let missing = queries - current.len();
-            if previous.as_ref() != Some(&current) || missing != previous_missing {
+            let Some(groups) = groups else { continue };
+            let current = (groups, report.missing);
+            if previous.as_ref() != Some(&current) {
                 sender
-                    .send_partial_target_groups(
-                        current.values().flatten().cloned().collect(),
-                        missing,
-                    )
+                    .send_partial_target_groups(current.0.clone(), current.1)
                     .await;
-                previous_missing = missing;
                 previous = Some(current);
             }
         }
     }
 
-    async fn report_discovery_failure_and_clear_cached_credentials(&self, error: &ApiError) {
-        self.api.clear_credentials().await;
+    async fn refresh(&self) -> (Result<Vec<TargetGroup>, ApiError>, Report) {
+        let lookups = Lookups::new(&self.last_results);
+        let outcome = self.config.kind.fetch_targets(&self.api, &lookups).await;
+        if outcome
+            .as_ref()
+            .is_err_and(|error| matches!(error.cause(), Cause::Permanent))
+        {
+            // Corrected permissions or keys take effect with the next refresh.
+            self.api.clear_credentials().await;
+        }
+        let report = lookups.finish(outcome.is_ok());
+        (outcome, report)
+    }
+
+    fn log_and_count_failures(&self, error: Option<&ApiError>, report: &Report) {
         let mechanism = self.config.kind.name();
-        self.failures.inc();
-        let error = http_client::Redactor::new(self.config.kind.server_urls(), &self.config.http)
-            .redact_secrets(&error.to_string());
-        tracing::error!(%mechanism, %error, "unable to refresh target groups; keeping the known targets");
+        let redact = |error: &ApiError| {
+            http_client::Redactor::new(self.config.kind.server_urls(), &self.config.http)
+                .redact_secrets(&error.to_string())
+        };
+        for (lookup, error) in &report.failures {
+            self.failures.inc();
+            let error = redact(error);
+            tracing::error!(%mechanism, %lookup, %error, "unable to refresh target groups completely; keeping what is known of this part");
+        }
+        if let Some(error) = error {
+            self.failures.inc();
+            let error = redact(error);
+            tracing::error!(%mechanism, %error, "unable to refresh target groups; keeping the known targets");
+        }
     }
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicU16, Ordering};
-
-    use testkit::mock_http::{MockServer, http_200_response};
-    use tokio::sync::mpsc;
-    use tokio_util::sync::CancellationToken;
-
-    use super::*;
-    use crate::Source;
-    use crate::config::Discovery;
-    use crate::context::test_connection_context;
-    use crate::meta_labels::format_target_groups;
-
-    /// Starts a mock server that serves `pages`, keyed by path and query, and responds with 404
-    /// otherwise.
-    pub(crate) async fn start_mock_service(
-        pages: &'static [(&'static str, &'static str)],
-    ) -> MockServer {
-        MockServer::start(|request| {
-            let page = pages.iter().find(|(path, _)| *path == request.uri);
-            let mut page = http_200_response("application/json", page.map_or("", |(_, body)| body));
-            if !pages.iter().any(|(path, _)| *path == request.uri) {
-                *page.status_mut() = http::StatusCode::NOT_FOUND;
-            }
-            page
-        })
-        .await
-    }
-
-    /// Runs one refresh of `kind`. Returns one line per target with its labels, or the error
-    /// message.
-    pub(crate) async fn discover_and_format_targets(kind: Kind) -> String {
-        let api = Api::new(
-            &HttpConfig::default(),
-            &test_connection_context(),
-            Duration::from_secs(20),
-        );
-        match kind.fetch_discovered_target_groups(&api).await {
-            Err(error) => error.to_string(),
-            Ok(results) => results
-                .into_iter()
-                .map(|(_, outcome)| {
-                    outcome.map_or_else(
-                        |error| format!("{error}\n"),
-                        |groups| format_target_groups(&groups),
-                    )
-                })
-                .collect(),
-        }
-    }
-
-    #[tokio::test]
-    async fn service_discovery_keeps_the_last_targets_on_error_responses() {
-        let status = Arc::new(AtomicU16::new(200));
-        let server_status = Arc::clone(&status);
-        let server = MockServer::start(move |_| {
-            let mut response = http_200_response(
-                "application/json",
-                r#"[{"ID": "1", "Names": ["/a"], "HostConfig": {"NetworkMode": "host"}}]"#,
-            );
-            *response.status_mut() =
-                http::StatusCode::from_u16(server_status.load(Ordering::SeqCst)).unwrap();
-            response
-        })
-        .await;
-
-        let docker = docker::Docker {
-            host: http_client::Secret::new(server.url("")),
-            ..docker::Docker::default()
-        };
-        let refresh = Duration::from_millis(100);
-        let config = Refreshed {
-            kind: Kind::Docker(docker),
-            refresh,
-            http: HttpConfig::default(),
-        };
-        let context = Context::for_tests();
-        let source = Source::new(&Discovery::Refreshed(Box::new(config)), &context);
-        let (sender, mut updates) = mpsc::channel(1);
-        let stop = CancellationToken::new();
-        let running = tokio::spawn(source.run_service_discovery(0, sender, stop.clone()));
-        assert_eq!(
-            updates.recv().await.unwrap().groups.len(),
-            0,
-            "a container without a network is none"
-        );
-
-        let failures = || context.refresh_failures("docker").get();
-        for error_status in [429, 500, 503] {
-            status.store(error_status, Ordering::SeqCst);
-            let before = failures();
-            while failures() < before + 2 {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        }
-
-        assert!(updates.try_recv().is_err());
-        stop.cancel();
-        running.await.unwrap();
-    }
-}
+pub(crate) mod tests;

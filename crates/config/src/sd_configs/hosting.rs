@@ -57,7 +57,7 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
     });
     read_polled_sd_configs(section, sources, ("linode", 60_000), |item, _| {
         Some(Kind::Linode(Linode {
-            server: linode::SERVER.to_owned(),
+            server: linode_api_url((item.reader.env)("LINODE_URL").as_deref()),
             region: item.read_text("region").unwrap_or_default(),
             port: read_port(item, 80),
             tag_separator: item.read_text_or("tag_separator", ","),
@@ -71,6 +71,15 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
             port: read_port(item, 80),
         }))
     });
+}
+
+/// Returns the URL of Linode's API. Its SDK takes a URL or a host from `LINODE_URL`.
+fn linode_api_url(variable: Option<&str>) -> String {
+    match variable.unwrap_or_default().trim_end_matches('/') {
+        "" => linode::SERVER.to_owned(),
+        url if url.contains("://") => url.to_owned(),
+        host => format!("https://{host}"),
+    }
 }
 
 fn read_ovhcloud_sd(item: &mut Section<'_>) -> Option<Kind> {

@@ -273,3 +273,16 @@ fn alertmanagers_support_all_discovery_mechanisms() {
     ));
     assert!(loaded.inactive_keys.is_empty());
 }
+
+#[test]
+fn linode_url_variable_sets_the_server() {
+    let text = "scrape_configs:\n- job_name: a\n  linode_sd_configs: [{}]\n";
+    for (variable, want) in [("http://h:1/", "http://h:1"), ("h", "https://h")] {
+        let env = |name: &str| (name == "LINODE_URL").then(|| variable.to_owned());
+        let loaded = load_config_from_str(text, "p.yml", Path::new("/etc/p"), &env).unwrap();
+        let Discovery::Refreshed(source) = &loaded.scrape.jobs[0].discovery[0] else {
+            panic!("not polled");
+        };
+        assert!(matches!(&source.kind, Kind::Linode(linode) if linode.server == want));
+    }
+}

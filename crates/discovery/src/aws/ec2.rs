@@ -4,15 +4,23 @@ use std::collections::BTreeMap;
 
 use http_client::api::{Api, ApiError, json_scalar_to_string};
 use http_client::auth::aws::Account;
+use http_client::retry::Cause;
 use http_client::xml::xml_elements_at_path;
 use serde_json::Value;
 
 use super::Session;
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators};
 use crate::refresh::Filter;
 
 const VERSION: (&str, &str) = ("Version", "2016-11-15");
+/// The largest page. Without this parameter, EC2 returns all instances in one response.
+const PAGE_SIZE: (&str, &str) = ("MaxResults", "1000");
+const ZONES: &str = "availability zones";
+
+/// The IDs of availability zones, by name.
+type ZoneIds = BTreeMap<String, String>;
 
 /// The settings of one `ec2_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,28 +34,15 @@ pub struct Ec2 {
 }
 
 impl Ec2 {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         let session = Session::authenticate(api, &self.account, "ec2").await?;
-
-        // Ignore a failure here: many AWS accounts are allowed to list instances but not
-        // availability zones.
-        let zones = session
-            .post_form(&[("Action", "DescribeAvailabilityZones"), VERSION])
-            .await;
-        let zones = zones.unwrap_or_else(|error| {
-            tracing::debug!(%error, "failed to list availability zones");
-            Value::Null
-        });
-        let zones: BTreeMap<String, String> =
-            xml_elements_at_path(&zones, "/availabilityZoneInfo/item")
-                .iter()
-                .map(|zone| {
-                    (
-                        json_scalar_to_string(&zone["zoneName"]),
-                        json_scalar_to_string(&zone["zoneId"]),
-                    )
-                })
-                .collect();
+        let zones = lookups
+            .look_up(ZONES, fetch_zone_ids(&session, lookups))
+            .await?;
 
         let mut filters = Vec::new();
         for (i, filter) in self.filters.iter().enumerate() {
@@ -60,7 +55,7 @@ impl Ec2 {
         let mut targets = Vec::new();
         let mut next_token = String::new();
         loop {
-            let mut fields = vec![("Action", "DescribeInstances"), VERSION];
+            let mut fields = vec![("Action", "DescribeInstances"), VERSION, PAGE_SIZE];
             fields.extend(
                 filters
                     .iter()
@@ -72,12 +67,7 @@ impl Ec2 {
                 let owner = json_scalar_to_string(&reservation["ownerId"]);
                 let instances = xml_elements_at_path(reservation, "/instancesSet/item").iter();
                 targets.extend(instances.filter_map(|instance| {
-                    self.build_ec2_instance_target(
-                        instance,
-                        &owner,
-                        &session.credentials.region,
-                        &zones,
-                    )
+                    self.build_ec2_instance_target(instance, &owner, &session.region, &zones)
                 }));
             }
             next_token = json_scalar_to_string(&page["nextToken"]);
@@ -92,7 +82,7 @@ impl Ec2 {
         instance: &Value,
         owner: &str,
         region: &str,
-        zones: &BTreeMap<String, String>,
+        zones: &ZoneIds,
     ) -> Option<TargetGroup> {
         let is_in_vpc = instance.get("vpcId").is_some();
         let interfaces: Vec<&Value> = xml_elements_at_path(instance, "/networkInterfaceSet/item")
@@ -177,6 +167,36 @@ impl Ec2 {
         }
         Some(labels.into_target_group(join_host_port(&address, self.port), region))
     }
+}
+
+async fn fetch_zone_ids(session: &Session<'_>, lookups: &Lookups<'_>) -> Result<ZoneIds, ApiError> {
+    let outcome = session
+        .post_form(&[("Action", "DescribeAvailabilityZones"), VERSION])
+        .await;
+    let last = lookups.last_result::<ZoneIds>(ZONES);
+    let zones = match outcome {
+        // Many accounts may list instances but not zones. That is a setting, not a failure.
+        Err(error)
+            if matches!(error.cause(), Cause::Permanent)
+                && last.as_ref().is_none_or(ZoneIds::is_empty) =>
+        {
+            if last.is_none() {
+                tracing::warn!(%error, "EC2 does not list availability zones, so targets have no zone ID");
+            }
+            Value::Null
+        }
+        outcome => outcome?,
+    };
+    let name_and_id = |zone: &Value| {
+        (
+            json_scalar_to_string(&zone["zoneName"]),
+            json_scalar_to_string(&zone["zoneId"]),
+        )
+    };
+    Ok(xml_elements_at_path(&zones, "/availabilityZoneInfo/item")
+        .iter()
+        .map(name_and_id)
+        .collect())
 }
 
 /// Returns the primary IPv6 addresses, indexed by device index, and all IPv6 addresses.

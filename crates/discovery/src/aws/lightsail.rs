@@ -35,10 +35,10 @@ impl Lightsail {
             let page = session
                 .send_signed_request("application/x-amz-json-1.1", target, body.to_string())
                 .await?;
-            let page: Value = parse_json_response(&session.credentials.endpoint, &page)?;
+            let page: Value = parse_json_response(&session.endpoint, &page)?;
             let instances = page["instances"].as_array().into_iter().flatten();
             targets.extend(instances.filter_map(|instance| {
-                self.build_instance_target_group(instance, &session.credentials.region)
+                self.build_instance_target_group(instance, &session.region)
             }));
             next_token = json_scalar_to_string(&page["nextPageToken"]);
             if next_token.is_empty() {

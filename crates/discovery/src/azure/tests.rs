@@ -1,14 +1,15 @@
 //! Tests of Azure discovery and of each token source, against a mock of the Azure services.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use testkit::mock_http::{MockServer, http_200_response};
+use testkit::mock_http::{MockServer, http_200_response, http_response};
 
 use super::*;
-use crate::refresh::Kind;
-use crate::refresh::tests::discover_and_format_targets;
+use crate::refresh::tests::{
+    Fault, assert_failed_lookup_keeps_targets, discover_and_format_targets,
+};
+use crate::refresh::{Kind, RefreshedSource};
 
 const COMPUTE_PATH: &str = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute";
 const NIC_PATH: &str =
@@ -23,19 +24,20 @@ fn azure_virtual_machine_json(name: &str, interface: &str) -> String {
     )
 }
 
-/// Starts a mock of the Azure APIs. With `is_throttled`, the first request for a network interface
-/// gets a 429.
-async fn start_mock_azure(is_throttled: bool) -> MockServer {
-    let is_throttled = AtomicBool::new(is_throttled);
+/// Starts a mock of the Azure APIs. With `first_status`, the first request for the network
+/// interface `a` fails with it.
+async fn start_mock_azure(first_status: Option<u16>, fault: Fault) -> MockServer {
+    let first_status = Mutex::new(first_status);
     let base_url: Arc<Mutex<String>> = Arc::default();
     let url = Arc::clone(&base_url);
 
     let server = MockServer::start(move |request| {
         let (path, query) = request.uri.split_once('?').unwrap_or((&request.uri, ""));
-        if path.starts_with(NIC_PATH) && is_throttled.swap(false, Ordering::SeqCst) {
-            let mut throttled = http_200_response("application/json", "");
-            *throttled.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
-            return throttled;
+        if let Some(status) = first_status.lock().take_if(|_| path == format!("{NIC_PATH}/a")) {
+            return http_response(status, &[], "");
+        }
+        if let Some(response) = fault.response_to(request) {
+            return response;
         }
 
         let subscription = "/subscriptions/s/providers/Microsoft.Compute";
@@ -107,7 +109,7 @@ fn azure_config(server: &MockServer, method: Method, variables: &[(&str, &str)])
 
 #[tokio::test]
 async fn machines_are_discovered_across_pages_despite_throttling() {
-    let server = start_mock_azure(true).await;
+    let server = start_mock_azure(Some(429), Fault::default()).await;
     let line = |name: &str, ip: &str, set: &str| {
         format!(
             "{ip}:80 machine_computer_name=c machine_id={COMPUTE_PATH}/virtualMachines/{name} machine_location=west \
@@ -128,9 +130,88 @@ async fn machines_are_discovered_across_pages_despite_throttling() {
     );
 }
 
+fn count_requests(server: &MockServer, text: &str) -> usize {
+    let requests = server.take_requests();
+    requests
+        .iter()
+        .filter(|request| request.uri.contains(text))
+        .count()
+}
+
+#[tokio::test]
+async fn rejected_token_is_replaced_within_the_refresh() {
+    let server = start_mock_azure(Some(401), Fault::default()).await;
+    let found =
+        discover_and_format_targets(Kind::Azure(azure_config(&server, Method::OAuth, &[]))).await;
+    assert!(found.starts_with("10.0.0.1:80"), "{found}");
+    assert_eq!(count_requests(&server, "/token"), 2);
+}
+
+#[tokio::test]
+async fn addresses_are_reused_for_some_refreshes_and_kept_if_they_cannot_be_renewed() {
+    let fault = Fault::default();
+    let server = start_mock_azure(None, fault.clone()).await;
+    let source = RefreshedSource::for_tests(Kind::Azure(azure_config(&server, Method::OAuth, &[])));
+    let targets = source.refresh_and_format().await;
+    server.take_requests();
+
+    fault.start("networkInterfaces/a?", 403);
+    for _ in 0..REUSES.start {
+        assert_eq!(source.refresh_and_format().await, targets);
+        assert_eq!(
+            count_requests(&server, "networkInterfaces/"),
+            2,
+            "those of the VMs without an address"
+        );
+    }
+    for _ in REUSES {
+        source.refresh_and_format().await;
+    }
+    let found = source.refresh_and_format().await;
+    let (failure, kept) = found.split_once('\n').unwrap();
+    assert!(failure.contains("403"), "{found}");
+    assert_eq!(kept, targets);
+}
+
+#[tokio::test]
+async fn addresses_of_a_changed_machine_are_not_reused() {
+    let server = start_mock_azure(None, Fault::default()).await;
+    let azure = azure_config(&server, Method::OAuth, &[]);
+    let context = crate::context::test_connection_context();
+    let api = Api::new(
+        &http_client::HttpConfig::default(),
+        &context,
+        std::time::Duration::from_secs(60),
+    );
+    let mut last = None;
+    for (interface, address) in [("a", "10.0.0.1"), ("b", "10.0.0.2")] {
+        let json = azure_virtual_machine_json("vm", &format!("{NIC_PATH}/{interface}"));
+        let machine = Machine {
+            value: serde_json::from_str(&json).unwrap(),
+            scale_set: String::new(),
+        };
+        let network = azure
+            .fetch_or_reuse_network(&api, &machine, last)
+            .await
+            .unwrap();
+        assert_eq!(network.addresses.as_ref().unwrap().private, address);
+        last = Some(network);
+    }
+}
+
+#[tokio::test]
+async fn failing_scale_set_keeps_its_machines() {
+    let fault = Fault::default();
+    let server = start_mock_azure(None, fault.clone()).await;
+    for request in ["/virtualMachineScaleSets?", "/set/virtualMachines?"] {
+        let kind = Kind::Azure(azure_config(&server, Method::OAuth, &[]));
+        assert_failed_lookup_keeps_targets(kind, &fault, request).await;
+    }
+}
+
 #[tokio::test]
 async fn each_azure_authentication_method_obtains_a_token() {
-    let server = start_mock_azure(false).await;
+    let server = start_mock_azure(None, Fault::default()).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("token");
     std::fs::write(&file, "jwt\n").unwrap();

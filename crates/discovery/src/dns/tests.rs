@@ -8,7 +8,8 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::message::{decode_dns_response, encode_dns_query};
 use super::*;
-use crate::meta_labels::format_target_groups;
+use crate::lookups::LastResults;
+use crate::refresh::tests::format_refresh;
 
 /// The type and the data of a DNS record. Names in the data are not compressed.
 type RecordData = (u16, Vec<u8>);
@@ -127,6 +128,14 @@ async fn start_mock_dns_server() -> SocketAddr {
     address
 }
 
+/// Returns one line for each error, and then one for each target.
+async fn resolve_and_format(dns: &Dns, resolver: &Resolver) -> String {
+    let last = LastResults::default();
+    let lookups = Lookups::new(&last);
+    let groups = dns.resolve_dns_names_to_targets(resolver, &lookups).await;
+    format_refresh((Ok(groups), lookups.finish(true)))
+}
+
 async fn assert_dns_discovery_targets(kind: RecordType, names: &[&str], want: &str) {
     let mut resolver = Resolver::parse("search none.org x.org\noptions ndots:2 timeout:20");
     resolver.servers = vec![start_mock_dns_server().await];
@@ -135,11 +144,7 @@ async fn assert_dns_discovery_targets(kind: RecordType, names: &[&str], want: &s
         kind,
         port: 9100,
     };
-    let results = dns.resolve_dns_names_to_targets(&resolver).await;
-    let text = results.into_iter().map(|(_, outcome)| {
-        outcome.map_or_else(|e| format!("{e}\n"), |found| format_target_groups(&found))
-    });
-    assert_eq!(text.collect::<String>(), want);
+    assert_eq!(resolve_and_format(&dns, &resolver).await, want);
 }
 
 #[tokio::test]
@@ -195,13 +200,7 @@ async fn dns_nxdomain_yields_no_targets_and_servfail_is_an_error() {
         kind: RecordType::A,
         port: 1,
     };
-    let error = dns
-        .resolve_dns_names_to_targets(&resolver)
-        .await
-        .remove(0)
-        .1
-        .unwrap_err()
-        .to_string();
+    let error = resolve_and_format(&dns, &resolver).await;
     assert!(
         error.starts_with("could not resolve \"broken\"") && error.contains("code 2"),
         "{error}"

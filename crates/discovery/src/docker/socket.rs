@@ -50,10 +50,12 @@ pub(super) async fn fetch_json_over_unix_socket<T: DeserializeOwned>(
                 .await
                 .map_err(|error| failed(error.to_string()))?;
             if !head.status.is_success() {
-                return Err(failed(format!(
-                    "server returned HTTP status {}",
-                    head.status
-                )));
+                return Err(ApiError::Status {
+                    url: format!("unix://{file}{path}"),
+                    status: head.status,
+                    retry_after: None,
+                    text: String::new(),
+                });
             }
             parse_json_response(path, &body.to_bytes())
         };

@@ -7,8 +7,9 @@ use http_client::Secret;
 use http_client::api::{Api, ApiError, json_scalar_to_string};
 use serde_json::Value;
 
-use super::{fetch_docker_objects, fetch_network_labels};
+use super::{fetch_docker_objects, look_up_network_labels};
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port, json_array_to_strings};
 use crate::refresh::Filter;
 
@@ -57,7 +58,11 @@ fn published_port(port: &Value) -> u64 {
 }
 
 impl DockerSwarm {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         let list =
             |path: &'static str, filters| fetch_docker_objects(api, &self.host, path, filters);
         let no_filters: &[Filter] = &[];
@@ -71,7 +76,7 @@ impl DockerSwarm {
             }
             Role::Services => {
                 let services = list("/services", &self.filters).await?;
-                let networks = fetch_network_labels(api, &self.host, PREFIX).await?;
+                let networks = look_up_network_labels(api, lookups, &self.host, PREFIX).await?;
                 Ok(services
                     .iter()
                     .flat_map(|service| self.build_swarm_service_targets(service, &networks))
@@ -87,7 +92,7 @@ impl DockerSwarm {
                 };
                 let services: BTreeMap<String, Value> = by_id(list("/services", no_filters).await?);
                 let nodes: BTreeMap<String, Value> = by_id(list("/nodes", no_filters).await?);
-                let networks = fetch_network_labels(api, &self.host, PREFIX).await?;
+                let networks = look_up_network_labels(api, lookups, &self.host, PREFIX).await?;
                 let targets_of_task = |task: &Value| {
                     let service = services
                         .get(&json_scalar_to_string(&task["ServiceID"]))
@@ -307,7 +312,9 @@ fn swarm_service_meta_labels(service: &Value) -> MetaLabels {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
+    use crate::refresh::tests::{
+        assert_failed_lookup_keeps_targets, discover_and_format_targets, start_faulty_service,
+    };
 
     const PAGES: &[(&str, &str)] = &[
         (
@@ -344,17 +351,20 @@ mod tests {
     ];
 
     async fn assert_discovered_swarm_targets(role: Role, want: &str) {
-        let server = start_mock_service(PAGES).await;
+        let (server, fault) = start_faulty_service(PAGES).await;
         let swarm = DockerSwarm {
             host: Secret::new(server.url("")),
             role,
             port: 80,
             filters: Vec::new(),
         };
-        let got = discover_and_format_targets(Kind::DockerSwarm(swarm))
+        let got = discover_and_format_targets(Kind::DockerSwarm(swarm.clone()))
             .await
             .replace("dockerswarm_", "");
         assert_eq!(got, want, "got:\n{got}");
+        if role != Role::Nodes {
+            assert_failed_lookup_keeps_targets(Kind::DockerSwarm(swarm), &fault, "/networks").await;
+        }
     }
 
     const NETWORK: &str = "network_id=net network_ingress=true network_internal=false network_name=front network_scope=swarm";

@@ -8,7 +8,7 @@ use testkit::mock_http::{MockServer, http_200_response};
 
 use super::*;
 use crate::refresh::Kind;
-use crate::refresh::tests::discover_and_format_targets;
+use crate::refresh::tests::{discover_and_format_targets, json_response};
 
 const FIRST_PAGE: &str = r#"{"items": [{
     "id": "8221184387", "name": "a", "status": "RUNNING", "zone": "https://g/zones/z", "machineType": "https://g/e2",
@@ -147,4 +147,28 @@ fn gce_discovery_defaults_to_the_google_compute_api_url() {
         Gce::new("p".into(), "z".into(), &|_| None).server,
         "https://compute.googleapis.com"
     );
+}
+
+#[tokio::test]
+async fn token_request_is_retried_and_a_rejected_token_is_replaced() {
+    let count = std::sync::atomic::AtomicU32::new(0);
+    let server = MockServer::start(move |request| {
+        if request.path().ends_with("/token") {
+            return match count.fetch_add(1, std::sync::atomic::Ordering::SeqCst) {
+                0 => json_response(503, ""),
+                number => json_response(
+                    200,
+                    format!(r#"{{"access_token": "t{number}", "expires_in": 3599}}"#),
+                ),
+            };
+        }
+        match request.header("authorization") {
+            "Bearer t2" => json_response(200, SECOND_PAGE),
+            _ => json_response(401, ""),
+        }
+    })
+    .await;
+    let gce = gce_config(&server, &[("HOME", "/nonexistent")]);
+    let found = discover_and_format_targets(Kind::Gce(gce)).await;
+    assert!(found.starts_with("10.0.0.2:80 "), "{found}");
 }

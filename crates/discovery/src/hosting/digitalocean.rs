@@ -10,6 +10,8 @@ use crate::meta_labels::{MetaLabels, join_host_port, json_array_to_strings};
 
 /// The base URL of the DigitalOcean API.
 pub const SERVER: &str = "https://api.digitalocean.com";
+/// The number of items requested per page.
+const PAGE_SIZE: usize = 100;
 const PREFIX: &str = "__meta_digitalocean_";
 
 /// The kind of DigitalOcean resource to discover.
@@ -41,9 +43,11 @@ impl DigitalOcean {
             Role::Droplets => ("droplets", "droplets"),
             Role::Databases => ("databases", "databases"),
         };
-        let url = format!("{}/v2/{path}?per_page=100&page=", self.server);
-        let items = fetch_paginated_api_items(api, &url, name, |page, _| {
+        let url = format!("{}/v2/{path}?per_page={PAGE_SIZE}&page=", self.server);
+        let items = fetch_paginated_api_items(api, &url, name, |page, count| {
+            // The pages of databases have no links.
             page["links"]["pages"]["next"].is_string()
+                || self.role == Role::Databases && count == PAGE_SIZE
         })
         .await?;
         Ok(match self.role {
@@ -133,9 +137,12 @@ impl DigitalOcean {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use testkit::mock_http::MockServer;
+
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, json_response, start_mock_service};
 
     async fn assert_targets(role: Role, want: &str) {
         let server = start_mock_service(&[
@@ -188,5 +195,23 @@ mod tests {
              db_region=fra1 db_size=s db_status=online db_tag_prod=true db_version=18\n",
         )
         .await;
+    }
+
+    #[tokio::test]
+    async fn full_page_of_databases_is_followed_by_the_next_one() {
+        let server = MockServer::start(|request| {
+            let is_first = request.query_parameter("page") == Some("1");
+            let databases =
+                vec![json!({"connection": {"host": "h"}}); if is_first { PAGE_SIZE } else { 1 }];
+            json_response(200, json!({"databases": databases}).to_string())
+        })
+        .await;
+        let kind = Kind::DigitalOcean(DigitalOcean {
+            server: server.url(""),
+            role: Role::Databases,
+            port: 80,
+        });
+        let found = discover_and_format_targets(kind).await;
+        assert_eq!(found.lines().count(), PAGE_SIZE + 1);
     }
 }

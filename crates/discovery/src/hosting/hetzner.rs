@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::fetch_paginated_api_items;
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
 const PREFIX: &str = "__meta_hetzner_";
@@ -45,7 +46,11 @@ pub struct Hetzner {
 }
 
 impl Hetzner {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         if self.role == Role::Robot {
             let servers: Vec<Value> = api.get_json(&format!("{}/server", self.server)).await?;
             return Ok(servers
@@ -61,7 +66,8 @@ impl Hetzner {
         let servers = self
             .list_all_pages(api, "servers", &format!("{selector}{separator}"))
             .await?;
-        let networks = self.list_all_pages(api, "networks", "").await?;
+        let networks = self.list_all_pages(api, "networks", "");
+        let networks = lookups.look_up("networks", networks).await?;
         let networks = networks
             .iter()
             .map(|network| {
@@ -204,10 +210,12 @@ impl Hetzner {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
+    use crate::refresh::tests::{
+        assert_failed_lookup_keeps_targets, discover_and_format_targets, start_faulty_service,
+    };
 
     async fn assert_discovered_hetzner_targets(role: Role, label_selector: &str, want: &str) {
-        let server = start_mock_service(&[
+        let (server, fault) = start_faulty_service(&[
             (
                 "/servers?label_selector=a%3Db&per_page=50&page=1",
                 r#"{"servers": [{"id": 1, "name": "a", "status": "running", "labels": {"my/key": "v"},
@@ -239,11 +247,14 @@ mod tests {
             label_selector,
         };
         assert_eq!(
-            discover_and_format_targets(Kind::Hetzner(hetzner))
+            discover_and_format_targets(Kind::Hetzner(hetzner.clone()))
                 .await
                 .replace("hetzner_", ""),
             want
         );
+        if role == Role::Cloud {
+            assert_failed_lookup_keeps_targets(Kind::Hetzner(hetzner), &fault, "/networks").await;
+        }
     }
 
     #[tokio::test]

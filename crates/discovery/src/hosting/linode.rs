@@ -4,6 +4,7 @@ use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use serde_json::{Value, json};
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{
     MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
 };
@@ -29,10 +30,12 @@ impl Linode {
     pub(crate) async fn fetch_linode_targets(
         &self,
         api: &Api,
+        lookups: &Lookups<'_>,
     ) -> Result<Vec<TargetGroup>, ApiError> {
         let machines = self.list_all_pages(api, "linode/instances").await?;
         let addresses = self.list_all_pages(api, "networking/ips").await?;
-        let ranges = self.list_all_pages(api, "networking/ipv6/ranges").await?;
+        let ranges = self.list_all_pages(api, "networking/ipv6/ranges");
+        let ranges = lookups.look_up("IPv6 ranges", ranges).await?;
         let has_address = |machine: &&Value| {
             machine["ipv4"]
                 .as_array()
@@ -166,11 +169,13 @@ impl Linode {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
+    use crate::refresh::tests::{
+        assert_failed_lookup_keeps_targets, discover_and_format_targets, start_faulty_service,
+    };
 
     #[tokio::test]
     async fn linode_instances_are_discovered_with_their_addresses() {
-        let server = start_mock_service(&[
+        let (server, fault) = start_faulty_service(&[
             (
                 "/v4/linode/instances?page=1&page_size=500",
                 r#"{"data": [{"id": 1, "label": "a", "group": "", "status": "running", "type": "g6", "region": "eu", "image": "linode/debian13",
@@ -201,7 +206,7 @@ mod tests {
             tag_separator: ",".into(),
         };
         assert_eq!(
-            discover_and_format_targets(Kind::Linode(linode))
+            discover_and_format_targets(Kind::Linode(linode.clone()))
                 .await
                 .replace("linode_", ""),
             "192.0.2.1:80 backups=enabled extra_ips=,192.0.2.3, gpus=0 hypervisor=kvm image=linode/debian13 instance_id=1 \
@@ -215,5 +220,6 @@ mod tests {
             server.take_requests()[0].header("x-filter"),
             r#"{"region":"eu"}"#
         );
+        assert_failed_lookup_keeps_targets(Kind::Linode(linode), &fault, "/ranges").await;
     }
 }

@@ -5,11 +5,14 @@ use std::net::IpAddr;
 
 use aws_lc_rs::digest;
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, json_scalar_to_string, percent_encode};
+use http_client::api::{
+    Api, ApiError, Request, json_scalar_to_string, parse_json_response, percent_encode,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, json_array_to_strings};
 
 /// Returns the API URL for a configured endpoint, which is a well-known name or a URL.
@@ -53,35 +56,53 @@ pub struct OvhCloud {
 }
 
 impl OvhCloud {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         let path = match self.service {
             Service::Vps => "vps",
             Service::DedicatedServer => "dedicated/server",
         };
 
         // Request signatures must use the time of the OVHcloud API server, not the local clock.
-        let time: i64 = api.get_json(&format!("{}/auth/time", self.server)).await?;
-        let names: Vec<String> = self.send_signed_get(api, time, path).await?;
+        let offset = async {
+            let time: i64 = api.get_json(&format!("{}/auth/time", self.server)).await?;
+            Ok(time.saturating_sub(api.now_ms() / 1000))
+        };
+        let offset = lookups.look_up("time", offset).await?;
+        let names = self.send_signed_get(api, offset, path).await?;
 
-        let mut targets = Vec::new();
-        for name in names {
+        let fetch = |name: String| async move {
             let path = format!("{path}/{}", percent_encode(&name));
-            let machine: Value = self.send_signed_get(api, time, &path).await?;
+            let machine: Value = self.send_signed_get(api, offset, &path).await?;
             let addresses: Value = self
-                .send_signed_get(api, time, &format!("{path}/ips"))
+                .send_signed_get(api, offset, &format!("{path}/ips"))
                 .await?;
-            targets.extend(self.build_target(&machine, &json_array_to_strings(&addresses)));
-        }
-        Ok(targets)
+            Ok(self.build_target(&machine, &json_array_to_strings(&addresses)))
+        };
+        let servers = lookups.look_up_each("server", names, fetch).await;
+        Ok(servers
+            .into_iter()
+            .filter_map(|(_, target)| target)
+            .collect())
     }
 
+    /// Fetches `path`. The server's clock is `offset` seconds ahead of the local one.
     async fn send_signed_get<T: DeserializeOwned>(
         &self,
         api: &Api,
-        time: i64,
+        offset: i64,
         path: &str,
     ) -> Result<T, ApiError> {
         let url = format!("{}/{path}", self.server);
+        let sign =
+            || async { self.signed_request(&url, offset.saturating_add(api.now_ms() / 1000)) };
+        parse_json_response(&url, &api.send_authorized(sign).await?.body)
+    }
+
+    fn signed_request(&self, url: &str, time: i64) -> Result<Request, ApiError> {
         let secret = self.application_secret.expose();
         let consumer = self.consumer_key.expose();
         let text = format!("{secret}+{consumer}+GET+{url}++{time}");
@@ -91,12 +112,11 @@ impl OvhCloud {
             .iter()
             .map(|byte| format!("{byte:02x}"))
             .collect();
-        let request = Request::get(url)
+        Request::get(url)
             .with_header("x-ovh-application", self.application_key.expose())?
             .with_header("x-ovh-consumer", consumer)?
             .with_header("x-ovh-timestamp", &time.to_string())?
-            .with_header("x-ovh-signature", &format!("$1${hash}"))?;
-        api.send_for_json(request).await
+            .with_header("x-ovh-signature", &format!("$1${hash}"))
     }
 
     /// Builds the target of a server. Returns `None` if the server has no address.
@@ -157,7 +177,6 @@ impl OvhCloud {
                     &[
                         ("state", "/state"),
                         ("commercial_range", "/commercialRange"),
-                        ("link_speed", "/linkSpeed"),
                         ("rack", "/rack"),
                         ("no_intervention", "/noIntervention"),
                         ("os", "/os"),
@@ -168,6 +187,9 @@ impl OvhCloud {
                         ("name", "/name"),
                     ],
                 );
+                // The speed may be null, which is 0 in Prometheus.
+                let speed = machine["linkSpeed"].as_u64().unwrap_or(0);
+                labels.set("link_speed", speed.to_string());
                 "ovhcloud_dedicated_server"
             }
         };
@@ -202,7 +224,7 @@ mod tests {
             ("/dedicated/server", r#"["ns1"]"#),
             (
                 "/dedicated/server/ns1",
-                r#"{"name": "ns1", "state": "ok", "commercialRange": "adv", "linkSpeed": 1000, "rack": "r", "noIntervention": false, "os": "debian",
+                r#"{"name": "ns1", "state": "ok", "commercialRange": "adv", "linkSpeed": null, "rack": "r", "noIntervention": false, "os": "debian",
                     "supportLevel": "pro", "serverId": 12, "reverse": "x.example", "datacenter": "gra2"}"#,
             ),
             ("/dedicated/server/ns1/ips", r#"["192.0.2.2/32", "2001:db8::/64"]"#),
@@ -224,7 +246,7 @@ mod tests {
         );
 
         let requests = server.take_requests();
-        assert_eq!(requests[1].header("x-ovh-timestamp"), "1700000000");
+        assert!(requests[1].header("x-ovh-timestamp").starts_with("1700000"));
         let signature = requests[1].header("x-ovh-signature");
         assert!(
             signature.starts_with("$1$") && signature.len() == 43,
@@ -245,7 +267,7 @@ mod tests {
         assert_discovered_ovhcloud_targets(
             Service::DedicatedServer,
             "192.0.2.2 dedicated_server_commercial_range=adv dedicated_server_datacenter=gra2 dedicated_server_ipv4=192.0.2.2 \
-             dedicated_server_link_speed=1000 dedicated_server_name=ns1 dedicated_server_no_intervention=false \
+             dedicated_server_link_speed=0 dedicated_server_name=ns1 dedicated_server_no_intervention=false \
              dedicated_server_os=debian dedicated_server_rack=r dedicated_server_reverse=x.example dedicated_server_server_id=12 \
              dedicated_server_state=ok dedicated_server_support_level=pro instance=ns1\n",
         )

@@ -4,13 +4,16 @@
 use std::collections::BTreeMap;
 
 use http_client::api::{
-    Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode,
+    Api, ApiError, Request, encode_url_query_string, json_scalar_to_string, parse_json_response,
+    percent_encode,
 };
 use serde_json::Value;
 
-use super::{fetch_paginated_api_items, set_comma_separated_label};
+use super::set_comma_separated_label;
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators};
+use crate::pages::take_page_items;
 
 /// The base URL of the Scaleway API.
 pub const SERVER: &str = "https://api.scaleway.com";
@@ -44,20 +47,22 @@ pub struct Scaleway {
 }
 
 impl Scaleway {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let tags = self.tags_filter.join(",");
-        let filter = encode_url_query_string(
-            [("name", &*self.name_filter), ("tags", &*tags)]
-                .into_iter()
-                .filter(|param| !param.1.is_empty()),
-        );
-
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
+        let filter = self.filter_query_string();
         match self.role {
             Role::Instance => {
                 let servers = self
                     .list_all_pages(api, "instance", "servers", "per_page", &filter)
                     .await?;
-                let private = self.fetch_private_addresses(api, &servers).await?;
+                let private = self.fetch_private_addresses(api, &servers);
+                let private = lookups
+                    .look_up_part("private addresses", private)
+                    .await
+                    .unwrap_or_default();
                 Ok(servers
                     .iter()
                     .filter_map(|server| self.build_instance_target(server, &private))
@@ -67,18 +72,27 @@ impl Scaleway {
                 let servers = self
                     .list_all_pages(api, "baremetal", "servers", "page_size", &filter)
                     .await?;
-                let offers = self
-                    .list_all_pages(api, "baremetal", "offers", "page_size", "")
-                    .await?;
-                let systems = self
-                    .list_all_pages(api, "baremetal", "os", "page_size", "")
-                    .await?;
+                let offers = self.list_all_pages(api, "baremetal", "offers", "page_size", "");
+                let offers = lookups.look_up("offers", offers).await?;
+                let systems = self.list_all_pages(api, "baremetal", "os", "page_size", "");
+                let systems = lookups.look_up("operating systems", systems).await?;
                 Ok(servers
                     .iter()
                     .filter_map(|server| self.build_baremetal_target(server, &offers, &systems))
                     .collect())
             }
         }
+    }
+
+    fn filter_query_string(&self) -> String {
+        // The API for instances takes a list of tags, and that for bare metal one parameter each.
+        let tags = match self.role {
+            Role::Instance => vec![self.tags_filter.join(",")],
+            Role::Baremetal => self.tags_filter.clone(),
+        };
+        let params = std::iter::once(("name", self.name_filter.as_str()))
+            .chain(tags.iter().map(|tag| ("tags", tag.as_str())));
+        encode_url_query_string(params.filter(|(_, value)| !value.is_empty()))
     }
 
     async fn list_all_pages(
@@ -95,7 +109,7 @@ impl Scaleway {
             "{}/{service}/v1/zones/{zone}/{name}?{filter}{separator}{size_param}={PAGE_SIZE}&page=",
             self.server
         );
-        fetch_paginated_api_items(api, &url, name, |_, count| count == PAGE_SIZE).await
+        fetch_counted_pages(api, &url, name).await
     }
 
     /// Returns the region of the configured zone, such as `fr-par` for `fr-par-1`.
@@ -137,9 +151,7 @@ impl Scaleway {
                 self.server,
                 self.region_of_zone()
             );
-            for ip in
-                fetch_paginated_api_items(api, &url, "ips", |_, count| count == PAGE_SIZE).await?
-            {
+            for ip in fetch_counted_pages(api, &url, "ips").await? {
                 if ip["is_ipv6"] != true {
                     let address = json_scalar_to_string(&ip["address"]);
                     let address = address.split('/').next().unwrap_or_default();
@@ -274,11 +286,40 @@ impl Scaleway {
     }
 }
 
+/// Fetches pages until it has as many items of the array `name` as the service says there are. The
+/// page number is appended to `url`.
+async fn fetch_counted_pages(api: &Api, url: &str, name: &str) -> Result<Vec<Value>, ApiError> {
+    let mut items = Vec::new();
+    for number in 1_u32.. {
+        let url = format!("{url}{number}");
+        let response = api.send(Request::get(&url)).await?;
+        let mut page: Value = parse_json_response(&url, &response.body)?;
+        let page_items = take_page_items(&mut page, name)?;
+        let count = page_items.len();
+        items.extend(page_items);
+
+        // The API for instances has the total in a header.
+        let header = response.headers.get("x-total-count");
+        let total = header
+            .and_then(|total| total.to_str().ok()?.parse().ok())
+            .or(page["total_count"].as_u64());
+        if count == 0 || total.map_or(count < PAGE_SIZE, |total| items.len() as u64 >= total) {
+            break;
+        }
+    }
+    Ok(items)
+}
+
 #[cfg(test)]
 mod tests {
+    use testkit::mock_http::{MockServer, http_response};
+
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
+    use crate::refresh::tests::{
+        assert_failed_lookup_keeps_targets, discover_and_format_targets, json_response,
+        start_faulty_service,
+    };
 
     const PAGES: &[(&str, &str)] = &[
         (
@@ -296,7 +337,7 @@ mod tests {
             r#"{"ips": [{"address": "10.0.0.2/22", "is_ipv6": false, "resource": {"id": "nic"}}]}"#,
         ),
         (
-            "/baremetal/v1/zones/fr-par-1/servers?name=web&tags=a%2Cb&page_size=100&page=1",
+            "/baremetal/v1/zones/fr-par-1/servers?name=web&tags=a&tags=b&page_size=100&page=1",
             r#"{"servers": [{"id": "b", "name": "metal", "zone": "fr-par-1", "status": "ready", "project_id": "p", "offer_id": "of",
                 "install": {"os_id": "os"}, "ips": [{"version": "IPv6", "address": "2001:db8::9"}, {"version": "IPv4", "address": "192.0.2.9"}]}]}"#,
         ),
@@ -311,7 +352,7 @@ mod tests {
     ];
 
     async fn assert_discovered_scaleway_targets(role: Role, want: &str) {
-        let server = start_mock_service(PAGES).await;
+        let (server, fault) = start_faulty_service(PAGES).await;
         let scaleway = Scaleway {
             server: server.url(""),
             role,
@@ -321,11 +362,19 @@ mod tests {
             port: 80,
         };
         assert_eq!(
-            discover_and_format_targets(Kind::Scaleway(scaleway))
+            discover_and_format_targets(Kind::Scaleway(scaleway.clone()))
                 .await
                 .replace("scaleway_", ""),
             want
         );
+        let lookups = match role {
+            Role::Instance => &["/ipam/"][..],
+            Role::Baremetal => &["/offers", "/os"],
+        };
+        for lookup in lookups {
+            assert_failed_lookup_keeps_targets(Kind::Scaleway(scaleway.clone()), &fault, lookup)
+                .await;
+        }
     }
 
     #[tokio::test]
@@ -349,5 +398,24 @@ mod tests {
              baremetal_type=EM-A baremetal_zone=fr-par-1\n",
         )
         .await;
+    }
+
+    #[tokio::test]
+    async fn pages_are_read_up_to_the_total_whatever_their_size() {
+        let server = MockServer::start(|request| match request.path() {
+            "/header" => http_response(200, &[("x-total-count", "3")], r#"{"servers": [1]}"#),
+            _ => json_response(200, r#"{"servers": [1], "total_count": 3}"#),
+        })
+        .await;
+        let context = crate::context::test_connection_context();
+        let api = Api::new(
+            &http_client::HttpConfig::default(),
+            &context,
+            std::time::Duration::from_secs(60),
+        );
+        for path in ["/header?page=", "/body?page="] {
+            let items = fetch_counted_pages(&api, &server.url(path), "servers").await;
+            assert_eq!(items.unwrap().len(), 3, "{path}");
+        }
     }
 }

@@ -1,11 +1,18 @@
 //! Authenticates to an OpenStack cloud (identity API v3), which yields a token and the service
 //! catalogue.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use http_client::Url;
 use http_client::api::{Api, ApiError, Request, json_scalar_to_string, parse_json_response};
 use serde_json::{Value, json};
 
-use super::Identity;
+use super::{Identity, OpenStack};
+
+/// How long a token and its catalogue are used. Tokens are valid for an hour by default, but
+/// services can move.
+const SESSION_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// An authenticated session for an OpenStack project: its token and service catalogue.
 pub(super) struct Project {
@@ -16,17 +23,22 @@ pub(super) struct Project {
 }
 
 impl Project {
-    pub(super) async fn authenticate(
-        api: &Api,
-        identity: &Identity,
-        region: &str,
-        availability: &str,
-    ) -> Result<Self, ApiError> {
+    /// Returns the current session, for which it signs in if necessary.
+    pub(super) async fn cached(api: &Api, config: &OpenStack) -> Result<Arc<Self>, ApiError> {
+        api.cached_credentials(async {
+            let project = Self::authenticate(api, config).await?;
+            Ok((Arc::new(project), SESSION_LIFETIME))
+        })
+        .await
+    }
+
+    async fn authenticate(api: &Api, config: &OpenStack) -> Result<Self, ApiError> {
+        let identity = &config.identity;
         let server = identity.endpoint.trim_end_matches('/');
         let server = server.trim_end_matches("/v2.0").trim_end_matches("/v3");
         let url = format!("{server}/v3/auth/tokens");
         let page = api
-            .send(Request::post(
+            .send_once(Request::post(
                 &url,
                 "application/json",
                 auth_request_body(identity).to_string(),
@@ -45,8 +57,8 @@ impl Project {
         let catalog = response["token"]["catalog"].clone();
         Ok(Self {
             token,
-            region: region.to_owned(),
-            availability: availability.to_owned(),
+            region: config.region.clone(),
+            availability: config.availability.clone(),
             catalog,
         })
     }
@@ -94,72 +106,38 @@ impl Project {
     }
 }
 
-/// Builds the body of an authentication request: the credentials and the project or domain scope.
+/// Builds the body of an authentication request: the credentials and the project, if there is one.
+/// Without a scope, Keystone uses the user's default project.
 fn auth_request_body(identity: &Identity) -> Value {
-    // Builds a JSON object without the null and empty fields.
-    let object = |pairs: &[(&str, Value)]| {
-        let present = pairs
-            .iter()
-            .filter(|(_, value)| !value.is_null() && *value != "");
-        Value::Object(
-            present
-                .map(|(name, value)| ((*name).to_owned(), value.clone()))
-                .collect(),
-        )
+    // Keystone prefers a name to an ID and then requires its domain, so an ID is sent alone.
+    let reference = |id: &str, name: &str, owner: Option<(&str, Value)>| match (id, name, owner) {
+        ("", "", _) => None,
+        ("", name, Some((key, owner))) => Some(json!({"name": name, key: owner})),
+        ("", name, None) => Some(json!({"name": name})),
+        (id, ..) => Some(json!({"id": id})),
     };
-
-    let domain = match (&*identity.domain_id, &*identity.domain_name) {
-        ("", "") => Value::Null,
-        ("", name) => json!({"name": name}),
-        (id, _) => json!({"id": id}),
-    };
-    let user_domain = if identity.userid.is_empty() {
-        domain.clone()
-    } else {
-        Value::Null
-    };
-    let user = [
-        ("id", json!(identity.userid)),
-        ("name", json!(identity.username)),
-        ("domain", user_domain),
-    ];
+    let domain = reference(&identity.domain_id, &identity.domain_name, None);
+    let domain = domain.map(|domain| ("domain", domain));
+    let user = reference(&identity.userid, &identity.username, domain.clone());
 
     let secret = identity.application_credential_secret.expose();
     if !secret.is_empty() {
-        let by_name = identity.application_credential_id.is_empty();
-        let credential = object(&[
-            ("id", json!(identity.application_credential_id)),
-            ("name", json!(identity.application_credential_name)),
-            ("secret", json!(secret)),
-            ("user", if by_name { object(&user) } else { Value::Null }),
-        ]);
+        let mut credential = reference(
+            &identity.application_credential_id,
+            &identity.application_credential_name,
+            user.map(|user| ("user", user)),
+        )
+        .unwrap_or_default();
+        credential["secret"] = json!(secret);
         let methods = ["application_credential"];
         return json!({"auth": {"identity": {"methods": methods, "application_credential": credential}}});
     }
 
-    let [id, name, user_domain] = user;
-    let user = object(&[
-        id,
-        name,
-        user_domain,
-        ("password", json!(identity.password.expose())),
-    ]);
-    let project_domain = if identity.project_id.is_empty() {
-        domain.clone()
-    } else {
-        Value::Null
-    };
-    let project = object(&[
-        ("id", json!(identity.project_id)),
-        ("name", json!(identity.project_name)),
-        ("domain", project_domain),
-    ]);
-
+    let mut user = user.unwrap_or_default();
+    user["password"] = json!(identity.password.expose());
     let mut auth = json!({"identity": {"methods": ["password"], "password": {"user": user}}});
-    if !identity.project_id.is_empty() || !identity.project_name.is_empty() {
+    if let Some(project) = reference(&identity.project_id, &identity.project_name, domain) {
         auth["scope"] = json!({"project": project});
-    } else if !domain.is_null() {
-        auth["scope"] = json!({"domain": domain});
     }
     json!({"auth": auth})
 }
@@ -184,6 +162,33 @@ mod tests {
             !project.is_catalog_origin("https://nova.example:8774/v2.1/servers")
                 && !project.is_catalog_origin("http://nova.example/")
         );
+    }
+
+    /// Keystone's `_lookup_project` rejects a name without a domain even beside an ID, and most
+    /// users have no role on their domain.
+    #[test]
+    fn ids_are_sent_alone_and_no_project_means_no_scope() {
+        let mut identity = Identity {
+            username: "u".into(),
+            userid: "u1".into(),
+            password: Secret::new("p"),
+            domain_name: "Default".into(),
+            ..Identity::default()
+        };
+        let mut want = json!({"auth": {"identity": {"methods": ["password"],
+            "password": {"user": {"id": "u1", "password": "p"}}}}});
+        assert_eq!(auth_request_body(&identity), want);
+
+        identity.project_id = "p1".into();
+        identity.project_name = "shop".into();
+        want["auth"]["scope"] = json!({"project": {"id": "p1"}});
+        assert_eq!(auth_request_body(&identity), want);
+
+        identity.application_credential_name = "c".into();
+        identity.application_credential_secret = Secret::new("s");
+        let want = json!({"auth": {"identity": {"methods": ["application_credential"],
+            "application_credential": {"name": "c", "secret": "s", "user": {"id": "u1"}}}}});
+        assert_eq!(auth_request_body(&identity), want);
     }
 
     #[test]

@@ -2,13 +2,16 @@
 //! OpenStack services.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 use testkit::mock_http::{MockServer, http_200_response};
 
 use super::*;
-use crate::refresh::Kind;
-use crate::refresh::tests::discover_and_format_targets;
+use crate::refresh::tests::{
+    Fault, assert_failed_lookup_keeps_targets, discover_and_format_targets, json_response,
+};
+use crate::refresh::{Kind, RefreshedSource};
 
 const FIRST_PAGE: &str = r#"{"servers": [
     {"id": "s1", "name": "a", "status": "ACTIVE", "tenant_id": "p", "user_id": "u", "flavor": {"original_name": "m1"},
@@ -18,10 +21,19 @@ const FIRST_PAGE: &str = r#"{"servers": [
 ], "servers_links": [{"rel": "next", "href": "SERVER/compute/servers/detail?marker=s2"}]}"#;
 const SECOND_PAGE: &str = r#"{"servers": [{"id": "s3", "flavor": {"id": "2"}, "addresses": {"net": [{"addr": "10.0.0.3"}]}}]}"#;
 
-async fn assert_role_discovers_targets(role: Role, expected: &str) {
+/// Starts a mock cloud. It accepts only tokens that contain the current value of `epoch`.
+async fn start_mock_openstack(
+    role: Role,
+    fault: Fault,
+    epoch: Arc<AtomicU32>,
+) -> (MockServer, Kind) {
     let base_url: Arc<Mutex<String>> = Arc::default();
     let url = Arc::clone(&base_url);
     let server = MockServer::start(move |request| {
+        if let Some(response) = fault.response_to(request) {
+            return response;
+        }
+        let token = format!("tok{}", epoch.load(Ordering::SeqCst));
         let body = match request.uri.as_str() {
             "/identity/v3/auth/tokens" => {
                 let endpoint = |name: &str| {
@@ -34,8 +46,8 @@ async fn assert_role_discovers_targets(role: Role, expected: &str) {
                 let services = ["compute", "network", "load-balancer"].map(endpoint).join(",");
                 format!(r#"{{"token": {{"catalog": [{services}]}}}}"#)
             }
+            _ if request.header("x-auth-token") != token => return json_response(401, ""),
             uri => {
-                assert_eq!(request.header("x-auth-token"), "tok", "{uri}");
                 let body = match uri {
                     "/compute/servers/detail" => FIRST_PAGE,
                     "/compute/servers/detail?marker=s2" => SECOND_PAGE,
@@ -64,7 +76,7 @@ async fn assert_role_discovers_targets(role: Role, expected: &str) {
         };
 
         let mut response = http_200_response("application/json", body.replace("SERVER", &url.lock()));
-        response.headers_mut().insert("x-subject-token", "tok".parse().unwrap());
+        response.headers_mut().insert("x-subject-token", token.parse().unwrap());
         response
     })
     .await;
@@ -81,12 +93,51 @@ async fn assert_role_discovers_targets(role: Role, expected: &str) {
         all_tenants: false,
         availability: "public".into(),
     };
+    (server, Kind::OpenStack(openstack))
+}
+
+async fn assert_role_discovers_targets(role: Role, expected: &str) {
+    let (_server, kind) = start_mock_openstack(role, Fault::default(), Arc::default()).await;
     assert_eq!(
-        discover_and_format_targets(Kind::OpenStack(openstack))
+        discover_and_format_targets(kind)
             .await
             .replace("openstack_", ""),
         expected
     );
+}
+
+#[tokio::test]
+async fn token_is_reused_until_it_is_rejected() {
+    let epoch = Arc::<AtomicU32>::default();
+    let (server, kind) =
+        start_mock_openstack(Role::Instance, Fault::default(), Arc::clone(&epoch)).await;
+    let source = RefreshedSource::for_tests(kind);
+    let sign_ins = || {
+        server
+            .take_requests()
+            .iter()
+            .filter(|request| request.method == "POST")
+            .count()
+    };
+
+    let targets = source.refresh_and_format().await;
+    assert_eq!(
+        (source.refresh_and_format().await, sign_ins()),
+        (targets.clone(), 1)
+    );
+    epoch.store(1, Ordering::SeqCst);
+    assert_eq!(
+        (source.refresh_and_format().await, sign_ins()),
+        (targets, 1)
+    );
+}
+
+#[tokio::test]
+async fn load_balancers_keep_their_floating_ips_when_the_network_service_fails() {
+    let fault = Fault::default();
+    let (_server, kind) =
+        start_mock_openstack(Role::LoadBalancer, fault.clone(), Arc::default()).await;
+    assert_failed_lookup_keeps_targets(kind, &fault, "/floatingips").await;
 }
 
 #[tokio::test]

@@ -6,7 +6,11 @@ use http_client::auth::environment::read_credentials_file;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
+use crate::lookups::Lookups;
 use crate::meta_labels::{MetaLabels, join_host_port};
+
+/// The key under which a refresh leaves the index of the server that responded.
+const WORKING_SERVER: &str = "working server";
 
 /// The settings of one `marathon_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -18,15 +22,25 @@ pub struct Marathon {
 }
 
 impl Marathon {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(
+        &self,
+        api: &Api,
+        lookups: &Lookups<'_>,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         let token = match &self.token {
             None => None,
             Some(Source::Inline(token)) => Some(token.expose().to_owned()),
             Some(Source::File(path)) => Some(read_credentials_file(path).await?.trim().to_owned()),
         };
 
-        let mut last_error = ApiError::from_message("there is no Marathon server");
-        for server in &self.servers {
+        // Starting with the server that responded last, one that is down delays only one refresh.
+        let first = lookups.last_result::<usize>(WORKING_SERVER).unwrap_or(0);
+        let mut last_error = None;
+        for index in (first..self.servers.len()).chain(0..first) {
+            if let Some(error) = last_error.take() {
+                lookups.record_failure("one of the servers", error);
+            }
+            let server = &self.servers[index];
             let mut request = Request::get(format!(
                 "{}/v2/apps/?embed=apps.tasks",
                 server.trim_end_matches('/')
@@ -36,6 +50,7 @@ impl Marathon {
             }
             match api.send_for_json::<Value>(request).await {
                 Ok(response) => {
+                    lookups.record_result(WORKING_SERVER, index);
                     return Ok(response["apps"]
                         .as_array()
                         .into_iter()
@@ -43,10 +58,10 @@ impl Marathon {
                         .flat_map(build_marathon_app_targets)
                         .collect());
                 }
-                Err(error) => last_error = error,
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(last_error)
+        Err(last_error.unwrap_or_else(|| ApiError::from_message("there is no Marathon server")))
     }
 }
 
@@ -125,8 +140,8 @@ mod tests {
     use http_client::Secret;
 
     use super::*;
-    use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
+    use crate::refresh::tests::start_mock_service;
+    use crate::refresh::{Kind, RefreshedSource};
 
     #[tokio::test]
     async fn marathon_tasks_yield_one_target_per_app_port() {
@@ -149,8 +164,20 @@ mod tests {
             token,
         };
         let host = "marathon_app=/host marathon_app_label_team_a=t marathon_image=web:1";
+        let source = RefreshedSource::for_tests(Kind::Marathon(marathon));
+        let first = source.refresh_and_format().await;
+        let (failure, targets) = first.split_once('\n').unwrap();
+        assert!(
+            failure.contains("/gone/") && failure.contains("404"),
+            "{failure}"
+        );
         assert_eq!(
-            discover_and_format_targets(Kind::Marathon(marathon)).await,
+            source.refresh_and_format().await,
+            targets,
+            "starts with the working server"
+        );
+        assert_eq!(
+            targets,
             format!(
                 "a:31000 {host} marathon_port_definition_label_prometheus=yes marathon_port_index=0 marathon_task=t1\n\
                  a:31001 {host} marathon_port_index=1 marathon_task=t1\n\

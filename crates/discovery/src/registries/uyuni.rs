@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use http_client::Secret;
 use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
+use http_client::retry::{Cause, Failure};
 use http_client::xml::{self, escape_xml_text, xml_elements_at_path};
 use serde_json::{Map, Value, json};
 
@@ -32,25 +33,11 @@ pub struct Uyuni {
 
 impl Uyuni {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let session = api.cached_credentials(async {
-            let fields = [
-                json!(self.username),
-                json!(self.password.expose()),
-                json!(SESSION_SECONDS),
-            ];
-            Ok((
-                self.call_xml_rpc(api, "auth.login", &fields).await?,
-                Duration::from_secs(u64::from(SESSION_SECONDS) / 2),
-            ))
-        });
-        let session = Box::pin(session).await?;
-
-        let fields = [session.clone(), json!(self.entitlement)];
         let systems = self
-            .call_xml_rpc(
+            .call(
                 api,
                 "system.listSystemGroupsForSystemsWithEntitlement",
-                &fields,
+                &json!(self.entitlement),
             )
             .await?;
         let systems: BTreeMap<String, Value> = index_json_objects_by_field(systems, "id");
@@ -61,17 +48,10 @@ impl Uyuni {
                 .collect(),
         );
         let endpoints = self
-            .call_xml_rpc(
-                api,
-                "system.monitoring.listEndpoints",
-                &[session.clone(), ids.clone()],
-            )
+            .call(api, "system.monitoring.listEndpoints", &ids)
             .await?;
-        let networks = index_json_objects_by_field(
-            self.call_xml_rpc(api, "system.getNetworkForSystems", &[session, ids])
-                .await?,
-            "system_id",
-        );
+        let networks = self.call(api, "system.getNetworkForSystems", &ids).await?;
+        let networks = index_json_objects_by_field(networks, "system_id");
 
         let target = |endpoint: &Value| {
             let id = json_scalar_to_string(&endpoint["system_id"]);
@@ -130,12 +110,34 @@ impl Uyuni {
             .collect())
     }
 
-    async fn call_xml_rpc(
-        &self,
-        api: &Api,
-        method: &str,
-        params: &[Value],
-    ) -> Result<Value, ApiError> {
+    /// Calls `method` with the session and `param`.
+    async fn call(&self, api: &Api, method: &str, param: &Value) -> Result<Value, ApiError> {
+        let attempt = || async {
+            let session = api.cached_credentials(self.log_in(api)).await?;
+            let request = self.xml_rpc_request(method, &[session, param.clone()]);
+            let response = api.send_once(request).await?;
+            // Uyuni reports an unknown session like any other fault, with status 200.
+            parse_xml_rpc_response(method, &response.body).map_err(|error| {
+                ApiError::from(Failure::new(Cause::Credentials, error.to_string()))
+            })
+        };
+        api.retry(attempt).await
+    }
+
+    /// Returns a new session and how long to use it.
+    async fn log_in(&self, api: &Api) -> Result<(Value, Duration), ApiError> {
+        const METHOD: &str = "auth.login";
+        let params = [
+            json!(self.username),
+            json!(self.password.expose()),
+            json!(SESSION_SECONDS),
+        ];
+        let response = api.send_once(self.xml_rpc_request(METHOD, &params)).await?;
+        let lifetime = Duration::from_secs(u64::from(SESSION_SECONDS) / 2);
+        Ok((parse_xml_rpc_response(METHOD, &response.body)?, lifetime))
+    }
+
+    fn xml_rpc_request(&self, method: &str, params: &[Value]) -> Request {
         let params: String = params
             .iter()
             .map(|field| format!("<param>{}</param>", encode_xml_rpc_value(field)))
@@ -144,24 +146,22 @@ impl Uyuni {
             "<?xml version=\"1.0\"?><methodCall><methodName>{method}</methodName><params>{params}</params></methodCall>"
         );
         let url = format!("{}/rpc/api", self.server.expose().trim_end_matches('/'));
-        let page = api
-            .send(Request::post(url, "text/xml", body).with_accept("text/xml"))
-            .await?;
-
-        let call_error =
-            |reason: String| ApiError::from_message(format!("uyuni: {method}: {reason}"));
-        let response =
-            xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body)).map_err(call_error)?;
-        if let Some(fault) = response.pointer("/fault/value") {
-            return Err(call_error(json_scalar_to_string(
-                &decode_xml_rpc_value(fault)["faultString"],
-            )));
-        }
-        let value = response
-            .pointer("/params/param/value")
-            .ok_or_else(|| call_error("no response".into()))?;
-        Ok(decode_xml_rpc_value(value))
+        Request::post(url, "text/xml", body).with_accept("text/xml")
     }
+}
+
+fn parse_xml_rpc_response(method: &str, body: &[u8]) -> Result<Value, ApiError> {
+    let call_error = |reason: String| ApiError::from_message(format!("uyuni: {method}: {reason}"));
+    let response = xml::parse_xml_to_json(&String::from_utf8_lossy(body)).map_err(call_error)?;
+    if let Some(fault) = response.pointer("/fault/value") {
+        return Err(call_error(json_scalar_to_string(
+            &decode_xml_rpc_value(fault)["faultString"],
+        )));
+    }
+    let value = response
+        .pointer("/params/param/value")
+        .ok_or_else(|| call_error("no response".into()))?;
+    Ok(decode_xml_rpc_value(value))
 }
 
 /// Indexes a JSON array of objects by their field `key`.
@@ -227,6 +227,7 @@ fn decode_xml_rpc_value(value: &Value) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     use testkit::mock_http::{MockServer, http_200_response};
 
@@ -324,5 +325,36 @@ mod tests {
             discover_and_format_targets(uyuni("x")).await,
             "uyuni: auth.login: wrong password"
         );
+    }
+
+    #[tokio::test]
+    async fn unknown_session_is_replaced_within_the_refresh() {
+        let has_restarted = AtomicBool::new(false);
+        let server = MockServer::start(move |request| {
+            let body = String::from_utf8_lossy(&request.body);
+            if body.contains("listEndpoints") && !has_restarted.swap(true, Ordering::SeqCst) {
+                let fault = format_xml_rpc_struct(&[("faultString", "Could not find session")]);
+                return http_200_response(
+                    "text/xml",
+                    format!("<methodResponse><fault>{fault}</fault></methodResponse>"),
+                );
+            }
+            http_200_response("text/xml", mock_uyuni_response(&body))
+        })
+        .await;
+        let found = discover_and_format_targets(Kind::Uyuni(Uyuni {
+            server: Secret::new(server.url("")),
+            username: "u".into(),
+            password: Secret::new("p&w"),
+            entitlement: "monitoring_entitled".into(),
+            separator: ",".into(),
+        }))
+        .await;
+        assert!(found.starts_with("h.example:9100 "), "{found}");
+        let requests = server.take_requests();
+        let logins = requests
+            .iter()
+            .filter(|request| String::from_utf8_lossy(&request.body).contains("auth.login"));
+        assert_eq!(logins.count(), 2);
     }
 }

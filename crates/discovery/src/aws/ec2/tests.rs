@@ -4,8 +4,10 @@ use http_client::Secret;
 use testkit::mock_http::{MockServer, RecordedRequest, TestResponse, http_200_response};
 
 use super::*;
-use crate::refresh::Kind;
-use crate::refresh::tests::discover_and_format_targets;
+use crate::refresh::tests::{
+    Fault, assert_failed_lookup_keeps_targets, discover_and_format_targets,
+};
+use crate::refresh::{Kind, RefreshedSource};
 
 const FIRST_PAGE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
@@ -110,6 +112,7 @@ async fn ec2_instances_are_discovered_across_paginated_responses() {
         form.contains("Filter.1.Name=tag%3Aa&Filter.1.Value.1=b&Filter.1.Value.2=c"),
         "{form}"
     );
+    assert!(form.contains("MaxResults=1000"), "{form}");
     assert!(
         recorded[1]
             .header("authorization")
@@ -147,6 +150,55 @@ async fn instance_metadata_provides_the_region_and_the_credentials_to_assume_a_r
     assert!(
         signer("/sts/").contains("Credential=MACHINE/") && signer("/").contains("Credential=STS/")
     );
+}
+
+async fn start_faulty_ec2() -> (MockServer, Fault, Kind) {
+    let fault = Fault::default();
+    let shared = fault.clone();
+    let server = MockServer::start(move |request| {
+        (shared.response_to(request)).unwrap_or_else(|| mock_aws_response(request))
+    })
+    .await;
+    let account = Account {
+        region: "eu-1".into(),
+        keys: Some((Secret::new("KEY"), Secret::new("s"))),
+        ..aws_account_using_mock_server(&server)
+    };
+    let kind = Kind::Ec2(Ec2 {
+        account,
+        port: 80,
+        filters: Vec::new(),
+    });
+    (server, fault, kind)
+}
+
+#[tokio::test]
+async fn known_zone_ids_are_kept_when_their_request_fails() {
+    let (_server, fault, kind) = start_faulty_ec2().await;
+    assert_failed_lookup_keeps_targets(kind, &fault, "DescribeAvailabilityZones").await;
+}
+
+#[tokio::test]
+async fn targets_lack_zone_ids_only_if_the_account_may_not_list_zones() {
+    let (_server, fault, kind) = start_faulty_ec2().await;
+    let source = RefreshedSource::for_tests(kind);
+    fault.start("DescribeAvailabilityZones", 503);
+    let error = source.refresh_and_format().await;
+    assert!(
+        error.contains("HTTP status 503") && !error.contains("i-1"),
+        "{error}"
+    );
+
+    fault.start("DescribeAvailabilityZones", 403);
+    for _ in 0..2 {
+        let found = source.refresh_and_format().await;
+        assert!(
+            found.starts_with("10.0.0.1:80") && !found.contains("zone_id"),
+            "{found}"
+        );
+    }
+    fault.end();
+    assert!(source.refresh_and_format().await.contains("zone_id=eu-az1"));
 }
 
 /// Nodes of different versions compare the `Debug` output of an account, so it must not change.
