@@ -7,7 +7,7 @@ RUN_FLAGS ?=
 BINARY =
 packaged_binary = "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/release/isobar)"
 
-.PHONY: help run quick build packaged-binary package image dist check test test-slow stress seeds doc-tests advisories test-kubernetes soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
+.PHONY: help run quick build packaged-binary package image dist check test test-slow stress seeds doc-tests advisories test-kubernetes compare-discovery soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -65,6 +65,9 @@ seeds: deps ## the property tests of storage and the simulations with more seeds
 test-kubernetes: image ## the chart and the release image on a one-node Kubernetes (root; SUITES="guide growth" selects)
 	@scripts/deps.sh kubernetes
 	@python3 -B tests/kubernetes/run.py $(SUITES)
+
+compare-discovery: $(if $(ISOBAR_BIN),deps,quick) ## service discovery beside Prometheus, on the same mocks (MECHANISMS="ec2 consul" selects)
+	@prometheus=$$(scripts/prometheus3.sh prometheus-all-sd) && python3 -B tests/discovery/compare.py "$$prometheus" "$${ISOBAR_BIN:-$${CARGO_TARGET_DIR:-target}/quick/isobar}" $(MECHANISMS)
 
 soak: deps ## long fault runs and a week of churn (MINUTES=30 SEED=N), and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production, failover or churn selects one
 	@scripts/deps.sh test-slow

@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [seeds, soak, seeded-bugs, upgrade, doc-tests, advisories]
+        target: [seeds, soak, seeded-bugs, upgrade, compare-discovery, doc-tests, advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:

@@ -552,6 +552,12 @@ groups:
     annotations:
       summary: "{{ $labels.instance }} drops alerts ({{ $labels.reason }})"
       runbook_url: docs/operate/runbooks.md#isobaralertsdropped
+  - alert: IsobarIncidentsLeftOpen
+    expr: increase(isobar_alerting_abandoned_incidents_total[1h]) > 0
+    labels: {severity: ticket}
+    annotations:
+      summary: "{{ $labels.instance }} has failed to resolve incidents at a receiver"
+      runbook_url: docs/operate/runbooks.md#isobarincidentsleftopen
   - alert: IsobarAlertsNotTaken
     expr: sum by (alertmanager) (rate(prometheus_notifications_errors_total{job="isobar"}[5m])) > 0
     for: 5m
