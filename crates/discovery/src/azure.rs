@@ -13,14 +13,21 @@ use http_client::{Secret, Url};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::lookups::Lookups;
+use crate::lookups::{ItemKind, Lookups};
 use crate::meta_labels::{MetaLabels, join_host_port};
 use crate::pages::take_page_items;
 
 /// For how many refreshes the addresses of an unchanged VM are reused, as in Prometheus: Azure
 /// throttles the whole subscription. The range spreads the requests over several refreshes.
 const REUSES: std::ops::Range<u64> = 9..13;
-const MACHINE: &str = "virtual machine";
+const MACHINE: ItemKind = ItemKind {
+    name: "virtual machine",
+    label: "__meta_azure_machine_id",
+};
+const SCALE_SET: ItemKind = ItemKind {
+    name: "scale set",
+    label: "__meta_azure_machine_scale_set",
+};
 const COMPUTE_API_VERSION: &str = "api-version=2024-07-01";
 const EXPAND_PUBLIC_IP: &str = "$expand=IPConfigurations/PublicIPAddress";
 
@@ -129,24 +136,24 @@ impl Azure {
 
         let sets = self.list_all_pages(api, format!("{compute_path}/virtualMachineScaleSets"));
         let sets = lookups.look_up("scale sets", sets).await?;
-        let set_names: BTreeMap<String, String> = sets
-            .iter()
-            .map(|set| {
-                (
-                    json_scalar_to_string(&set["id"]),
-                    json_scalar_to_string(&set["name"]),
-                )
-            })
-            .collect();
-        let list = |id: String| self.list_all_pages(api, format!("{id}/virtualMachines"));
-        let ids = set_names.keys().cloned().collect();
-        let members = lookups.look_up_each("scale set", ids, list).await;
+        let name_of = |set: &Value| json_scalar_to_string(&set["name"]);
+        let names = sets.iter().map(name_of).collect();
+        let sets = &sets;
+        let list = |name: String| async move {
+            let mut members = Vec::new();
+            // Each resource group can have a scale set of this name.
+            for set in sets {
+                if name_of(set) == name {
+                    let path = format!("{}/virtualMachines", json_scalar_to_string(&set["id"]));
+                    members.extend(self.list_all_pages(api, path).await?);
+                }
+            }
+            Ok(members)
+        };
+        let members = lookups.look_up_each(SCALE_SET, names, list).await;
 
         let mut machines = BTreeMap::new();
-        let members = members
-            .into_iter()
-            .map(|(id, values)| (set_names[&id].clone(), values));
-        for (scale_set, values) in members.chain([(String::new(), single)]) {
+        for (scale_set, values) in members.into_iter().chain([(String::new(), single)]) {
             for value in values {
                 let scale_set = scale_set.clone();
                 machines.insert(

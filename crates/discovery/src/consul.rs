@@ -11,9 +11,14 @@ use http_client::api::{
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::lookups::Lookups;
+use crate::lookups::{ItemKind, Lookups};
 use crate::meta_labels::{
     MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
+};
+
+const SERVICE: ItemKind = ItemKind {
+    name: "service",
+    label: "__meta_consul_service",
 };
 
 /// The settings of one `consul_sd_configs` entry.
@@ -45,7 +50,7 @@ impl Consul {
     ) -> Result<Vec<TargetGroup>, ApiError> {
         let names = self.fetch_service_names(api).await?;
         let fetch = |name: String| async move { self.fetch_instances(api, &name).await };
-        let services = lookups.look_up_each("service", names, fetch).await;
+        let services = lookups.look_up_each(SERVICE, names, fetch).await;
         Ok(services
             .into_iter()
             .flat_map(|(_, groups)| groups)

@@ -12,11 +12,16 @@ use std::path::Path;
 use http_client::api::ApiError;
 
 use crate::config::TargetGroup;
-use crate::lookups::Lookups;
+use crate::lookups::{ItemKind, Lookups};
 use crate::meta_labels::{MetaLabels, join_host_port};
 use message::Record;
 pub use message::RecordType;
 use resolver::Resolver;
+
+const NAME: ItemKind = ItemKind {
+    name: "name",
+    label: "__meta_dns_name",
+};
 
 /// The system file that lists the name servers.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -55,7 +60,7 @@ impl Dns {
             Ok(targets.collect::<Vec<_>>())
         };
         let names = self.names.iter().cloned().collect();
-        let results = lookups.look_up_each("name", names, resolve).await;
+        let results = lookups.look_up_each(NAME, names, resolve).await;
         results.into_iter().flat_map(|(_, groups)| groups).collect()
     }
 

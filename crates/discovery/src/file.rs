@@ -79,8 +79,9 @@ impl FileSource {
             let is_unknown = sent_missing.is_none() && unread > 0 && unread == self.files.len();
             let missing = unmatched + unread;
             if !is_unknown && (changed || sent_missing != Some(missing)) {
+                let parts = vec![crate::MissingPart::default(); missing];
                 sender
-                    .send_partial_target_groups(self.all_groups(), missing)
+                    .send_partial_target_groups(self.all_groups(), parts)
                     .await;
                 sent_missing = Some(missing);
             }

@@ -40,5 +40,5 @@ pub use groups::{
 pub use labels::GroupLabels;
 pub use refresh::{Filter, Kind, Refreshed};
 use source::Sender;
-pub use source::{Source, Update};
+pub use source::{MissingPart, Source, Update};
 pub use source_health::SourceHealth;

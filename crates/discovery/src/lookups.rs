@@ -13,6 +13,8 @@ use futures::{StreamExt as _, stream};
 use http_client::api::ApiError;
 use parking_lot::Mutex;
 
+use crate::MissingPart;
+
 /// The number of items that are looked up concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
@@ -22,6 +24,16 @@ type Results = HashMap<String, Arc<dyn Any + Send + Sync>>;
 /// The last results of the lookups of one discovery configuration.
 #[derive(Default)]
 pub(crate) struct LastResults(Mutex<Results>);
+
+/// A kind of item that is looked up by name.
+#[derive(Clone, Copy)]
+pub(crate) struct ItemKind {
+    /// What the log calls it, such as `server`.
+    pub(crate) name: &'static str,
+    /// The label in which its targets have its name. A job that has these targets from another node
+    /// or from before a restart keeps them while the lookup has no result.
+    pub(crate) label: &'static str,
+}
 
 /// The lookups of one refresh.
 pub(crate) struct Lookups<'a> {
@@ -35,8 +47,8 @@ pub(crate) struct Lookups<'a> {
 pub(crate) struct Report {
     /// The description and error of each failed lookup.
     pub(crate) failures: Vec<(String, ApiError)>,
-    /// The number of failed lookups that had no earlier result, so that targets may be missing.
-    pub(crate) missing: usize,
+    /// The failed lookups that had no earlier result, so that targets may be missing.
+    pub(crate) missing: Vec<MissingPart>,
     found_items: usize,
     failed_items: usize,
 }
@@ -68,21 +80,22 @@ impl<'a> Lookups<'a> {
         self.result_or_last(what, outcome)
     }
 
-    /// Looks up something that only some targets need. Returns `None` if it is unknown.
+    /// Looks up something that only the targets with `label` need. Returns `None` if it is unknown.
     pub(crate) async fn look_up_part<T: Any + Clone + Send + Sync>(
         &self,
         what: &str,
+        label: (&'static str, &str),
         fetch: impl Future<Output = Result<T, ApiError>>,
     ) -> Option<T> {
         let outcome = fetch.await;
-        self.result_or_missing(what, outcome)
+        self.result_or_missing(what, label, outcome)
     }
 
     /// Looks up each of the items `names`, which are of one `kind`, and returns the known results
     /// by name.
     pub(crate) async fn look_up_each<T, F>(
         &self,
-        kind: &str,
+        kind: ItemKind,
         names: BTreeSet<String>,
         fetch: impl Fn(String) -> F,
     ) -> Vec<(String, T)>
@@ -104,7 +117,8 @@ impl<'a> Lookups<'a> {
                 Ok(_) => self.report.lock().found_items += 1,
                 Err(_) => self.report.lock().failed_items += 1,
             }
-            let result = self.result_or_missing(&describe_item(kind, &name), outcome);
+            let result =
+                self.result_or_missing(&describe_item(kind, &name), (kind.label, &name), outcome);
             results.extend(result.map(|result| (name, result)));
         }
         results.sort_by(|a, b| a.0.cmp(&b.0));
@@ -117,7 +131,7 @@ impl<'a> Lookups<'a> {
     }
 
     /// Returns the result for an item of [`Lookups::look_up_each`] in the previous refresh.
-    pub(crate) fn last_item_result<T: Any + Clone>(&self, kind: &str, name: &str) -> Option<T> {
+    pub(crate) fn last_item_result<T: Any + Clone>(&self, kind: ItemKind, name: &str) -> Option<T> {
         self.last_result(&describe_item(kind, name))
     }
 
@@ -138,7 +152,9 @@ impl<'a> Lookups<'a> {
             last.clear();
         }
         last.extend(self.current.into_inner());
-        self.report.into_inner()
+        let mut report = self.report.into_inner();
+        report.missing.sort();
+        report
     }
 
     fn result_or_last<T: Any + Clone + Send + Sync>(
@@ -163,21 +179,23 @@ impl<'a> Lookups<'a> {
     fn result_or_missing<T: Any + Clone + Send + Sync>(
         &self,
         what: &str,
+        (label, value): (&'static str, &str),
         outcome: Result<T, ApiError>,
     ) -> Option<T> {
         match self.result_or_last(what, outcome) {
             Ok(result) => Some(result),
             Err(error) => {
                 self.record_failure(what, error);
-                self.report.lock().missing += 1;
+                let label = Some((label, value.to_owned()));
+                self.report.lock().missing.push(MissingPart { label });
                 None
             }
         }
     }
 }
 
-fn describe_item(kind: &str, name: &str) -> String {
-    format!("{kind} {name:?}")
+fn describe_item(kind: ItemKind, name: &str) -> String {
+    format!("{} {name:?}", kind.name)
 }
 
 #[cfg(test)]
@@ -200,7 +218,11 @@ mod tests {
                 false => Ok(version),
             }
         };
-        let results = lookups.look_up_each("item", names, fetch).await;
+        let kind = ItemKind {
+            name: "item",
+            label: "__meta_item",
+        };
+        let results = lookups.look_up_each(kind, names, fetch).await;
         let results = results
             .iter()
             .map(|(name, version)| format!("{name}{version}"));
@@ -211,19 +233,21 @@ mod tests {
     async fn failing_item_keeps_its_last_result_until_it_leaves_the_list() {
         let last = LastResults::default();
         let (results, report) = refresh(&last, 1, "abc", "c").await;
-        assert_eq!((&*results, report.missing), ("a1 b1", 1));
+        assert_eq!(results, "a1 b1");
+        let label = Some(("__meta_item", "c".into()));
+        assert_eq!(report.missing, [MissingPart { label }]);
         assert_eq!(report.failures[0].0, r#"item "c""#);
 
         for version in [2, 3] {
             let (results, report) = refresh(&last, version, "abc", "a").await;
             assert_eq!(results, format!("a1 b{version} c{version}"));
-            assert_eq!((report.failures.len(), report.missing), (1, 0));
+            assert_eq!((report.failures.len(), report.missing.len()), (1, 0));
             assert!(!report.has_every_item_failed());
         }
 
         assert_eq!(refresh(&last, 4, "b", "").await.0, "b4");
         let (results, report) = refresh(&last, 5, "ab", "ab").await;
-        assert_eq!((&*results, report.missing), ("b4", 1));
+        assert_eq!((&*results, report.missing.len()), ("b4", 1));
         assert!(report.has_every_item_failed());
     }
 

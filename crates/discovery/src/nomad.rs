@@ -7,9 +7,14 @@ use http_client::api::{
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::lookups::Lookups;
+use crate::lookups::{ItemKind, Lookups};
 use crate::meta_labels::{
     MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
+};
+
+const SERVICE: ItemKind = ItemKind {
+    name: "service",
+    label: "__meta_nomad_service",
 };
 
 /// The settings of one `nomad_sd_configs` entry.
@@ -58,7 +63,7 @@ impl Nomad {
             let targets = instances.iter().map(|instance| self.build_target(instance));
             Ok(targets.collect::<Vec<_>>())
         };
-        let services = lookups.look_up_each("service", names, fetch).await;
+        let services = lookups.look_up_each(SERVICE, names, fetch).await;
         Ok(services
             .into_iter()
             .flat_map(|(_, groups)| groups)

@@ -210,7 +210,7 @@ impl RefreshedSource {
     pub(crate) async fn poll_discovery_and_send_changed_targets(self, sender: &Sender) {
         let mut ticks = tokio::time::interval(self.config.refresh);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut previous: Option<(Vec<TargetGroup>, usize)> = None;
+        let mut previous: Option<(Vec<TargetGroup>, Vec<_>)> = None;
 
         loop {
             ticks.tick().await;
@@ -219,9 +219,9 @@ impl RefreshedSource {
 
             // If lookups left the first list empty, the targets are unknown, which sending it would
             // conceal.
-            let groups = outcome
-                .ok()
-                .filter(|groups| !groups.is_empty() || report.missing == 0 || previous.is_some());
+            let groups = outcome.ok().filter(|groups| {
+                !groups.is_empty() || report.missing.is_empty() || previous.is_some()
+            });
             if groups.is_none() || report.has_every_item_failed() {
                 self.health.record_discovery_failure();
             } else {
@@ -232,7 +232,7 @@ impl RefreshedSource {
             let current = (groups, report.missing);
             if previous.as_ref() != Some(&current) {
                 sender
-                    .send_partial_target_groups(current.0.clone(), current.1)
+                    .send_partial_target_groups(current.0.clone(), current.1.clone())
                     .await;
                 previous = Some(current);
             }

@@ -1,6 +1,7 @@
 //! Runs a discovery source as a task that sends its target groups whenever they change.
 
 use http_client::{ClientError, HttpClient};
+use model::Labels;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -16,9 +17,24 @@ pub struct Update {
     pub source: usize,
     /// The complete list of the discovery source's target groups.
     pub groups: Vec<TargetGroup>,
-    /// How many parts of the source have no result: file patterns without a file, and files, DNS
-    /// names or services that were never read. Another node may have their targets.
-    pub missing_parts: usize,
+    /// The parts of the source that have no result: file patterns without a file, and files, DNS
+    /// names, services or servers that were never read. Another node may have their targets.
+    pub missing_parts: Vec<MissingPart>,
+}
+
+/// A part of a discovery source that has no result.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MissingPart {
+    /// The discovered label that the part's targets have, and its value, if they are known.
+    pub label: Option<(&'static str, String)>,
+}
+
+impl MissingPart {
+    /// Whether a target with these `discovered` labels belongs to this part.
+    pub fn has_target(&self, discovered: &Labels) -> bool {
+        (self.label.as_ref())
+            .is_some_and(|(name, value)| discovered.get(name).unwrap_or_default() == value)
+    }
 }
 
 /// A discovery source with its clients, ready to run.
@@ -117,13 +133,13 @@ pub(crate) struct Sender {
 
 impl Sender {
     pub(crate) async fn send_target_groups(&self, groups: Vec<TargetGroup>) {
-        self.send_partial_target_groups(groups, 0).await;
+        self.send_partial_target_groups(groups, Vec::new()).await;
     }
 
     pub(crate) async fn send_partial_target_groups(
         &self,
         groups: Vec<TargetGroup>,
-        missing_parts: usize,
+        missing_parts: Vec<MissingPart>,
     ) {
         // A send error is ignored: the channel closes only when the scrape job has been stopped.
         let _ = self

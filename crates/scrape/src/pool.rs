@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use discovery::{Discovery, Source, SourceHealth, TargetGroup, Update};
+use discovery::{Discovery, MissingPart, Source, SourceHealth, TargetGroup, Update};
 use model::{Labels, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -87,7 +87,7 @@ struct State {
     /// The latest target groups of each discovery source; `None` until that source has sent any.
     groups: Vec<Option<Vec<TargetGroup>>>,
     /// The latest [`Update::missing_parts`] of each discovery source.
-    missing_parts: Vec<usize>,
+    missing_parts: Vec<Vec<MissingPart>>,
     /// The health of each discovery source.
     source_health: Vec<SourceHealth>,
     /// Cancels the discovery tasks of the current configuration.
@@ -116,6 +116,27 @@ impl State {
         }
     }
 
+    /// Whether discovery on this node cannot say yet if a target of `source` with these `discovered`
+    /// labels exists.
+    fn awaits_target(&self, source: Option<usize>, discovered: &Labels) -> bool {
+        let sources = self.missing_parts.iter().enumerate();
+        let mut parts = sources
+            .filter(|(index, _)| source.is_none_or(|source| source == *index))
+            .flat_map(|(_, parts)| parts);
+        self.awaits_source(source) || parts.any(|part| part.has_target(discovered))
+    }
+
+    /// Whether a part has no result whose targets could be picked from an earlier list.
+    fn lacks_known_part(&self) -> bool {
+        let mut parts = self.missing_parts.iter().flatten();
+        parts.any(|part| part.label.is_some())
+    }
+
+    /// Whether another node or the saved list may have targets that this node lacks.
+    fn needs_earlier_list(&self) -> bool {
+        self.awaits_source(None) || !self.has_all_targets && self.lacks_known_part()
+    }
+
     fn has_discovery_failed_for(&self, duration: Duration) -> bool {
         self.source_health
             .iter()
@@ -129,7 +150,7 @@ struct Origin {
     /// The index of the target's discovery source, if known.
     source: Option<usize>,
     /// Whether the target is from another node or from the saved list. It is then kept until its
-    /// source has a result on this node.
+    /// part of its source has a result on this node.
     is_inherited: bool,
 }
 
@@ -296,7 +317,7 @@ impl Pool {
             state.stop_discovery.cancel();
             state.stop_discovery = stop.clone();
             state.groups = groups;
-            state.missing_parts.resize(sources.len(), 0);
+            state.missing_parts.resize(sources.len(), Vec::new());
             for entry in state.discovered.values_mut() {
                 entry.origin.source = None;
             }
@@ -409,7 +430,7 @@ impl Pool {
                 },
             );
         }
-        state.has_all_targets |= !state.awaits_source(None);
+        state.has_all_targets |= !state.needs_earlier_list();
 
         // Start new targets before removing old ones, so that the series of a target whose interval
         // changed are never marked stale.
@@ -418,7 +439,8 @@ impl Pool {
             .discovered
             .iter()
             .filter(|(_, entry)| {
-                entry.origin.is_inherited && state.awaits_source(entry.origin.source)
+                entry.origin.is_inherited
+                    && state.awaits_target(entry.origin.source, &entry.target.discovered.lock())
             })
             .map(|(key, _)| *key)
             .collect();

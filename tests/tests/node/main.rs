@@ -13,6 +13,7 @@ mod clients;
 mod command_line;
 mod corruption;
 mod crash;
+mod discovery;
 mod feature_flags;
 mod inactive_settings;
 mod last_good_config;

@@ -12,8 +12,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::lookups::Lookups;
+use crate::lookups::{ItemKind, Lookups};
 use crate::meta_labels::{MetaLabels, json_array_to_strings};
+
+const SERVER: ItemKind = ItemKind {
+    name: "server",
+    label: "instance",
+};
 
 /// Returns the API URL for a configured endpoint, which is a well-known name or a URL.
 pub fn resolve_endpoint(name: &str) -> Option<String> {
@@ -82,7 +87,7 @@ impl OvhCloud {
                 .await?;
             Ok(self.build_target(&machine, &json_array_to_strings(&addresses)))
         };
-        let servers = lookups.look_up_each("server", names, fetch).await;
+        let servers = lookups.look_up_each(SERVER, names, fetch).await;
         Ok(servers
             .into_iter()
             .filter_map(|(_, target)| target)

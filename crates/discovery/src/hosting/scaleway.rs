@@ -60,7 +60,11 @@ impl Scaleway {
                     .await?;
                 let private = self.fetch_private_addresses(api, &servers);
                 let private = lookups
-                    .look_up_part("private addresses", private)
+                    .look_up_part(
+                        "private addresses",
+                        ("__meta_scaleway_instance_public_ipv4", ""),
+                        private,
+                    )
                     .await
                     .unwrap_or_default();
                 Ok(servers

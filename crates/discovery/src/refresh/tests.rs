@@ -125,7 +125,11 @@ pub(crate) async fn assert_failed_lookup_keeps_targets(
     let (groups, report) = source.refresh().await;
     fault.end();
     assert_eq!(groups.unwrap(), known, "{text}");
-    assert_eq!((report.failures.len(), report.missing), (1, 0), "{text}");
+    assert_eq!(
+        (report.failures.len(), report.missing.len()),
+        (1, 0),
+        "{text}"
+    );
 }
 
 /// A running source, which stops when it is dropped.
@@ -154,7 +158,7 @@ impl Running {
     async fn next_update(&mut self) -> (String, usize) {
         let update = self.updates.recv().await.unwrap();
         let addresses: Vec<_> = update.groups.iter().map(|g| g.targets.join("")).collect();
-        (addresses.join(" "), update.missing_parts)
+        (addresses.join(" "), update.missing_parts.len())
     }
 }
 

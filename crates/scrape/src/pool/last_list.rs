@@ -41,7 +41,7 @@ impl Pool {
             .iter()
             .filter(|groups| groups.is_none())
             .count();
-        let parts = state.missing_parts.iter().sum();
+        let parts = state.missing_parts.iter().map(Vec::len).sum();
         match state.has_all_targets {
             false => ListGaps {
                 sources: unreported,
@@ -100,30 +100,41 @@ impl Pool {
             && state.discovery_fingerprint.is_some()
             // A running peer's list is newer.
             && (state.has_tried_peers || !self.uses_shared_discovery())
-            && (waited >= RESTORE_TIMEOUT || state.has_discovery_failed_for(Duration::ZERO))
+            && (waited >= RESTORE_TIMEOUT || state.lacks_known_part() || state.has_discovery_failed_for(Duration::ZERO))
+    }
+
+    async fn read_saved_list(&self, fingerprint: u64) -> Option<SavedList> {
+        let path = self.list_path()?;
+        let own = run_blocking(move || state_file::read_value::<SavedList>(&path)).await.unwrap_or_else(|error| {
+            tracing::error!(job = %self.pool_shared.name, %error, "failed to read the saved list of targets");
+            None
+        });
+        match own.filter(|list| list.0 == fingerprint) {
+            None => fetch_newest_copy(&self.shared, self.id, fingerprint).await,
+            own => own,
+        }
     }
 
     async fn restore_target_list(&self) {
-        let Some(path) = self.list_path() else { return };
         let job = self.job_config();
         let fingerprint = self.job_config_fingerprint();
-        let own = run_blocking(move || state_file::read_value::<SavedList>(&path)).await.unwrap_or_else(|error| {
-            tracing::error!(job = %job.job_name, %error, "failed to read the saved list of targets");
-            None
-        });
-        let list = match own.filter(|list| list.0 == fingerprint) {
-            None => fetch_newest_copy(&self.shared, self.id, fingerprint).await,
-            own => own,
-        };
-        let Some((_, targets)) = list else { return };
+        let list = self.read_saved_list(fingerprint).await;
 
         let mut state = self.state.lock();
         if state.has_all_targets || state.discovery_fingerprint != Some(fingerprint) {
             return;
         }
-        tracing::warn!(job = %job.job_name, targets = targets.len(), "discovery has no result; using the saved list of targets");
+        let targets = match list {
+            Some((_, targets)) => {
+                tracing::warn!(job = %job.job_name, targets = targets.len(), "discovery has no complete result; using the saved list of targets");
+                targets
+            }
+            None if state.awaits_source(None) => return,
+            // Nobody knows the targets of the missing parts, so this list is the best there is.
+            None => Vec::new(),
+        };
         for (source, labels) in targets {
-            if state.awaits_source(source)
+            if state.awaits_target(source, &labels)
                 && let Some(target) = rebuild_target_from_discovered_labels(&labels, &job)
             {
                 let hash = scrape_target_content_hash(&target);

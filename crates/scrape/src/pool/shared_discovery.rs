@@ -175,7 +175,7 @@ impl Pool {
 
     pub(super) fn has_working_discovery(&self) -> bool {
         let state = self.state.lock();
-        !state.awaits_source(None) && !state.has_discovery_failed_for(SOURCE_FAILURE_TIMEOUT)
+        !state.needs_earlier_list() && !state.has_discovery_failed_for(SOURCE_FAILURE_TIMEOUT)
     }
 
     /// While this node's discovery has no current result, copies the list of a peer whose discovery
