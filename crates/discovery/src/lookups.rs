@@ -8,6 +8,7 @@
 use std::any::Any;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use http_client::api::ApiError;
@@ -17,6 +18,8 @@ use crate::MissingPart;
 
 /// The number of items that are looked up concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
+/// Leaves time for retries, and for the next name server, however short the refresh interval is.
+const MIN_ITEM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The results of lookups, keyed by a description such as `server "a"`.
 type Results = HashMap<String, Arc<dyn Any + Send + Sync>>;
@@ -38,6 +41,7 @@ pub(crate) struct ItemKind {
 /// The lookups of one refresh.
 pub(crate) struct Lookups<'a> {
     last: &'a LastResults,
+    item_timeout: Duration,
     current: Mutex<Results>,
     report: Mutex<Report>,
 }
@@ -61,9 +65,11 @@ impl Report {
 }
 
 impl<'a> Lookups<'a> {
-    pub(crate) fn new(last: &'a LastResults) -> Self {
+    /// An item that hangs delays the others by at most the `refresh` interval.
+    pub(crate) fn new(last: &'a LastResults, refresh: Duration) -> Self {
         Self {
             last,
+            item_timeout: refresh.max(MIN_ITEM_TIMEOUT),
             current: Mutex::default(),
             report: Mutex::default(),
         }
@@ -106,8 +112,14 @@ impl<'a> Lookups<'a> {
         // Unordered, so that an item that hangs does not hold up those after it.
         let mut outcomes = stream::iter(names)
             .map(|name: String| {
-                let outcome = fetch(name.clone());
-                async move { (name, outcome.await) }
+                let timeout = self.item_timeout;
+                let outcome = tokio::time::timeout(timeout, fetch(name.clone()));
+                let expired = move |_| {
+                    Err(ApiError::from_message(format!(
+                        "no result within {timeout:?}"
+                    )))
+                };
+                async move { (name, outcome.await.unwrap_or_else(expired)) }
             })
             .buffer_unordered(MAX_CONCURRENT_LOOKUPS);
 
@@ -202,6 +214,11 @@ fn describe_item(kind: ItemKind, name: &str) -> String {
 mod tests {
     use super::*;
 
+    const ITEM: ItemKind = ItemKind {
+        name: "item",
+        label: "__meta_item",
+    };
+
     /// Looks up the one-letter items `names`, of which `failing` fail and the others yield
     /// `version`.
     async fn refresh(
@@ -210,7 +227,7 @@ mod tests {
         names: &str,
         failing: &str,
     ) -> (String, Report) {
-        let lookups = Lookups::new(last);
+        let lookups = Lookups::new(last, Duration::ZERO);
         let names = names.chars().map(String::from).collect();
         let fetch = |name: String| async move {
             match failing.contains(&name) {
@@ -218,11 +235,7 @@ mod tests {
                 false => Ok(version),
             }
         };
-        let kind = ItemKind {
-            name: "item",
-            label: "__meta_item",
-        };
-        let results = lookups.look_up_each(kind, names, fetch).await;
+        let results = lookups.look_up_each(ITEM, names, fetch).await;
         let results = results
             .iter()
             .map(|(name, version)| format!("{name}{version}"));
@@ -251,11 +264,31 @@ mod tests {
         assert!(report.has_every_item_failed());
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn hanging_item_delays_the_others_by_one_refresh_interval() {
+        let (last, interval) = (LastResults::default(), Duration::from_secs(30));
+        let lookups = Lookups::new(&last, interval);
+        let fetch = |name: String| async move {
+            if name == "a" {
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        };
+        let started = tokio::time::Instant::now();
+        let names = ["a", "b"].map(String::from).into();
+        assert_eq!(
+            lookups.look_up_each(ITEM, names, fetch).await,
+            [("b".to_owned(), ())]
+        );
+        assert_eq!(started.elapsed(), interval);
+        assert_eq!(lookups.finish(true).failures.len(), 1);
+    }
+
     #[tokio::test]
     async fn failed_refresh_drops_no_results() {
         let last = LastResults::default();
         refresh(&last, 1, "a", "").await;
-        Lookups::new(&last).finish(false);
+        Lookups::new(&last, Duration::ZERO).finish(false);
         assert_eq!(refresh(&last, 2, "a", "a").await.0, "a1");
     }
 
@@ -264,7 +297,7 @@ mod tests {
         let last = LastResults::default();
         let mut outcomes = Vec::new();
         for response in [None, Some(1), None, None, Some(2)] {
-            let lookups = Lookups::new(&last);
+            let lookups = Lookups::new(&last, Duration::ZERO);
             let fetch = async { response.ok_or_else(|| ApiError::from_message("down")) };
             let result = lookups.look_up("names", fetch).await.ok();
             outcomes.push((result, lookups.finish(result.is_some()).failures.len()));

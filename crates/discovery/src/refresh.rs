@@ -240,7 +240,7 @@ impl RefreshedSource {
     }
 
     async fn refresh(&self) -> (Result<Vec<TargetGroup>, ApiError>, Report) {
-        let lookups = Lookups::new(&self.last_results);
+        let lookups = Lookups::new(&self.last_results, self.config.refresh);
         let outcome = self.config.kind.fetch_targets(&self.api, &lookups).await;
         if outcome
             .as_ref()

@@ -131,7 +131,7 @@ async fn start_mock_dns_server() -> SocketAddr {
 /// Returns one line for each error, and then one for each target.
 async fn resolve_and_format(dns: &Dns, resolver: &Resolver) -> String {
     let last = LastResults::default();
-    let lookups = Lookups::new(&last);
+    let lookups = Lookups::new(&last, testkit::HANG_TIMEOUT);
     let groups = dns.resolve_dns_names_to_targets(resolver, &lookups).await;
     format_refresh((Ok(groups), lookups.finish(true)))
 }
