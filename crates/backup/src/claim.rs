@@ -1,12 +1,25 @@
-//! Keeps two restores in parts from creating clusters with the same id.
+//! Keeps a restore that can be repeated by accident from creating a second cluster.
 //!
-//! The parts do not communicate, so they derive the id from the backup and the options. Each part
-//! leaves a claim on that id, in the repository and in the bucket of cold storage, and a second
-//! restore that finds one must be given another name.
+//! The parts of a restore do not communicate, so they derive the cluster's id from the backup and the
+//! options, and a pod restores again whenever its volume is empty. Each leaves a claim, in the
+//! repository and in the bucket of cold storage, and a second restore that finds one must be given
+//! another name.
 
 use bucket::Store;
 use model::Failure;
 use replication::{RestoreIds, RestorePart};
+
+/// When a restore leaves a claim in the repository.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ClaimPolicy {
+    /// If it has several parts, and may write there.
+    #[default]
+    IfInParts,
+    /// If it may write there. A restore must work with read-only credentials.
+    IfAllowed,
+    /// Always, because nothing else shows whether it has run before.
+    Required,
+}
 
 /// The outer error is that of a request, and the inner one means that another restore has the claim.
 pub(crate) async fn claim_part(
@@ -25,11 +38,10 @@ pub(crate) async fn claim_part(
         return Ok(Ok(()));
     }
     Ok(Err(Failure::invalid(format!(
-        "part {} of this backup has been restored before, as the cluster {:016x}. If that cluster still exists, \
+        "part {} of this backup has been restored before. If its cluster still exists, \
          it rebuilds an empty node, and a pod of its StatefulSet continues once another is ready. For a new cluster, give all parts \
          the same new --restore-id (restore.id in the Helm chart). If no node has ever started on the earlier directory, \
          you can instead delete {key} in {name}",
-        part.number(),
-        ids.cluster
+        part.number()
     ))))
 }

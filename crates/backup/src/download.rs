@@ -11,10 +11,11 @@ use model::{Failure, ShardId};
 use replication::{RestoreDir, RestoreIds, RestoreTarget};
 use storage::cold::ColdObject;
 use storage::{FileId, IncomingState, StorageError, Subject};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::background::{RestoreSettings, RestoreSource};
 use crate::catalog::Catalog;
-use crate::claim::claim_part;
+use crate::claim::{ClaimPolicy, claim_part};
 use crate::manifest::{Content, GroupManifest, Manifest, backup_manifest_key};
 use crate::marker::{Activity, Marker};
 use crate::repository::StoredManifest;
@@ -37,6 +38,8 @@ pub struct RestoreOptions<'a> {
     pub skip_corrupt: bool,
     /// What the restore creates.
     pub target: RestoreTarget<'a>,
+    /// When the restore records that it has run.
+    pub claim: ClaimPolicy,
     /// If set, the day files stay in the backup, and the nodes download them with these settings.
     pub background: Option<&'a RestoreSettings>,
     /// The cold storage to which old days move instead of staying in the directory.
@@ -185,28 +188,35 @@ impl Download<'_, '_> {
     }
 
     async fn claim_new_cluster(&self, ids: RestoreIds) -> Result<(), Failure> {
-        let claim = (ids, self.options.target.part);
-        if claim.1.restore_directory_count() > 1 {
-            if let Some(cold) = self.options.cold {
-                let (name, prefix) = (
-                    format!("{:?}", cold.bucket),
-                    ColdObject::key_prefix(ids.cluster),
-                );
-                let claimed = claim_part((cold.store(), &name), &prefix, claim).await;
-                claimed.map_err(|error| {
-                    Failure::internal(format!("a request to {name} failed: {error}"))
-                })??;
-            }
+        let RestoreTarget { part, mode, name } = self.options.target;
+        let is_in_parts = part.restore_directory_count() > 1;
+        if let Some(cold) = self.options.cold.filter(|_| is_in_parts) {
+            let (name, prefix) = (
+                format!("{:?}", cold.bucket),
+                ColdObject::key_prefix(ids.cluster),
+            );
+            let claimed = claim_part((cold.store(), &name), &prefix, (ids, part)).await;
+            claimed.map_err(|error| {
+                Failure::internal(format!("a request to {name} failed: {error}"))
+            })??;
+        }
+        if is_in_parts || self.options.claim != ClaimPolicy::IfInParts {
+            // A single part gives its cluster a random id, which a second restore would not find.
+            let id = match is_in_parts {
+                true => ids.cluster,
+                false => {
+                    xxh3_64(format!("{}/{}/{name}", self.progress.name, mode as u8).as_bytes())
+                }
+            };
             let repository = (&*self.repository.store, self.repository.name.as_str());
-            match claim_part(
-                repository,
-                &format!("restores/{:016x}/", ids.cluster),
-                claim,
-            )
-            .await
-            {
+            match claim_part(repository, &format!("restores/{id:016x}/"), (ids, part)).await {
                 Ok(claimed) => claimed?,
-                // A restore must work with read-only credentials.
+                Err(error) if self.options.claim == ClaimPolicy::Required => {
+                    return Err(Failure::internal(format!(
+                        "this pod's cluster may exist already, and this restore cannot be recorded to rule that out: {error}. \
+                         Allow writes to the backup's location, or make the StatefulSet readable and restore one part for each of its pods"
+                    )));
+                }
                 Err(error) => tracing::warn!(
                     error,
                     "failed to record this restore; give any other one of this backup another --restore-id"

@@ -34,6 +34,7 @@ use std::fmt;
 
 pub use background::{BackgroundRestore, RestoreSettings};
 pub use bucket::Destination;
+pub use claim::ClaimPolicy;
 pub use download::{RestoreOptions, restore_backup};
 pub use repair_cold::ColdRepair;
 pub use repository::Repository;

@@ -30,6 +30,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
 
+pub use running::Overview;
+
 /// Identifies a StatefulSet and this node's pod in it.
 #[derive(Clone, Debug)]
 pub struct StatefulSetOptions {

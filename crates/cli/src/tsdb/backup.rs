@@ -12,7 +12,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use backup::{
-    BackupProgress, ColdRepair, Destination, Repository, RestoreOptions, RestoreSettings,
+    BackupProgress, ClaimPolicy, ColdRepair, Destination, Repository, RestoreOptions,
+    RestoreSettings,
 };
 use clap::{Args, Parser};
 use cold_storage::offline::ColdRestore;
@@ -196,22 +197,52 @@ pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
     })
 }
 
-/// Returns another pod of the StatefulSet that is ready. No restored node is ready before all parts
-/// have started, so this pod's part has then been restored before, and its volume was lost since.
-async fn find_ready_pod(command: &RestoreCommand) -> Option<String> {
-    let (namespace, name) = command.statefulset.clone()?;
-    let options = StatefulSetOptions {
-        pod: format!("{name}-{}", command.pod?),
+/// What a restore does, given the other pods of its StatefulSet.
+enum Verdict {
+    Restore(ClaimPolicy),
+    /// This pod is ready. No restored node is ready before all parts have started, so the part has
+    /// been restored before, and its volume was lost since.
+    LeaveToCluster(String),
+}
+
+async fn check_other_pods(command: &RestoreCommand) -> Result<Verdict, Failure> {
+    let Some(ordinal) = command.pod else {
+        return Ok(Verdict::Restore(ClaimPolicy::IfInParts));
+    };
+    let Some((namespace, name)) = command.statefulset.clone() else {
+        return Ok(Verdict::Restore(ClaimPolicy::IfAllowed));
+    };
+    let set = StatefulSet::new(StatefulSetOptions {
+        pod: format!("{name}-{ordinal}"),
         namespace,
         name,
         kubeconfig: command.kubeconfig.clone(),
         bootstrap_expect: 1,
+    });
+    let overview = match set.fetch_overview().await {
+        Ok(overview) => overview,
+        // A disaster recovery must not need the API server, so the claim decides alone.
+        Err(error) => {
+            eprintln!("warning: failed to check whether the cluster runs already: {error}");
+            return Ok(Verdict::Restore(ClaimPolicy::Required));
+        }
     };
-    // A disaster recovery must not need the API server. The part's claim still rejects a second restore.
-    (StatefulSet::new(options).find_other_ready_pod().await).unwrap_or_else(|error| {
-        eprintln!("warning: failed to check whether the cluster runs already: {error}");
-        None
-    })
+    if let Some(other) = overview.other_ready_pod {
+        return Ok(Verdict::LeaveToCluster(other));
+    }
+    if overview.ordinals.start != 0 {
+        return Err(Failure::invalid(
+            "--pod does not support a StatefulSet with spec.ordinals.start; use --part",
+        ));
+    }
+    // One of several parts waits for the others, which detect that it is old. A single one would
+    // serve as a cluster of its own, beside the other pods.
+    Ok(Verdict::Restore(
+        match command.pods == Some(1) && overview.ordinals.len() > 1 {
+            true => ClaimPolicy::Required,
+            false => ClaimPolicy::IfAllowed,
+        },
+    ))
 }
 
 pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
@@ -233,13 +264,16 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
     }
 
     run_with_backup_location(&command.source, async |source| {
-        if let Some(dir) = &command.data_dir
-            && let Some(other) = find_ready_pod(&command).await
-        {
-            RestoreDir::open(dir)?.discard()?;
-            println!("nothing to restore: {other} is ready, so its cluster rebuilds this pod");
-            return Ok(());
-        }
+        let claim = match check_other_pods(&command).await? {
+            Verdict::Restore(claim) => claim,
+            Verdict::LeaveToCluster(other) => {
+                if let Some(dir) = &command.data_dir {
+                    RestoreDir::open(dir)?.discard()?;
+                }
+                println!("nothing to restore: {other} is ready, so its cluster rebuilds this pod");
+                return Ok(());
+            }
+        };
 
         let repository = Repository::open(source)?;
         let open_cold_storage = |file| {
@@ -285,6 +319,7 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         };
         let name = command.restore_id.as_deref().unwrap_or_default();
         let options = RestoreOptions {
+            claim,
             cold: cold.as_ref(),
             backup: command.backup.as_deref(),
             skip_corrupt: command.skip_corrupt,

@@ -115,6 +115,12 @@ fn check_restore_onto_a_lost_volume(
     put_pod("db-2", "True", None);
     ensure_error_message_contains(restore(), "has been restored before")?;
 
+    // A single part has no peers that would detect it.
+    let single = ["--pod=db-0", "--pods=1", flags[2], flags[3]];
+    put_pod("db-2", "False", None);
+    restore_into("single", &single)?;
+    ensure_error_message_contains(restore_into("again", &single), "has been restored before")?;
+
     put_pod("db-0", "True", None);
     ensure!(restore()?.contains("db-0 is ready"));
     for entry in std::fs::read_dir(dir.join("lost"))? {
