@@ -53,6 +53,7 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
             let name = read_unique_remote_config_name(&mut item, &mut names, "remote write");
             let send_exemplars = item.read_bool_or_false("send_exemplars");
             let send_native_histograms = item.read_bool_or_false("send_native_histograms");
+            let send_nhcb_in_v1 = item.read_bool_or_false("send_nhcb_in_v1");
             let any_address = item.read_bool_or_false("round_robin_dns");
             let convert_nhcb_to_classic = item.read_bool_or_false("convert_nhcb_to_classic");
 
@@ -90,6 +91,7 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
                 relabel,
                 send_exemplars,
                 send_native_histograms,
+                send_nhcb_in_v1,
                 convert_nhcb_to_classic,
                 log_failed,
                 ..Settings::default()
@@ -230,6 +232,7 @@ remote_write:
   headers: {X-Scope-OrgID: team}
   send_exemplars: true
   send_native_histograms: true
+  send_nhcb_in_v1: true
   convert_nhcb_to_classic: true
   failed_request_logging: true
   round_robin_dns: true
@@ -271,6 +274,7 @@ remote_write:
             relabel,
             send_exemplars: true,
             send_native_histograms: true,
+            send_nhcb_in_v1: true,
             convert_nhcb_to_classic: true,
             log_failed: true,
             capacity: 5,

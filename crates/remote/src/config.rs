@@ -31,6 +31,9 @@ pub struct Settings {
     pub send_exemplars: bool,
     /// Whether to send native histograms with remote write 1.0. 2.0 always sends them.
     pub send_native_histograms: bool,
+    /// Whether remote write 1.0 also sends native histograms with custom buckets, which it does not
+    /// define. Some endpoints accept them and ignore their bounds.
+    pub send_nhcb_in_v1: bool,
     /// Whether to send native histograms with custom buckets as classic histograms.
     pub convert_nhcb_to_classic: bool,
     /// Whether to log the content of failed requests at `debug` level.
@@ -68,6 +71,7 @@ impl Default for Settings {
             relabel: Vec::new(),
             send_exemplars: false,
             send_native_histograms: false,
+            send_nhcb_in_v1: false,
             convert_nhcb_to_classic: false,
             log_failed: false,
             capacity: 10_000,

@@ -34,7 +34,7 @@ use crate::order::{Peers, SendOrder};
 use crate::record::Item;
 use crate::segment::Position;
 use crate::sender::{
-    DROPPED_BY_RELABELING, NO_SAMPLE, OutgoingRequest, QUEUE_LIMIT, Sender, TOO_OLD,
+    DROPPED_BY_RELABELING, NHCB_IN_V1, NO_SAMPLE, OutgoingRequest, QUEUE_LIMIT, Sender, TOO_OLD,
 };
 
 /// The relative deviation from the desired shard count that does not trigger resharding.
@@ -126,6 +126,8 @@ pub(crate) struct Queue {
     exemplars: Option<ExemplarJoin>,
     /// When the record that is being read entered the queue, in ms. Earlier versions omit it.
     received: Option<i64>,
+    /// Whether the log already says that histograms with custom buckets are dropped.
+    has_logged_nhcb: bool,
     /// The time of the last resharding check, and the end of the queue at that time.
     last_reshard_check: (Instant, QueueEnd),
 }
@@ -174,6 +176,7 @@ impl Queue {
             metadata_version: 0,
             shards: Vec::new(),
             received: None,
+            has_logged_nhcb: false,
             last_reshard_check,
         };
         queue.start_shards(queue.sender.destination.settings.min_shards);
@@ -331,6 +334,20 @@ impl Queue {
             _ => None,
         };
         if kind == 1 && !sends_histograms && classic.is_none() {
+            return Ok(());
+        }
+        if let Item::Histogram { encoded, .. } = item
+            && classic.is_none()
+            && settings.version == Version::V1
+            && !settings.send_nhcb_in_v1
+            && decode_histogram(encoded).is_some_and(|it| it.has_custom_buckets())
+        {
+            if !std::mem::replace(&mut self.has_logged_nhcb, true) {
+                tracing::warn!(remote = %settings.name, url = %settings.url, "dropping histograms with custom buckets, which remote write 1.0 does not support; use 2.0, or set convert_nhcb_to_classic or send_nhcb_in_v1");
+            }
+            self.sender
+                .metrics
+                .record_dropped_items(kind, NHCB_IN_V1, 1);
             return Ok(());
         }
 

@@ -32,10 +32,12 @@ pub(crate) const TOO_OLD: &str = "too_old";
 pub(crate) const QUEUE_LIMIT: &str = "queue_limit";
 /// The `reason` label for exemplars that found no sample of their series to be sent with.
 pub(crate) const NO_SAMPLE: &str = "no_sample";
+/// The `reason` label, as in Prometheus, for histograms with custom buckets in remote write 1.0.
+pub(crate) const NHCB_IN_V1: &str = "nhcb_in_rw1_not_supported";
 /// The values of the `reason` label for dropped samples, histograms and exemplars.
 pub(crate) const DROP_REASONS: [&[&str]; 3] = [
     &[DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT],
-    &[DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT],
+    &[DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT, NHCB_IN_V1],
     &[DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT, NO_SAMPLE],
 ];
 

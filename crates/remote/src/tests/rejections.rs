@@ -168,6 +168,7 @@ async fn histograms_that_an_endpoint_cannot_store_do_not_cost_the_others() {
         let settings = Settings {
             version,
             send_native_histograms: version == Version::V1,
+            send_nhcb_in_v1: version == Version::V1,
             min_shards: 1,
             max_shards: 1,
             ..remote_write_endpoint_settings("one")
@@ -200,4 +201,29 @@ async fn histograms_that_an_endpoint_cannot_store_do_not_cost_the_others() {
         ));
         node.assert_metrics_contain_line(&format!("samples_failed_total{labels} 0"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn version_1_drops_and_counts_custom_buckets_by_default() {
+    let node = TestNode::new(LARGE_QUEUE_BYTES);
+    let endpoint = Arc::new(MockEndpoint::default());
+    let settings = Settings {
+        send_native_histograms: true,
+        ..remote_write_endpoint_settings("one")
+    };
+    node.configure_endpoints(&[(&endpoint, settings)]).await;
+    let mut batch = WriteBatch::new(TenantId::anonymous());
+    for index in 0..3 {
+        let histogram = (NOW, test_histogram(index > 0));
+        batch.push(&series_named(&format!("h{index}")), [], [histogram]);
+    }
+    node.tap.write(batch).await.unwrap();
+    node.write_samples(&["a"], 0).await;
+    endpoint.wait_for_samples(1).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+
+    assert_eq!(endpoint.histograms.lock().len(), 1);
+    node.assert_metrics_contain_line(
+        r#"histograms_dropped_total{remote_name="one",url="http://receiver/",reason="nhcb_in_rw1_not_supported"} 2"#,
+    );
 }
