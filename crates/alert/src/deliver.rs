@@ -99,6 +99,16 @@ struct DeliveryProgress {
     redactor: Redactor,
 }
 
+impl DeliveryProgress {
+    /// Returns the number of recipients that lack an email which others have got.
+    fn deferred_recipients(&self) -> Option<usize> {
+        match &self.message {
+            Message::Mail(mail) if mail.is_partly_sent => Some(mail.recipients.len()),
+            _ => None,
+        }
+    }
+}
+
 /// A notification to deliver to one integration, with its deadline and retry policy.
 pub(crate) struct DeliveryJob<'a> {
     pub(crate) notification: &'a Notification,
@@ -167,6 +177,7 @@ impl DeliveryContext {
         let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1).with_growth_percent(50);
         let mut attempts = 0;
         loop {
+            let deferred_before = progress.deferred_recipients();
             let (decision, may_have_arrived) = match self.store.verify_lease_is_held().await {
                 LeaseState::Lost => {
                     let error = "another node holds the alerting lease".into();
@@ -211,7 +222,11 @@ impl DeliveryContext {
                 RetryDecision::Retry(retry_after_ms, error) => (retry_after_ms, redact(error)),
             };
 
-            if may_have_arrived && job.at_most_once {
+            // The group's next notification waits for this one. What only one integration or some
+            // recipients lack must not delay it, and is tried again after `group_interval`.
+            let is_remainder = job.notification.is_owed_end
+                || deferred_before.is_some() && deferred_before == progress.deferred_recipients();
+            if is_remainder || may_have_arrived && job.at_most_once {
                 return failed(attempts, error);
             }
             if attempts == 1 {

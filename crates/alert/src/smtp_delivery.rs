@@ -115,17 +115,61 @@ async fn connect_and_submit_email(
     submit_email(session, mail).await
 }
 
-/// Submits the email for the recipients that the relay accepts, since its reply to one concerns no
-/// other (RFC 5321, 3.3). Fails temporarily if it has deferred any.
+/// Submits the email for the recipients that the relay accepts. Fails temporarily if it has
+/// deferred any.
 async fn submit_email(session: &mut Session, mail: &mut Mail) -> Result<(), SmtpError> {
-    let message = mail.to_wire_format();
+    let mut deferrals = Vec::new();
+    let mut transactions = vec![mail.recipients.clone()];
+    let mut is_split = false;
+    while let Some(recipients) = transactions.pop() {
+        if is_split {
+            let reply = session.send_command("RSET").await?;
+            reply.expect_reply_class(2, "send RSET command")?;
+        }
+        let accepted = name_recipients(session, mail, recipients, &mut deferrals).await?;
+        if accepted.is_empty() {
+            continue;
+        }
+        match session.send_data(&mail.to_wire_format()).await {
+            Ok(()) => mail.is_partly_sent = true,
+            // Amazon SES rejects the whole message for one recipient that is not verified.
+            Err(SmtpError::Permanent(_)) if accepted.len() > 1 => {
+                transactions.extend(accepted.into_iter().rev().map(|to| vec![to]));
+                is_split = true;
+                continue;
+            }
+            Err(SmtpError::Permanent(error)) if is_split || mail.is_partly_sent => {
+                mail.errors.push(format!("{}: {error}", accepted.concat()));
+            }
+            Err(error) => return Err(error),
+        }
+        mail.recipients.retain(|to| !accepted.contains(to));
+    }
+
+    if !deferrals.is_empty() {
+        Err(SmtpError::Temporary(deferrals.join("; ")))
+    } else if mail.is_partly_sent {
+        Ok(())
+    } else {
+        Err(SmtpError::Permanent("no recipient was accepted".into()))
+    }
+}
+
+/// Begins a transaction, and returns those of `recipients` that the relay accepts. Its reply to one
+/// concerns no other (RFC 5321, 3.3).
+async fn name_recipients(
+    session: &mut Session,
+    mail: &mut Mail,
+    recipients: Vec<String>,
+    deferrals: &mut Vec<String>,
+) -> Result<Vec<String>, SmtpError> {
     let from = mail.message.envelope().from().map_or("", AsRef::as_ref);
     session
-        .begin_message(from, &mail.recipients, &message)
+        .begin_message(from, &recipients, &mail.to_wire_format())
         .await?;
 
-    let (mut accepted, mut deferrals) = (Vec::new(), Vec::new());
-    for to in mail.recipients.clone() {
+    let mut accepted = Vec::new();
+    for to in recipients {
         match session.add_recipient(&to).await {
             Ok(()) => accepted.push(to),
             Err(SmtpError::Temporary(error)) => deferrals.push(error),
@@ -136,19 +180,7 @@ async fn submit_email(session: &mut Session, mail: &mut Mail) -> Result<(), Smtp
             Err(error @ SmtpError::Io(_)) => return Err(error),
         }
     }
-    if !accepted.is_empty() {
-        session.send_data(&message).await?;
-        mail.recipients.retain(|to| !accepted.contains(to));
-        mail.is_partly_sent = true;
-    }
-
-    if !deferrals.is_empty() {
-        Err(SmtpError::Temporary(deferrals.join("; ")))
-    } else if mail.is_partly_sent {
-        Ok(())
-    } else {
-        Err(SmtpError::Permanent("no recipient was accepted".into()))
-    }
+    Ok(accepted)
 }
 
 async fn build_tls_client(email: &Email) -> Result<TlsClient, SmtpError> {

@@ -79,6 +79,62 @@ async fn a_silenced_alert_gets_its_end_and_pages_when_it_fires_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_muted_neighbour_delays_neither_an_end_nor_the_next_page() {
+    let world = World::start(ROUTE).await;
+    world.add_muted_neighbour("").await;
+    world.send_alert(RULE, true).await;
+    world.expect_after(5, &[AT_MAIN]).await;
+    world.silence("alertname=A", 20).await;
+    world.send_alert(RULE, false).await;
+    world.expect_after(25, &[]).await;
+    world.send_alert(RULE, true).await;
+    world.expect_after(11, &[AT_MAIN]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_receiver_keeps_its_incident_while_the_new_one_has_a_firing_alert() {
+    const B: &str = "kind=rule alertname=B ns=x";
+    let mut world = World::start(ROUTE).await;
+    world.send_alert(RULE, true).await;
+    world.expect_after(5, &[AT_MAIN]).await;
+    world.reload("receiver: other, group_by: [ns]");
+    world.send_alert(B, true).await;
+    let both = [AT_MAIN, "other kind=rule ns=x"];
+    world.expect_after(15, &both).await;
+    world.silence("kind=rule", 600).await;
+    world.send_alert(RULE, false).await;
+    world.expect_after(60, &both).await;
+    world.send_alert(B, false).await;
+    world.expect_after(15, &[]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_receiver_that_accepted_nothing_is_owed_nothing_also_after_a_restart() {
+    let mut world = World::start(ROUTE).await;
+    world.set_health("main", DOWN);
+    world.send_alert(RULE, true).await;
+    world.expect_after(10, &[AT_SPARE]).await;
+    world.restart(false).await;
+    world.send_alert(RULE, false).await;
+    world.expect_after(15, &[]).await;
+    let failed = world.outside.lock().failed_events;
+    world.expect_after(60, &[]).await;
+    assert!(failed > 0 && world.outside.lock().failed_events == failed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_end_that_keeps_failing_does_not_delay_the_next_page() {
+    let world = World::start(ROUTE).await;
+    world.send_alert(RULE, true).await;
+    world.expect_after(5, &[AT_MAIN]).await;
+    world.set_health("main", DOWN);
+    world.send_alert(RULE, false).await;
+    world.expect_after(15, &[AT_MAIN]).await;
+    world.send_alert(RULE, true).await;
+    world.expect_after(6, &[AT_MAIN, AT_SPARE]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_incident_of_a_changed_route_ends_with_its_alerts() {
     let mut world = World::start(ROUTE).await;
     world.send_alert(RULE, true).await;
@@ -112,7 +168,7 @@ async fn only_a_page_that_may_have_arrived_gets_an_end() {
 /// Starts a node with the records and the file of built-in alerts that 26dc860b left when it was
 /// killed. The group `x` was delivered, `y` went to the fallback, `w` was in flight, and `z` shares
 /// its key with a built-in alert.
-async fn upgrade_from_26dc860b(has_ordinary_alerts: bool) -> World {
+async fn upgrade_from_26dc860b(has_ordinary_alerts: bool, has_log: bool) -> World {
     #[derive(serde::Deserialize)]
     struct Stored {
         now: i64,
@@ -127,7 +183,10 @@ async fn upgrade_from_26dc860b(has_ordinary_alerts: bool) -> World {
             outside.open_incident(pager, key, summary);
         }
     }
-    let records = stored.cluster.into_iter().filter(|_| has_ordinary_alerts);
+    let records = stored
+        .cluster
+        .into_iter()
+        .filter(|(key, _)| has_ordinary_alerts && (has_log || !key.starts_with("known/")));
     outside.records = records
         .map(|(key, value)| (key.into(), value.into()))
         .collect();
@@ -140,7 +199,7 @@ const OLD_BUILT_IN: &str =
 
 #[tokio::test(start_paused = true)]
 async fn incidents_that_26dc860b_opened_are_resolved_after_the_upgrade() {
-    let world = upgrade_from_26dc860b(true).await;
+    let world = upgrade_from_26dc860b(true, true).await;
     let [w, z] = ["main kind=rule ns=w", "main kind=rule ns=z"];
     let y = "spare kind=rule ns=y";
     world.send_alert(OLD_BUILT_IN, false).await;
@@ -158,11 +217,21 @@ async fn incidents_that_26dc860b_opened_are_resolved_after_the_upgrade() {
 
 #[tokio::test(start_paused = true)]
 async fn a_built_in_alert_that_fires_across_the_upgrade_ends_under_both_keys() {
-    let world = upgrade_from_26dc860b(false).await;
+    let world = upgrade_from_26dc860b(false, true).await;
     let new = "main kind=built_in alertname=IsobarNoNodeForRole ns=z";
     world.expect_after(60, &[new, "main kind=rule ns=z"]).await;
     world.send_alert(OLD_BUILT_IN, false).await;
     world.expect_after(15, &[]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_incident_whose_log_entry_expired_before_the_upgrade_is_resolved() {
+    let world = upgrade_from_26dc860b(true, false).await;
+    world.silence("ns=x", 600).await;
+    world.send_alert("alertname=A kind=rule ns=x", false).await;
+    assert!(world.open_incidents().contains(AT_MAIN));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(!world.open_incidents().contains(AT_MAIN));
 }
 
 /// Whether the alert with `labels` belongs to the incident `PAGER SUMMARY`.
@@ -172,7 +241,8 @@ fn belongs_to(labels: &str, incident: &str) -> bool {
 }
 
 /// Runs random events, and then compares the open incidents with the firing alerts. Returns the
-/// numbers of events that failed and that went to the fallback.
+/// numbers of events that failed and that went to the fallback. The seed also decides whether a
+/// muted alert keeps groups alive, and whether the rules are global and regions are lost.
 async fn run_random_history(seed: u64) -> [usize; 2] {
     const ALERTS: [&str; 6] = [
         RULE,
@@ -199,12 +269,21 @@ async fn run_random_history(seed: u64) -> [usize; 2] {
     let mut random = Random::new(seed);
     let mut world = World::start(ROUTE).await;
     let (mut firing, mut history) = (BTreeSet::new(), Vec::new());
+    let is_global = seed % 4 >= 2;
+    let scope = if is_global { " __scope__=global" } else { "" };
+    let alerts = ALERTS.map(|alert| match alert.starts_with("kind=rule") {
+        true => format!("{alert}{scope}"),
+        false => alert.to_owned(),
+    });
+    if seed % 2 == 1 {
+        world.add_muted_neighbour(scope).await;
+    }
 
     for round in 0..3 {
         for _ in 0..20 {
             let step = match random.below(12) {
                 0..5 => {
-                    let alert = random.pick(&ALERTS);
+                    let alert = alerts[random.below(alerts.len())].as_str();
                     let is_firing = firing.insert(alert) || !firing.remove(alert);
                     world.send_alert(alert, is_firing).await;
                     format!("{alert} {is_firing}")
@@ -247,6 +326,10 @@ async fn run_random_history(seed: u64) -> [usize; 2] {
         let unpaged = (firing.iter()).find(|alert| !open.iter().any(|it| belongs_to(alert, it)));
         let stale = (open.iter()).find(|it| !firing.iter().any(|alert| belongs_to(alert, it)));
         assert_eq!((unpaged, stale), (None, None), "seed {seed}: {history:#?}");
+        if is_global {
+            world.lose_region().await;
+            history.push("the region is lost".into());
+        }
     }
     world.alerting.shutdown().await;
     let outside = world.outside.lock();
@@ -257,7 +340,7 @@ async fn run_random_history(seed: u64) -> [usize; 2] {
 #[tokio::test(start_paused = true)]
 async fn after_any_history_the_open_incidents_are_those_of_the_firing_groups() {
     let mut totals = [0; 2];
-    for seed in 0..20 {
+    for seed in 0..24 {
         let counts = run_random_history(seed).await;
         totals = [0, 1].map(|index| totals[index] + counts[index]);
     }

@@ -8,7 +8,7 @@ use super::*;
 use crate::metrics::IntegrationLabel;
 
 /// A relay that replies to each `RCPT` separately, and rejects `DATA` without a recipient (RFC 5321,
-/// 3.3).
+/// 3.3). Like Amazon SES, it rejects a whole message for one recipient that is not verified.
 #[derive(Default)]
 struct Relay {
     is_full: bool,
@@ -35,6 +35,10 @@ async fn serve_session(stream: TcpStream, relay: &Mutex<Relay>) -> Option<()> {
             (_, "DATA", None) => {
                 subject = Some(String::new());
                 "354 go on\r\n"
+            }
+            (_, ".", Some(_)) if recipients.iter().any(|to| to == "unverified") => {
+                (recipients, subject) = (Vec::new(), None);
+                "554 Message rejected: Email address is not verified.\r\n"
             }
             (_, ".", Some(text)) => {
                 let mails = recipients.drain(..).map(|to| format!("{to} {text}"));
@@ -71,7 +75,7 @@ async fn each_valid_recipient_gets_each_email_once() {
 receivers:
 - name: a
   email_configs:
-  - to: 'left@x, \"Doe, Ann\" <ann@x>, no address, full@x'
+  - to: 'left@x, \"Doe, Ann\" <ann@x>, no address, unverified@x, full@x'
     from: isobar@x
     smarthost: '{}'
     require_tls: false
@@ -110,9 +114,16 @@ receivers:
         ["ann firing", "full firing", "ann resolved", "full resolved"]
     );
     let first = alerting.recent_deliveries().await.pop().unwrap();
-    for part in ["left@x: 550", "full@x: 452", "\"no address\""] {
+    for part in [
+        "left@x: 550",
+        "full@x: 452",
+        "unverified@x: delivery failure: 554",
+        "\"no address\"",
+    ] {
         assert!(first.error.contains(part), "{}", first.error);
     }
+    // The deferred recipient does not keep the notification in flight until its deadline.
+    assert_eq!(first.attempts, 2);
     let label = IntegrationLabel {
         integration: "email".into(),
     };

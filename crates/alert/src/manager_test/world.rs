@@ -216,6 +216,25 @@ impl World {
         *self = Self::start_node(&self.route, outside, &built_in, clock).await;
     }
 
+    /// Replaces the node by one of another region, which has the same alerts and silences, and knows
+    /// of notifications only what this region has shared.
+    pub(super) async fn lose_region(&mut self) {
+        self.alerting.shutdown().await;
+        let (state, _) = State::from_records(self.outside.lock().records.clone());
+        let now = self.clock.now_ms();
+        let shared = state.global_alerting_state_to_share(&BTreeSet::new(), |_| false, now);
+        let shared = serde_json::from_value(serde_json::to_value(shared).unwrap()).unwrap();
+        let is_common = |key: &[u8]| key.starts_with(b"alert/") || key.starts_with(b"silence/");
+        self.outside.lock().records.retain(|key, _| is_common(key));
+        self.restart(false).await;
+        let alerting = &self.alerting;
+        (alerting.merge_peer_state("lost".into(), shared).await).unwrap();
+        (alerting
+            .retain_alert_states_of_regions(BTreeSet::new())
+            .await)
+            .unwrap();
+    }
+
     /// Applies a configuration. The summary of an incident is the kind of its alerts, and the labels
     /// of their group.
     pub(super) fn reload(&mut self, route: &str) {
@@ -277,6 +296,13 @@ impl World {
             ..crate::state::tests::maintenance_silence()
         };
         self.alerting.set_silence(silence).await.unwrap();
+    }
+
+    /// Fires an alert in `ns=x`, with `more_labels`, that is always silenced.
+    pub(super) async fn add_muted_neighbour(&self, more_labels: &str) {
+        self.silence("alertname=N", 1_000_000).await;
+        let labels = format!("kind=rule alertname=N ns=x{more_labels}");
+        self.send_alert(&labels, true).await;
     }
 
     /// Returns the open incidents as `PAGER SUMMARY`.

@@ -179,9 +179,11 @@ fn parse_valid_recipients(
         Ok(all) => return Ok(all),
         Err(error) => format!("parse 'to' addresses: {error}"),
     };
+    // A quote that never closes would swallow the rest of the list.
+    let are_quotes_closed = list.matches('"').count().is_multiple_of(2);
     let mut is_quoted = false;
     let items = list.split(|c| {
-        is_quoted ^= c == '"';
+        is_quoted ^= c == '"' && are_quotes_closed;
         c == ',' && !is_quoted
     });
     let mut valid = Vec::new();
@@ -211,4 +213,16 @@ fn email_address_to_mailbox(
         Some(name).filter(|name| !name.is_empty()),
         Address::new_dangerous(local, domain),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quote_that_never_closes_costs_only_its_own_recipient() {
+        let mut errors = Vec::new();
+        let valid = parse_valid_recipients("\"Bob <bob@x>, ann@y", &mut errors).unwrap();
+        assert_eq!((valid.len(), &*valid[0].local, errors.len()), (1, "ann", 1));
+    }
 }

@@ -46,7 +46,7 @@ pub struct Notification {
     pub previous_message_id: String,
     /// If not empty, the only email recipients to notify, because the others have this notification.
     pub only_recipients: Vec<String>,
-    /// Whether this is an end that the integration is still owed after its group is gone.
+    /// Whether this is an end that the integration is still owed, and that its group does not send.
     pub is_owed_end: bool,
 }
 
@@ -183,7 +183,12 @@ impl State {
 
     /// Returns the fingerprints of the alerts in `due` that are silenced, inhibited, or known to
     /// have resolved in another region.
-    fn muted_fingerprints(&mut self, config: &Config, due: &[GroupId], now: i64) -> BTreeSet<u64> {
+    pub(super) fn muted_fingerprints(
+        &mut self,
+        config: &Config,
+        due: &[GroupId],
+        now: i64,
+    ) -> BTreeSet<u64> {
         let silences = self.silence_index(now);
         let sources = InhibitSources::new(config, &self.alerts, now);
         let is_muted = |alert: &Alert| {

@@ -1,9 +1,10 @@
 //! Incidents: the integrations that are owed the end of a group.
 //!
-//! An incident is recorded before a notification goes to an integration with `send_resolved`, and
-//! removed when that same integration has accepted the end. Usually the group sends the end. If the
-//! group is gone and the incident is still there, the incident sends it, whatever the cause: a
-//! fallback, a silence, a changed route, or an outcome that was lost with a node.
+//! An incident is recorded before a firing notification goes to an integration with
+//! `send_resolved`, and removed when that same integration has accepted the end. Usually the group
+//! sends the end. If the incident's alerts have ended and the group has nothing left to notify, the
+//! incident sends it, whatever the cause: a fallback, a silence, a changed route, or an outcome that
+//! was lost with a node. Regions copy each other's incidents of global groups.
 //!
 //! The notification log cannot serve for this. It says when a group needs no notification, which is
 //! also the case after a fallback has accepted one.
@@ -15,7 +16,11 @@ use model::Labels;
 use serde::{Deserialize, Serialize};
 
 use super::flush::muting_time_intervals;
-use super::{GroupId, LogKey, Notification, NotifyReason, State, alert_group_key};
+use super::peers::is_global_alert_group;
+use super::{
+    GroupId, LogEntry, LogKey, Notification, NotifyReason, SILENCE_RETENTION_MS, State,
+    alert_group_key,
+};
 use crate::alert::{Alert, Expiry};
 use crate::config::{Config, FALLBACK_TIMEOUT_MS};
 use crate::encoding::{fingerprints, labels};
@@ -31,16 +36,22 @@ pub(super) struct Incident {
     #[serde(with = "labels")]
     labels: Labels,
     route_labels: BTreeMap<String, String>,
-    /// The alerts that the integration was last notified of.
+    /// The alerts that the integration may consider firing.
     #[serde(with = "fingerprints")]
     pub(super) alerts: BTreeSet<u64>,
     /// [`Notification::since`] of the last notification, so that a repeated end keeps its
     /// idempotency key.
     pub(super) since: i64,
+    /// The time of the last firing notification, in ms.
+    #[serde(default)]
+    notified_at: i64,
+    /// Whether another region sent that notification.
+    #[serde(default)]
+    is_copy: bool,
     /// If not empty, the only email recipients that still lack the end.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     deferred: Vec<String>,
-    /// Set once the incident has outlived its group and its alerts.
+    /// Set once the incident has to send its end itself.
     pub(super) ending: Option<Ending>,
     /// Whether only a notification in flight can have opened the incident. Its outcome is lost with
     /// the node, so a stored incident is never tentative.
@@ -83,10 +94,28 @@ impl Incident {
             route_labels: route_labels.clone(),
             alerts: BTreeSet::new(),
             since,
+            notified_at: since,
+            is_copy: false,
             deferred: Vec::new(),
             ending: None,
             is_tentative: false,
         }
+    }
+
+    fn group_id(&self) -> GroupId {
+        (self.route.clone(), self.labels.clone())
+    }
+
+    /// Whether this region can tell when the incident ends. It cannot for a copy whose alerts it has
+    /// not seen firing.
+    fn is_witnessed(&self, alerts: &BTreeMap<u64, Alert>) -> bool {
+        let mut known = self.alerts.iter().filter_map(|it| alerts.get(it));
+        !self.is_copy || known.any(|alert| alert.ends_at >= self.since)
+    }
+
+    /// Whether the log `entry` of the incident's key records a later end.
+    fn is_ended_by(&self, entry: Option<&LogEntry>) -> bool {
+        entry.is_some_and(|it| it.firing.is_empty() && it.at >= self.notified_at)
     }
 
     /// Returns an alert that stands for those that have left the alert table.
@@ -132,15 +161,36 @@ impl State {
             now,
             ..
         } = notification;
-        let is_end = notification.is_end();
-        let alerts = alerts
-            .iter()
-            .filter(|alert| is_end || !alert.is_resolved(*now));
+        if notification.is_end() {
+            // An end opens nothing.
+            if let Some(incident) = self.incidents.get_mut(key) {
+                incident.since = *since;
+                incident
+                    .alerts
+                    .extend(alerts.iter().map(Alert::fingerprint));
+            }
+            return;
+        }
+        let firing = alerts.iter().filter(|alert| !alert.is_resolved(*now));
         let incident = Incident {
-            alerts: alerts.map(Alert::fingerprint).collect(),
-            is_tentative: !is_end && !self.incidents.contains_key(key),
+            alerts: firing.map(Alert::fingerprint).collect(),
+            notified_at: *now,
+            is_tentative: !self.incidents.contains_key(key),
             ..Incident::new(group, route_labels, *since)
         };
+        self.renew_incident(key, incident, *now);
+    }
+
+    /// Replaces the incident `key`. It keeps the alerts that still fire, which a notification omits
+    /// while they are muted.
+    fn renew_incident(&mut self, key: &LogKey, mut incident: Incident, now: i64) {
+        let earlier = self
+            .incidents
+            .get(key)
+            .into_iter()
+            .flat_map(|it| &it.alerts);
+        let is_firing = |it: &&u64| self.alerts.get(it).is_some_and(|it| !it.is_resolved(now));
+        incident.alerts.extend(earlier.filter(is_firing));
         self.incidents.insert(key.clone(), incident);
     }
 
@@ -166,8 +216,17 @@ impl State {
             Receipt::Accepted(_) | Receipt::Unknown => false,
             Receipt::Rejected => was_tentative,
         };
-        if is_closed {
-            self.incidents.remove(key);
+        if is_closed
+            && let Some(incident) = self.incidents.remove(key)
+            && notification.is_end()
+            && is_global_alert_group(key)
+        {
+            // The log shows the end to the other regions, also that of a fallback.
+            let mut entry = self.log.get(key).cloned().unwrap_or_default();
+            entry.resolve_all(notification.now);
+            entry.resolved = incident.alerts;
+            entry.expires_at = entry.expires_at.max(notification.now + MAX_ENDING_MS);
+            self.log.insert(key.clone(), entry);
         }
     }
 
@@ -186,30 +245,60 @@ impl State {
             .any(|(_, incident)| incident.ending.is_some_and(|ending| ending.deadline > now))
     }
 
-    /// Returns the keys of the incidents whose group is gone, and whose alerts have ended and are
-    /// not held back.
+    /// Returns the keys of the incidents that have ended, and whose end no group is going to send.
+    ///
+    /// Receivers derive their incident keys from the group key alone, and two of them may lead to
+    /// one service. So nothing ends while another receiver has, or is about to get, a firing alert
+    /// under the same group key.
     fn incidents_left_behind(
-        &self,
+        &mut self,
         config: &Config,
         now: i64,
         is_held: &dyn Fn(&Alert) -> bool,
-    ) -> Vec<LogKey> {
-        // A reload can change the ID of a group and keep its key.
-        let live_keys = LazyCell::new(|| {
-            let routes = config.all_routes();
-            let key_of = |(route, labels): &GroupId| {
-                Some(self.group_key(routes.get(route.as_str())?, labels))
-            };
-            BTreeSet::from_iter(self.groups.keys().filter_map(key_of))
-        });
-        let is_left_behind = |(key, incident): &(&LogKey, &Incident)| {
+    ) -> BTreeSet<LogKey> {
+        let has_ended = |incident: &Incident| {
             let mut alerts = incident.alerts.iter().filter_map(|it| self.alerts.get(it));
             alerts.all(|alert| alert.is_resolved(now) && !is_held(alert))
-                && !live_keys.contains(&key.group)
-                && entries_of_group(&self.intents, &key.group).all(|(_, it)| it.deadline <= now)
         };
-        let incidents = self.incidents.iter().filter(is_left_behind);
-        incidents.map(|(key, _)| key.clone()).collect()
+        let is_over = |(key, incident): &(&LogKey, &Incident)| {
+            entries_of_group(&self.incidents, &key.group).all(|(_, it)| has_ended(it))
+                && entries_of_group(&self.intents, &key.group).all(|(_, it)| it.deadline <= now)
+                && incident.is_witnessed(&self.alerts)
+        };
+        let ended = self.incidents.iter().filter(is_over);
+        let (keys, ids): (Vec<_>, Vec<_>) =
+            ended.map(|(key, it)| (key.clone(), it.group_id())).unzip();
+        if keys.is_empty() {
+            return BTreeSet::new();
+        }
+
+        // A reload can change the ID of a group and keep its key.
+        let group_keys = BTreeSet::from_iter(keys.iter().map(|key| &key.group));
+        let routes = config.all_routes();
+        let with_key = |id: &GroupId| {
+            let key = self.group_key(routes.get(id.0.as_str())?, &id.1);
+            group_keys.contains(&key).then(|| (id.clone(), key))
+        };
+        let (live_ids, live_keys): (Vec<_>, Vec<_>) =
+            self.groups.keys().filter_map(with_key).unzip();
+        let muted = match live_ids.is_empty() {
+            true => BTreeSet::new(),
+            false => self.muted_fingerprints(config, &live_ids, now),
+        };
+        // A resolved alert leaves its group with the next flush, which may send the end.
+        let needs_flush = |(id, _): &(&GroupId, String)| {
+            let mut alerts = self.groups[*id].alerts.iter();
+            alerts
+                .any(|(fingerprint, alert)| alert.is_resolved(now) || !muted.contains(fingerprint))
+        };
+        let busy = live_ids.iter().zip(live_keys).filter(needs_flush);
+        let busy = BTreeSet::from_iter(busy.map(|(_, key)| key));
+        let disputed = self.alerts_firing_only_in_other_regions(&ids, now);
+        let is_left_behind = |(key, id): &(LogKey, &GroupId)| {
+            !busy.contains(&key.group) && disputed.get(*id).is_none_or(BTreeSet::is_empty)
+        };
+        let left_behind = keys.into_iter().zip(&ids).filter(is_left_behind);
+        left_behind.map(|(key, _)| key).collect()
     }
 
     /// Returns the ends that incidents must send at `now`. Each is tried once per `group_interval`.
@@ -221,37 +310,53 @@ impl State {
     ) -> Vec<Notification> {
         let routes = LazyCell::new(|| config.all_routes());
         let mut ends = Vec::new();
-        for key in self.incidents_left_behind(config, now, is_held) {
+        let left_behind = self.incidents_left_behind(config, now, is_held);
+        // If alerts fire again before the end has arrived, the next end starts afresh.
+        self.incidents.update_matching_entries(
+            |key, it| it.ending.is_some_and(|it| it.deadline <= now) && !left_behind.contains(key),
+            |it| it.ending = None,
+        );
+        for key in left_behind {
             let mut incident = self.incidents[&key].clone();
             let route = routes.get(incident.route.as_str());
             let own_config = config.config_for_route(&incident.route);
             let interval = route.map_or(&own_config.route, |it| it).timers.interval;
-            let is_waiting =
-                |it: Ending| it.is_exhausted() || now < it.deadline.max(it.last_at + interval);
-            if incident.ending.is_some_and(is_waiting)
+            let ending = *incident.ending.get_or_insert(Ending {
+                first_at: now,
+                last_at: now - interval,
+                deadline: 0,
+            });
+            if ending.is_exhausted()
+                || now < ending.deadline.max(ending.last_at + interval)
                 || route.is_some_and(|it| !muting_time_intervals(own_config, it, now).is_empty())
             {
+                continue;
+            }
+            if is_global_alert_group(&key) && now < ending.first_at + self.standby_delay {
+                if ending.first_at == now {
+                    self.incidents.insert(key, incident);
+                }
                 continue;
             }
 
             // A missing receiver may return, with a rollback or with the next lease holder.
             let mut deadline = 0;
             match config.find_integration(&key) {
-                None => {}
+                None if !incident.is_copy => {}
                 Some(integration) if integration.send_resolved => {
                     deadline = now + FALLBACK_TIMEOUT_MS;
                     ends.push(self.build_end(config, &key, &incident, now, deadline));
                     self.log_group_as_resolved(&key.group, now);
                 }
-                Some(_) => {
+                _ => {
                     self.incidents.remove(&key);
                     continue;
                 }
             }
             incident.ending = Some(Ending {
-                first_at: incident.ending.map_or(now, |ending| ending.first_at),
                 last_at: now,
                 deadline,
+                ..ending
             });
             self.incidents.insert(key, incident);
         }
@@ -280,7 +385,7 @@ impl State {
         let message = self.log.get(key).map(|entry| entry.message.clone());
         Notification {
             key: key.clone(),
-            group: (incident.route.clone(), incident.labels.clone()),
+            group: incident.group_id(),
             route_labels: incident.route_labels.clone(),
             reason: NotifyReason::AllResolved,
             alerts,
@@ -295,7 +400,7 @@ impl State {
 
     /// Makes the next firing alert of a group cause a first notification, because its incidents may
     /// be closed by then.
-    pub(super) fn log_group_as_resolved(&mut self, group: &str, now: i64) {
+    fn log_group_as_resolved(&mut self, group: &str, now: i64) {
         let firing = entries_of_group(&self.log, group).filter(|(_, it)| !it.firing.is_empty());
         for key in Vec::from_iter(firing.map(|(key, _)| key.clone())) {
             if let Some(entry) = self.log.get_mut(&key) {
@@ -312,7 +417,10 @@ impl State {
                 .ending
                 .is_some_and(|it| it.is_exhausted() && it.deadline <= now);
             abandoned.extend(is_old.then(|| key.clone()));
-            !is_old
+            // The region that has notified still owes this end, and reports if it fails.
+            let is_unused_copy = !incident.is_witnessed(&self.alerts)
+                && incident.notified_at + SILENCE_RETENTION_MS < now;
+            !is_old && !is_unused_copy
         });
         abandoned
     }
@@ -332,28 +440,59 @@ impl State {
             .update_matching_entries(|_, it| is_in_flight(it), |it| it.ending = None);
     }
 
-    /// Derives the incidents of the current groups from what versions without incidents have
-    /// stored: the notification log, the notifications in flight, and the deliveries to fallbacks.
+    /// Returns the incidents of global groups, for the other regions.
+    pub(super) fn incidents_to_share(&self) -> Vec<(LogKey, Incident)> {
+        let incidents = self.incidents.iter();
+        let shared = incidents.filter(|(key, it)| is_global_alert_group(key) && !it.is_tentative);
+        shared.map(|(key, it)| (key.clone(), it.clone())).collect()
+    }
+
+    /// Copies another region's newer `incidents`, and forgets those whose end its `log` shows.
+    pub(super) fn merge_peer_incidents(
+        &mut self,
+        incidents: &[(LogKey, Incident)],
+        log: &[(LogKey, LogEntry)],
+        now: i64,
+    ) {
+        let open = BTreeSet::from_iter(incidents.iter().map(|(key, _)| key));
+        for (key, entry) in log.iter().filter(|(key, _)| !open.contains(key)) {
+            let is_ended = |it: &Incident| it.is_ended_by(Some(entry));
+            if is_global_alert_group(key)
+                && self.incidents.get(key).is_some_and(is_ended)
+                && !self.is_end_in_flight(&key.group, now)
+            {
+                self.incidents.remove(key);
+            }
+        }
+
+        let progress = |it: &Incident| (it.notified_at, !it.deferred.is_empty());
+        for (key, theirs) in incidents {
+            let is_newer = match self.incidents.get(key) {
+                Some(ours) => progress(ours) < progress(theirs),
+                // Regions must not hand each other an incident that they have closed or given up.
+                None => theirs.ending.is_none() && !theirs.is_ended_by(self.log.get(key)),
+            };
+            if is_newer && is_global_alert_group(key) && !self.is_end_in_flight(&key.group, now) {
+                let copy = Incident {
+                    is_copy: true,
+                    ending: None,
+                    ..theirs.clone()
+                };
+                self.renew_incident(key, copy, now);
+            }
+        }
+    }
+
+    /// Opens the incidents of the current groups that versions without incidents have notified.
     pub(super) fn adopt_incidents_of_earlier_versions(&mut self, config: &Config, now: i64) {
-        let accepted = self.journal.values().filter(|it| it.error.is_empty());
-        let last_accepted = BTreeMap::from_iter(accepted.map(|it| (&it.key, it)));
-        let at_fallbacks = last_accepted
-            .into_iter()
-            .filter(|(_, it)| it.firing > 0 && !it.instead_of.is_empty());
-        let logged = self.log.iter().filter(|(_, it)| !it.firing.is_empty());
-        let in_flight =
-            (self.intents.iter()).filter(|(_, it)| it.deadline != 0 && !it.entry.firing.is_empty());
-        let mut unrecorded: BTreeMap<LogKey, i64> = (at_fallbacks.map(|(key, it)| (key, it.at)))
-            .chain(in_flight.map(|(key, it)| (key, it.entry.at)))
-            .chain(logged.map(|(key, it)| (key, it.at)))
-            .map(|(key, at)| (key.clone(), at.min(now)))
-            .collect();
+        let mut unrecorded = std::mem::take(&mut self.notified_by_earlier_versions);
         unrecorded.retain(|key, _| {
             let integration = config.find_integration(key);
             !self.incidents.contains_key(key) && integration.is_some_and(|it| it.send_resolved)
         });
 
         let routes = config.all_routes();
+        let notified = self.fingerprints_notified_as_firing();
         for (id, group) in &self.groups {
             let Some(route) = routes.get(id.0.as_str()) else {
                 continue;
@@ -362,8 +501,11 @@ impl State {
             let group_key = alert_group_key(route, &route.group_labels_for_alert(&id.1));
             for (key, since) in entries_of_group(&unrecorded, &group_key) {
                 let mut incident = (self.incidents.remove(key))
-                    .unwrap_or_else(|| Incident::new(id, &route.labels, *since));
-                incident.alerts.extend(group.alerts.keys());
+                    .unwrap_or_else(|| Incident::new(id, &route.labels, now.min(*since)));
+                // Once the log entry has expired, any alert of the group may have been notified.
+                let is_logged = group.alerts.keys().any(|it| notified.contains(it));
+                let alerts = group.alerts.keys();
+                (incident.alerts).extend(alerts.filter(|it| !is_logged || notified.contains(it)));
                 self.incidents.insert(key.clone(), incident);
             }
         }

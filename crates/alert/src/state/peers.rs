@@ -11,6 +11,7 @@ use std::sync::Arc;
 use model::scope::{GLOBAL, SCOPE_LABEL};
 use serde::{Deserialize, Serialize};
 
+use super::incidents::Incident;
 use super::notification_log::reason_to_send_notification;
 use super::peer_alert_states::Findings;
 use super::{GroupId, LogEntry, LogKey, State};
@@ -28,6 +29,9 @@ pub struct SharedState {
     /// version.
     #[serde(default)]
     findings: Findings,
+    /// The incidents of global groups. Earlier Isobar versions neither send nor read them.
+    #[serde(default)]
+    incidents: Vec<(LogKey, Incident)>,
 }
 
 /// The time at which a group became due, in ms, and its alerts at that time.
@@ -65,6 +69,7 @@ impl State {
                 .collect(),
             silences: self.silences_to_share_with_peers(names, is_visible),
             findings: self.multi_region_alert_states_in_this_region(now),
+            incidents: self.incidents_to_share(),
         }
     }
 
@@ -72,6 +77,7 @@ impl State {
     /// the number of silences that were rejected because of the silence limit.
     pub fn merge_peer_state(&mut self, region: &str, peer: &SharedState, now: i64) -> usize {
         self.merge_peer_alert_states(region, &peer.findings, now);
+        self.merge_peer_incidents(&peer.incidents, &peer.log, now);
         for (key, entry) in &peer.log {
             if is_global_alert_group(key)
                 && entry.expires_at > now
@@ -83,7 +89,6 @@ impl State {
                     ..entry.clone()
                 };
                 self.log.insert(key.clone(), entry);
-                self.incidents.remove(key);
             }
         }
         self.merge_silences_from_region(region, &peer.silences, now)

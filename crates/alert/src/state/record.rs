@@ -4,7 +4,7 @@
 //! by another region. Each receiver and group has records of its last notification, with its
 //! incident, and of the one in flight.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::incidents::Incident;
 use super::peer_alert_states::Finding;
 use super::tracked_map::TrackedMap;
-use super::{GroupId, LogEntry, LogKey, NotificationIntent, SILENCE_RETENTION_MS, State};
+use super::{Delivery, GroupId, LogEntry, LogKey, NotificationIntent, SILENCE_RETENTION_MS, State};
 use crate::encoding::{labels, sha256_hex};
 
 /// A change to a persisted record: its key, and its new value or `None` to delete it.
@@ -45,6 +45,30 @@ struct LogRecord {
     value: LogEntry,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     incident: Option<Incident>,
+}
+
+/// A record of a notification, marked as written by a version that also records its incident.
+#[derive(Serialize)]
+struct Marked<T> {
+    #[serde(flatten)]
+    record: T,
+    tracks_incidents: bool,
+}
+
+fn mark<T>(record: T) -> Marked<T> {
+    Marked {
+        record,
+        tracks_incidents: true,
+    }
+}
+
+/// Whether the encoded `record` lacks the mark of [`Marked`].
+fn is_from_earlier_version(record: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Mark {
+        tracks_incidents: bool,
+    }
+    !serde_json::from_slice(record).is_ok_and(|mark: Mark| mark.tracks_incidents)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -97,7 +121,7 @@ impl State {
             push_json_encoded_state_change(
                 &mut changes,
                 format!("{DELIVERY_PREFIX}{number:016x}"),
-                delivery,
+                delivery.map(mark),
             );
         }
         for (key, value) in self.findings.take_changes() {
@@ -122,10 +146,12 @@ impl State {
             push_json_encoded_state_change(
                 &mut changes,
                 format!("{LOG_PREFIX}{id}"),
-                value.map(|value| LogRecord {
-                    key,
-                    value,
-                    incident,
+                value.map(|value| {
+                    mark(LogRecord {
+                        key,
+                        value,
+                        incident,
+                    })
                 }),
             );
         }
@@ -134,7 +160,7 @@ impl State {
             push_json_encoded_state_change(
                 &mut changes,
                 format!("{INTENT_PREFIX}{id}"),
-                value.map(|value| KeyedRecord { key, value }),
+                value.map(|value| mark(KeyedRecord { key, value })),
             );
         }
 
@@ -170,6 +196,8 @@ impl State {
         let mut intents = BTreeMap::new();
         let mut timers = BTreeMap::new();
         let mut findings = BTreeMap::new();
+        let mut notified_earlier = BTreeMap::new();
+        let mut earlier_deliveries = BTreeSet::new();
         let mut errors = Vec::new();
 
         for (key, value) in records {
@@ -182,7 +210,9 @@ impl State {
                 DELIVERY_PREFIX => u64::from_str_radix(id, 16)
                     .map_err(|error| error.to_string())
                     .and_then(|number| {
-                        decode_json_record(&value, |delivery| {
+                        decode_json_record(&value, |delivery: Arc<Delivery>| {
+                            earlier_deliveries
+                                .extend(is_from_earlier_version(&value).then_some(number));
                             journal.insert(number, delivery);
                         })
                     }),
@@ -194,17 +224,29 @@ impl State {
                 LOG_PREFIX => decode_json_record(&value, |record: LogRecord| {
                     let LogRecord {
                         key,
-                        value,
+                        value: entry,
                         incident,
                     } = record;
-                    let has_alerts = !value.firing.is_empty() || !value.resolved.is_empty();
+                    if !entry.firing.is_empty() && is_from_earlier_version(&value) {
+                        notified_earlier.insert(key.clone(), entry.at);
+                    }
+                    let has_alerts = !entry.firing.is_empty() || !entry.resolved.is_empty();
                     if has_alerts || incident.is_none() {
-                        log.insert(key.clone(), value);
+                        log.insert(key.clone(), entry);
                     }
                     incidents.extend(incident.map(|incident| (key, incident)));
                 }),
                 INTENT_PREFIX => {
                     decode_json_record(&value, |record: KeyedRecord<LogKey, NotificationIntent>| {
+                        let NotificationIntent { entry, deadline } = &record.value;
+                        if *deadline != 0
+                            && !entry.firing.is_empty()
+                            && is_from_earlier_version(&value)
+                        {
+                            notified_earlier
+                                .entry(record.key.clone())
+                                .or_insert(entry.at);
+                        }
                         intents.insert(record.key, record.value);
                     })
                 }
@@ -222,6 +264,16 @@ impl State {
             }
         }
 
+        // The delivery history also knows of fallbacks, and outlives the log's entries.
+        let accepted = journal.iter().filter(|(_, it)| it.error.is_empty());
+        let last_accepted =
+            BTreeMap::from_iter(accepted.map(|(number, it)| (&it.key, (number, it))));
+        for (key, (number, delivery)) in last_accepted {
+            if delivery.firing > 0 && earlier_deliveries.contains(number) {
+                notified_earlier.entry(key.clone()).or_insert(delivery.at);
+            }
+        }
+
         let state = Self {
             alerts: TrackedMap::from_persisted(alerts),
             groups: BTreeMap::new(),
@@ -231,6 +283,7 @@ impl State {
             log: TrackedMap::from_persisted(log),
             intents: TrackedMap::from_persisted(intents),
             incidents: TrackedMap::from_persisted(incidents),
+            notified_by_earlier_versions: notified_earlier,
             is_built_in: false,
             journal: TrackedMap::from_persisted(journal),
             standby_delay: 0,

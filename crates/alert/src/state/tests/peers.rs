@@ -250,3 +250,37 @@ fn firing_alert_is_renotified_each_group_interval_if_an_unreachable_region_may_r
         );
     }
 }
+
+#[test]
+fn standby_region_sends_an_owed_end_unless_the_other_region_shows_it() {
+    const END: [&str; 1] = ["pager 0+1 all alerts resolved"];
+    for is_delivered in [true, false] {
+        let [mut eu, mut us] = build_two_regions_with_firing_global_alert();
+        assert_eq!(eu.flush_at_minute(1), FIRST);
+        eu.finish_all_notifications(true);
+        copy_alert_state_between_regions(&eu, &mut us, 1);
+        for region in [&mut eu, &mut us] {
+            let state = &mut region.state;
+            (state.create_or_update_silence(maintenance_silence(), "id", START)).unwrap();
+            region.resolve_alert(2, GLOBAL, 0);
+            assert!(region.flush_at_minute(6).is_empty());
+        }
+        assert_eq!(eu.flush_at_minute(7), END);
+        eu.finish_all_notifications(is_delivered);
+        assert!(us.flush_at_minute(7).is_empty());
+        copy_alert_state_between_regions(&eu, &mut us, 8);
+        assert!(us.flush_at_minute(8).is_empty());
+        assert_eq!(us.flush_at_minute(9) == END, !is_delivered);
+    }
+}
+
+#[test]
+fn a_region_does_not_end_an_incident_whose_alerts_it_has_not_seen() {
+    let [mut eu, _] = build_two_regions_with_firing_global_alert();
+    let mut us = new_notification_test_harness();
+    assert_eq!(eu.flush_at_minute(1), FIRST);
+    eu.finish_all_notifications(true);
+    copy_alert_state_between_regions(&eu, &mut us, 1);
+    assert!(us.state.has_incidents());
+    assert!((2..60).all(|minute| us.flush_at_minute(minute).is_empty()));
+}
