@@ -9,6 +9,7 @@ use super::{Credentials, Keys};
 use crate::api::{ApiError, Request, encode_url_query_string};
 use crate::auth::environment::{first_non_empty_string, read_credentials_file};
 use crate::auth::token::{redact_secrets_in_error, transient_error};
+use crate::retry::Cause;
 use crate::xml;
 
 /// A role to assume. Empty fields are not sent.
@@ -46,7 +47,12 @@ impl CredentialChain<'_> {
             role,
             ("WebIdentityToken", token.trim()),
         );
-        self.send_sts_request(request, role, token.trim()).await
+        let keys = self.send_sts_request(request, role, token.trim()).await;
+        keys.map_err(|error| match error.cause() {
+            // The token has expired, and the next attempt may find its successor in the file.
+            Cause::Credentials => transient_error(error.to_string()),
+            _ => error,
+        })
     }
 
     fn build_sts_request(&self, action: &str, role: &Role<'_>, extra: (&str, &str)) -> Request {

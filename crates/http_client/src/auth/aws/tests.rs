@@ -459,3 +459,39 @@ async fn aws_endpoint_urls_follow_the_region_partition_and_configured_overrides(
         );
     }
 }
+
+#[tokio::test]
+async fn an_expired_web_identity_token_is_transient_but_expired_keys_are_not() {
+    use testkit::mock_http::{MockServer, http_response};
+
+    use crate::retry::Cause;
+
+    let mock = start_mock_with_aws_profiles().await;
+    let web = "AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/token AWS_ROLE_ARN=w";
+    for (variables, code, expected) in [
+        (web, "ExpiredTokenException", Cause::Transient),
+        (web, "AccessDenied", Cause::Permanent),
+        (
+            "AWS_PROFILE=role",
+            "ExpiredTokenException",
+            Cause::Permanent,
+        ),
+    ] {
+        let body = format!("<Error><Code>{code}</Code></Error>");
+        let sts = MockServer::start(move |_| http_response(400, &[], body.clone())).await;
+        let others = mock.mock_env_var_lookup(variables);
+        let account = Account {
+            region: "r-1".into(),
+            ..Account::new(&|name| match name {
+                "AWS_ENDPOINT_URL_STS" => Some(sts.url("")),
+                _ => others(name),
+            })
+        };
+        let found = account
+            .discovery_credentials(&mock.api_client(), "ec2")
+            .await;
+        let error = found.map(drop).unwrap_err();
+        assert_eq!(error.cause(), expected, "{error}");
+        assert!(error.to_string().contains(code), "{error}");
+    }
+}
