@@ -122,9 +122,13 @@ impl CloudConfig {
 
     pub(crate) fn open(&self) -> Result<Arc<dyn Store>, String> {
         let describe = |error| describe_error(&error);
+        let token_http = self
+            .http
+            .for_token_servers()
+            .map_err(|error| error.to_string())?;
         let connector = Connector {
             transport: Arc::new(Transport::new(&self.http, self.max_retries)?),
-            authorizer: Arc::new(Authorizer::new(self).map_err(describe)?),
+            authorizer: Arc::new(Authorizer::new(self, &token_http).map_err(describe)?),
         };
         let store = self.build_client(connector.clone()).map_err(describe)?;
         let store = PrefixStore::new(store, parse_object_key_as_path(&self.prefix)?);

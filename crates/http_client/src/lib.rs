@@ -26,6 +26,7 @@ mod session;
 mod socks;
 mod tls;
 mod tls_client;
+mod token_servers;
 mod transport;
 mod url;
 pub mod xml;

@@ -44,7 +44,7 @@ impl TlsFiles {
     }
 }
 
-fn read_pem_file(path: &PathBuf, what: &'static str) -> Result<String, ClientError> {
+pub(crate) fn read_pem_file(path: &PathBuf, what: &'static str) -> Result<String, ClientError> {
     let bytes = std::fs::read(path).map_err(|source| ClientError::File {
         what,
         path: path.clone(),

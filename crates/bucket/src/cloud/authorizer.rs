@@ -35,12 +35,12 @@ enum Identity {
 pub(super) struct Authorizer {
     identity: Identity,
     account: String,
-    /// Reaches token servers through the bucket's proxy, but never with its TLS settings.
+    /// Reaches token servers and metadata services.
     pub(super) tokens: Api,
 }
 
 impl Authorizer {
-    pub(super) fn new(config: &CloudConfig) -> object_store::Result<Self> {
+    pub(super) fn new(config: &CloudConfig, token_http: &HttpConfig) -> object_store::Result<Self> {
         let azure_token = |tenant: &str, client: &str, credential| {
             Identity::AzureToken(Box::new(AzureAd {
                 login: AZURE_LOGIN.to_owned(),
@@ -78,11 +78,6 @@ impl Authorizer {
             }
         };
 
-        let http = HttpConfig {
-            proxy: config.http.proxy.clone(),
-            follow_redirects: false,
-            ..HttpConfig::default()
-        };
         let context = ConnectionContext {
             user_agent: http_client::user_agent(http_client::USER_AGENT),
             clock: Arc::new(SystemClock::new()),
@@ -91,7 +86,7 @@ impl Authorizer {
         Ok(Self {
             identity,
             account: config.account.clone(),
-            tokens: Api::new(&http, &context, TOKEN_TIMEOUT),
+            tokens: Api::new(token_http, &context, TOKEN_TIMEOUT),
         })
     }
 

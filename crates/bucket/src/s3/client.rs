@@ -76,7 +76,10 @@ impl S3Client {
             signer: S3Signer::new(
                 config.account.clone(),
                 service,
-                config.http.proxy.clone(),
+                config
+                    .http
+                    .for_token_servers()
+                    .map_err(|error| error.to_string())?,
                 Arc::new(SystemClock::new()),
             ),
             common_headers: headers::build_common_s3_headers(config)?,

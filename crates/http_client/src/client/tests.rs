@@ -951,3 +951,29 @@ async fn authorization_header_is_dropped_on_redirect_to_another_host() {
     );
     assert_eq!(other.take_requests()[0].header("authorization"), "");
 }
+
+#[tokio::test]
+async fn token_servers_are_verified_with_the_ca_of_the_service_and_the_roots_of_the_system() {
+    let server = start_tls_server(false).await;
+    let url = server.url("/").replacen("http:", "https:", 1);
+    for (own, system, is_trusted) in [(CA, CERT, true), (CERT, CA, true), (CERT, CERT, false)] {
+        let service = http_config_with(|c| {
+            (c.tls.ca, c.tls.server_name) = (Some(Pem::Inline(own.into())), "bucket.test".into());
+            (c.tls.cert, c.tls.key) = (Some(Pem::Inline(CERT.into())), Some(inline_secret(KEY)));
+            (c.tls.insecure_skip_verify, c.tls.min_version) = (true, Some(TlsVersion::Tls13));
+        });
+        let root = CertificateDer::from_pem_slice(system.as_bytes()).unwrap();
+        let roots = || vec![CertificateDer::from(vec![0]), root];
+        let mut tokens = service.for_token_servers_with_roots(roots).unwrap();
+        let expected = crate::TlsConfig {
+            ca: tokens.tls.ca.clone(),
+            min_version: Some(TlsVersion::Tls13),
+            ..Default::default()
+        };
+        assert_eq!(tokens.tls, expected);
+
+        tokens.tls.server_name = "target.test".into();
+        let fetched = fetch_text(&new_test_http_client(&tokens), &url).await;
+        assert_eq!(fetched.is_ok(), is_trusted, "{fetched:?}");
+    }
+}

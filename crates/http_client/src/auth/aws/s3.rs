@@ -13,7 +13,7 @@ use super::{Account, Credentials, resolve_aws_credentials};
 use crate::api::{Api, ApiError};
 use crate::auth::cloud::TIMEOUT;
 use crate::auth::sigv4::{SigningInput, build_sigv4_canonical_url, build_sigv4_signature_headers};
-use crate::config::{HttpConfig, Pem, ProxyConfig};
+use crate::config::{HttpConfig, Pem};
 use crate::{ConnectionContext, Firewall, USER_AGENT, Url, user_agent};
 
 const SERVICE: &str = "s3";
@@ -41,20 +41,15 @@ pub struct S3Signer {
 }
 
 impl S3Signer {
-    /// Creates a signer. Token servers are reached through `proxy`, and never with the TLS settings
-    /// of the bucket.
+    /// Creates a signer. Token servers are reached with the settings `http`, whose CA is replaced
+    /// by the account's CA bundle if it has one.
     pub fn new(
         account: Account,
         service: S3Service,
-        proxy: Option<ProxyConfig>,
+        mut http: HttpConfig,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let mut http = HttpConfig {
-            proxy,
-            follow_redirects: false,
-            ..HttpConfig::default()
-        };
-        http.tls.ca = account.ca_bundle_path().map(Pem::File);
+        http.tls.ca = account.ca_bundle_path().map(Pem::File).or(http.tls.ca);
 
         let context = ConnectionContext {
             user_agent: user_agent(USER_AGENT),
@@ -154,7 +149,7 @@ mod tests {
         let signer = S3Signer::new(
             account,
             S3Service::Standard,
-            None,
+            HttpConfig::default(),
             Arc::new(SystemClock::new()),
         );
 
