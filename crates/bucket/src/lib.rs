@@ -21,7 +21,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use check::{BucketCheck, CheckOutcome};
+pub use check::{BucketCheck, CheckOutcome, CheckStop};
 pub use cloud::{CloudConfig, CloudCredentials, CloudProvider};
 pub use destination::{ChecksumAlgorithm, Destination, Encryption, LoadDestination, S3Config};
 pub use http_client::retry::Outage;

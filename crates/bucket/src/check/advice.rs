@@ -13,8 +13,11 @@ pub(super) enum Access {
     Delete,
 }
 
+/// A part of the error of a request that has timed out.
+pub(super) const NO_RESPONSE: &str = "no response within";
+
 /// Parts of error messages that say more than the kind of request does. The first match applies.
-const SYMPTOMS: [(&[&str], &str); 12] = [
+const SYMPTOMS: [(&[&str], &str); 13] = [
     (
         &["failed to get credentials"],
         "the credentials in the file, or the identity that the environment provides",
@@ -45,6 +48,10 @@ const SYMPTOMS: [(&[&str], &str); 12] = [
             "status 307",
         ],
         "region and endpoint",
+    ),
+    (
+        &["status 501", "501 Not Implemented", "NotImplemented"],
+        "that the server supports the settings that add headers, which for S3 are sse_config, put_user_metadata, send_content_md5 and AWS_CHECKSUM_ALGORITHM; for a listing, list_objects_version",
     ),
     (
         &["KMS", "kms:"],
@@ -78,7 +85,7 @@ const SYMPTOMS: [(&[&str], &str); 12] = [
         &[
             "failed to connect",
             "failed to resolve",
-            "no response within",
+            NO_RESPONSE,
             "not from the bucket itself",
         ],
         "endpoint, the network, HTTPS_PROXY and NO_PROXY and, for S3, bucket_lookup_type",

@@ -1,5 +1,7 @@
 //! Tests of the check against a directory, and against mock buckets that lack one permission each.
 
+use std::future::pending;
+
 use http_client::{HttpConfig, Secret};
 use testkit::bucket::{Conditions, MockBucket, Permission};
 use testkit::mock_http::{MockServer, http_response};
@@ -44,10 +46,11 @@ async fn check(destination: &Destination) -> (BTreeMap<&'static str, String>, Ve
             failures.insert(name, format!("{error}: {advice}"));
         }
     };
-    let left = BucketCheck::new(destination, "check", &mut report)
+    let (left, stop) = BucketCheck::new(destination, "check", &mut report)
         .unwrap()
-        .run()
+        .run(pending())
         .await;
+    assert_eq!(stop, None);
     assert_eq!(requests, 16, "every kind of request is reported");
     (failures, Vec::from_iter(left))
 }
@@ -138,4 +141,73 @@ async fn an_upload_with_an_unknown_result_counts_as_left() {
     let (failures, left) = check(&s3(&mock.address)).await;
     assert!(failures.contains_key("write 16 MiB"), "{failures:#?}");
     assert_eq!(left, ["check/empty", "check/part", "check/small"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_never_responds_stops_the_check_after_one_request() {
+    // The kernel accepts connections, and nothing reads them.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    for destination in [s3(&address), gcs(&address)] {
+        let mut requests = Vec::new();
+        let mut report = |name, _| requests.push(name);
+        let check = BucketCheck::new(&destination, "check", &mut report).unwrap();
+        let end = check.run(pending()).await;
+        assert_eq!(end, (BTreeSet::new(), Some(CheckStop::NoResponse)));
+        assert_eq!(requests, ["read a missing object"]);
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_check_removes_its_objects_or_names_them() {
+    for (denied, expected) in [
+        (None, &["check/part"][..]),
+        (
+            Some(Permission::Delete),
+            &["check/empty", "check/part", "check/small"],
+        ),
+    ] {
+        let mock = MockBucket::start().unwrap();
+        mock.set_conditions(Conditions {
+            denied,
+            ..Conditions::default()
+        });
+        let interrupt = tokio::sync::Notify::new();
+        let mut report = |name, _| {
+            // The next request is the large upload, whose result then stays unknown.
+            if name == "read an overwritten object" {
+                assert_eq!(mock.object_sizes().len(), 2);
+                interrupt.notify_one();
+            }
+        };
+        let check = BucketCheck::new(&s3(&mock.address), "check", &mut report).unwrap();
+        let (left, stop) = check.run(interrupt.notified()).await;
+        assert_eq!(stop, Some(CheckStop::Interrupted));
+        assert_eq!(Vec::from_iter(&left), expected);
+        for key in mock.object_sizes().keys() {
+            assert!(left.contains(key.trim_start_matches("a&b/")), "{key}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_is_not_implemented_points_to_the_settings_that_add_headers() {
+    let error = "<Error><Code>NotImplemented</Code></Error>";
+    let server = MockServer::start(move |_| http_response(501, &[], error)).await;
+    let (failures, _) = check(&s3(&server.host_and_port())).await;
+    assert!(
+        failures["write an object"].contains("add headers"),
+        "{failures:#?}"
+    );
+}
+
+#[test]
+fn a_missing_directory_is_an_error_and_is_not_created() {
+    let dir = tempfile::tempdir().unwrap();
+    let mistyped = Destination::Directory(dir.path().join("mistyped"));
+    let error = BucketCheck::new(&mistyped, "check", &mut |_, _| {})
+        .map(drop)
+        .unwrap_err();
+    assert!(error.contains("mistyped does not exist"), "{error}");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

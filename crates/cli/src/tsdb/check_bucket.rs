@@ -1,15 +1,16 @@
 //! `isobar tsdb check-bucket`: tries a bucket before backups or cold storage depend on it. Exit
-//! codes: 0 every request works, 1 a request has failed, 2 usage error.
+//! codes: 0 every request works, 1 a request has failed or the check is interrupted, 2 usage error.
 #![allow(clippy::print_stdout, reason = "this is the command line")]
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use bucket::{BucketCheck, CheckOutcome, Destination};
+use bucket::{BucketCheck, CheckOutcome, CheckStop, Destination};
 use clap::Parser;
 use model::Failure;
 use promql::quote::escape_for_terminal;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::backup::run_with_destination;
 
@@ -63,8 +64,20 @@ async fn check_bucket(destination: &Destination) -> Result<(), Failure> {
         }
     };
     let check = BucketCheck::new(destination, &directory, &mut print).map_err(Failure::invalid)?;
+    let listen = |kind| {
+        signal(kind).map_err(|error| Failure::invalid(format!("failed to handle signals: {error}")))
+    };
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
+    let signalled = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        println!("removing the temporary objects");
+    };
     println!("checking with temporary objects in {root}/{directory}/");
-    let left = check.run().await;
+    let (left, stop) = check.run(signalled).await;
 
     for key in &left {
         println!(
@@ -72,12 +85,16 @@ async fn check_bucket(destination: &Destination) -> Result<(), Failure> {
             escape_for_terminal(key)
         );
     }
-    match (failed, left.len()) {
-        (0, 0) => {
+    match (stop, failed, left.len()) {
+        (Some(CheckStop::NoResponse), ..) => Err(Failure::invalid(
+            "the check has stopped, because a request got no response",
+        )),
+        (Some(CheckStop::Interrupted), ..) => Err(Failure::invalid("the check was interrupted")),
+        (None, 0, 0) => {
             println!("all {total} kinds of request work, and the temporary objects are removed");
             Ok(())
         }
-        (0, _) => Err(Failure::invalid("failed to remove the temporary objects")),
+        (None, 0, _) => Err(Failure::invalid("failed to remove the temporary objects")),
         _ => Err(Failure::invalid(format!(
             "{failed} of {total} kinds of request failed"
         ))),
