@@ -124,7 +124,7 @@ impl Transport {
 }
 
 /// Describes a failure to obtain credentials as that of the request that needs them.
-pub(crate) fn credentials_failure(error: ApiError) -> Failure {
+pub(crate) fn credentials_failure(error: &ApiError) -> Failure {
     Failure::new(error.cause(), format!("failed to get credentials: {error}"))
 }
 

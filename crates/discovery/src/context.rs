@@ -34,11 +34,16 @@ pub struct Context {
 impl Context {
     /// Creates the context and registers the discovery metrics in `registry`.
     pub fn new(client: ClientContext, registry: &mut Registry) -> Self {
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "the SDKs that Prometheus uses read the proxy from there"
+        )]
+        let env = |name: &str| std::env::var(name).ok();
         Self {
             client,
             metrics: Metrics::new(registry),
             clusters: Arc::default(),
-            environment_proxy: ProxyConfig::from_environment(&|name| std::env::var(name).ok()),
+            environment_proxy: ProxyConfig::from_environment(&env),
             last_results: Arc::default(),
             config: String::new(),
         }

@@ -340,7 +340,9 @@ impl Api {
             connection: None,
             connection_use,
         };
-        match tokio::time::timeout(self.timeout, self.session.send(session_request)).await {
+        // Boxed, because the futures of all callers would otherwise contain this large one.
+        let response = Box::pin(self.session.send(session_request));
+        match tokio::time::timeout(self.timeout, response).await {
             Err(_) => Err(self.timeout_error(&url)),
             Ok(Err(SessionError::Client(error))) => Err(error.into()),
             Ok(Err(SessionError::Failed { url, reason })) => Err(ApiError::Failed {

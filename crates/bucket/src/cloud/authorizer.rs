@@ -95,15 +95,18 @@ impl Authorizer {
             Identity::None => Ok(()),
             Identity::Google(identity) => {
                 let token = identity.access_token(&self.tokens).await;
-                let (token, _) = token.map_err(credentials_failure)?;
+                let (token, _) = token.map_err(|error| credentials_failure(&error))?;
                 let value = HeaderValue::from_str(&format!("Bearer {}", token.expose()));
-                let invalid = |_| credentials_failure(ApiError::from_message("invalid token"));
+                let invalid = |_| credentials_failure(&ApiError::from_message("invalid token"));
                 (request.headers_mut()).insert(AUTHORIZATION, value.map_err(invalid)?);
                 Ok(())
             }
             Identity::AzureToken(identity) => {
                 let token = identity.access_token(&self.tokens).await;
-                let token = token.map_err(credentials_failure)?.expose().to_owned();
+                let token = token
+                    .map_err(|error| credentials_failure(&error))?
+                    .expose()
+                    .to_owned();
                 self.authorize_for_azure(request, &AzureCredential::BearerToken(token))
             }
             Identity::AzureKey(key) => self.authorize_for_azure(request, key),

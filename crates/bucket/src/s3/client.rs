@@ -109,7 +109,7 @@ impl S3Client {
         let location = self
             .current_bucket_location()
             .await
-            .map_err(credentials_failure)?;
+            .map_err(|error| credentials_failure(&error))?;
         let mut response = self
             .sign_and_send(request, &location, earlier_attempts)
             .await?;
@@ -118,7 +118,7 @@ impl S3Client {
             let location = self
                 .bucket_location_in_region(region)
                 .await
-                .map_err(credentials_failure)?;
+                .map_err(|error| credentials_failure(&error))?;
             *self.location.lock().await = Some(location.clone());
             response = self
                 .sign_and_send(request, &location, earlier_attempts)
@@ -154,7 +154,7 @@ impl S3Client {
                     &location.region,
                 )
                 .await
-                .map_err(credentials_failure)?;
+                .map_err(|error| credentials_failure(&error))?;
         }
 
         let signed = Request {

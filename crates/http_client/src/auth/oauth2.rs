@@ -292,7 +292,7 @@ enum TokenError {
     Failed(Failure),
 }
 
-fn oauth2_failure(cause: Cause, reason: String) -> Failure {
+fn oauth2_failure(cause: Cause, reason: impl std::fmt::Display) -> Failure {
     Failure::new(cause, format!("oauth2: {reason}"))
 }
 

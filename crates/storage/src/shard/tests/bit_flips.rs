@@ -147,7 +147,7 @@ fn read_everything(store: &Store) -> Reads {
         let reader = shard.series_reader();
         for day in DAYS {
             let range = time_range_of_day(day);
-            let one = |i: usize| vec![Matcher::equal("__name__", &format!("m{i}"))];
+            let one = |i: usize| vec![Matcher::equal("__name__", format!("m{i}"))];
             for matchers in [all_series_matchers(), one(0), one(SERIES_PER_SHARD - 1)] {
                 let name = format!("shard {id}, day {day}, {matchers:?}");
                 reads.add(name, read_samples(&*reader, matchers, range));
