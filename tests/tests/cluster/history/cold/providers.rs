@@ -86,6 +86,8 @@ fn cold_days_and_backups_work_on_a_mock_of_gcs() -> Result<()> {
 fn cold_days_and_backups_work_in_a_directory() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let bucket = dir.path().join("bucket");
+    // The check of a bucket creates no directory.
+    std::fs::create_dir_all(bucket.join("backups/eu"))?;
     use_bucket_for_cold_days_and_backups(dir.path(), &directory_config(&bucket), &[], || {
         Ok(day_objects_in_directory(&bucket)?.len())
     })
