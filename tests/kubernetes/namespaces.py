@@ -104,7 +104,8 @@ def new_rule() -> None:
     groups = [{"name": "added", "rules": [{"alert": "Added", "expr": "vector(1)"}]}]
     apply(named(f"{GROUP}/v1", "PrometheusRule", NAMESPACES[-1], {"groups": groups}))
     within_30_seconds("the rule is loaded", lambda: "Added" in request(SERVICE, "/api/v1/rules")[1])
-    assert not (shown := notices()), shown
+    # Until the last node has loaded it too, there is a notice of configuration drift.
+    within_30_seconds("all nodes have it", lambda: not notices())
 
 
 def forbidden_watch() -> None:
