@@ -96,8 +96,8 @@ pub struct RuleState {
     pub series: Arc<BTreeSet<Labels>>,
     /// The rule's pending, firing and recently resolved alerts, by their labels.
     pub alerts: BTreeMap<Labels, Alert>,
-    /// Whether the `for` state from before a restart has been restored. `ALERTS` is written only
-    /// after that.
+    /// Whether the `for` state from before a restart has been restored. Pending alerts are written
+    /// to `ALERTS` only after that.
     pub restored: bool,
     /// For a global rule: the time of its last evaluation in ms, which may be earlier than that of
     /// its group.
@@ -244,11 +244,7 @@ pub fn evaluate_rule(
                 return failed_rule_evaluation_result(state, timestamp, error);
             }
 
-            let samples = if state.restored {
-                alert_series_samples(rule, &state.alerts)
-            } else {
-                Vec::new()
-            };
+            let samples = alert_series_samples(rule, &state);
             let alerts_to_send =
                 take_alerts_to_send(rule, &mut state.alerts, timing, group.interval);
             (state, samples, alerts_to_send)
@@ -503,15 +499,15 @@ fn update_alert_states(
 }
 
 /// Returns the `ALERTS` and `ALERTS_FOR_STATE` samples of the active alerts.
-fn alert_series_samples(
-    rule: &Rule,
-    alerts: &BTreeMap<Labels, Alert>,
-) -> Vec<(Labels, SampleValue)> {
+fn alert_series_samples(rule: &Rule, state: &RuleState) -> Vec<(Labels, SampleValue)> {
+    let is_recorded = |alert: &Alert| match alert.state {
+        AlertState::Inactive => false,
+        AlertState::Pending => state.restored,
+        // It has been sent, so the next owner of the group must learn of it in order to resolve it.
+        AlertState::Firing => true,
+    };
     let mut samples = Vec::new();
-    for (labels, alert) in alerts
-        .iter()
-        .filter(|(_, alert)| alert.state != AlertState::Inactive)
-    {
+    for (labels, alert) in state.alerts.iter().filter(|(_, alert)| is_recorded(alert)) {
         let mut builder = LabelsBuilder::new();
         for (name, text) in &rule.labels {
             builder.set(name, text.as_str());

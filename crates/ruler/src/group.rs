@@ -692,9 +692,10 @@ impl RunningGroup {
         }
     }
 
-    /// Restores the `for` state of alerts from `ALERTS_FOR_STATE`, for the rules that are not
-    /// restored yet.
-    pub(crate) async fn restore_pending_alerts(&self) {
+    /// Restores the `for` state of alerts from what `ALERTS_FOR_STATE` held before the evaluation
+    /// at `first_eval_time`, for the rules that are not restored yet.
+    pub(crate) async fn restore_pending_alerts(&self, first_eval_time: i64) {
+        let until = first_eval_time - self.group.query_offset - 1;
         let settings = &self.shared.settings;
         for (rule, rule_state) in self.group.rules.iter().zip(&self.rules) {
             if rule_state.lock().0.restored {
@@ -704,7 +705,8 @@ impl RunningGroup {
             let now = self.shared.clock.now_ms();
             let mut last_samples = Vec::new();
             if let Some(matchers) = alerts_for_state_matchers(rule) {
-                let range = TimeRange::from_inclusive_bounds(now - settings.outage_tolerance, now);
+                let from = until.min(now - settings.outage_tolerance);
+                let range = TimeRange::from_inclusive_bounds(from, until);
                 match self
                     .shared
                     .queries

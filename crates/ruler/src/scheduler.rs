@@ -289,7 +289,7 @@ impl RunningGroup {
                     // Restore pending alerts only after the second evaluation: they may depend on
                     // series that recording rules have only just begun to write.
                     if completed == 2 {
-                        self.restore_pending_alerts().await;
+                        self.restore_pending_alerts(start.eval_time).await;
                     }
                     Box::pin(self.continue_backlog_checks(eval_time)).await;
                 }

@@ -542,6 +542,31 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_next_owner_resolves_an_alert_that_fired_in_the_first_evaluations_of_a_group() {
+    let world = World::new();
+    let rules = "groups: [{name: g, rules: [{alert: A, expr: y > 0, for: 5s}]}]";
+    let y = Labels::from_pairs([("__name__", "y")]).unwrap();
+    world.data.lock().push(&y, START, 1.0);
+    let first = world.start_node(0, 1, rules).await;
+    while world.sent_alerts.lock().is_empty() {
+        assert!(world.clock.now_ms() < START + 15_000, "it does not fire");
+        sleep(SECOND / 10).await;
+    }
+
+    sleep(SECOND).await;
+    world.data.lock().push(&y, world.clock.now_ms(), 0.0);
+    let _second = world.start_node(1, 1, rules).await;
+    first.kill_for_tests();
+    world.remove_peer(0);
+    sleep(SECOND * 15).await;
+
+    let sent = world.sent_alerts.lock();
+    let fired_at = sent[0].1.starts_at;
+    let last = &sent.last().unwrap().1;
+    assert_eq!((last.starts_at, last.ends_at), (fired_at, fired_at + 5_000));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_group_moves_to_a_new_node_without_a_gap() {
     let world = World::new();
     let rules: String = (0..12)
