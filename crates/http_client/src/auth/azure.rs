@@ -279,7 +279,8 @@ impl AzureAd {
         let allows =
             |name: &str| ["", "prod"].contains(&selected) || selected.eq_ignore_ascii_case(name);
 
-        if allows("EnvironmentCredential") {
+        // As in the SDK, a secret without a tenant and a client is passed over.
+        if allows("EnvironmentCredential") && self.token_url().is_ok() {
             let [secret, path, user] =
                 ["CLIENT_SECRET", "CLIENT_CERTIFICATE_PATH", "USERNAME"].map(variable);
             if !secret.is_empty() {

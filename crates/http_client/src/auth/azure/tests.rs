@@ -88,17 +88,12 @@ async fn default_azure_credential_is_selected_by_environment_variables() {
         assert_eq!(fields, [grant, "client", "api://monitor//.default", value]);
     }
 
-    for (variables, expected) in [
-        ("AZURE_TOKEN_CREDENTIALS=dev", "not supported"),
-        ("AZURE_CLIENT_SECRET=s", "no tenant"),
-    ] {
-        assert!(
-            fetch_azure_token_and_capture_request(&mock, Credential::Sdk, variables)
-                .await
-                .unwrap_err()
-                .contains(expected)
-        );
-    }
+    let fetch =
+        |variables| fetch_azure_token_and_capture_request(&mock, Credential::Sdk, variables);
+    let error = fetch("AZURE_TOKEN_CREDENTIALS=dev").await.unwrap_err();
+    assert!(error.contains("not supported"), "{error}");
+    let without_ids = fetch("AZURE_CLIENT_SECRET=s").await.unwrap();
+    assert!(without_ids.uri.ends_with(RESOURCE), "{}", without_ids.uri);
 }
 
 #[tokio::test]
