@@ -444,3 +444,19 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
         node.shutdown().await.unwrap();
     });
 }
+
+#[test]
+fn read_of_a_shard_whose_only_replica_is_corrupt_does_not_wait_for_a_leader() {
+    run_async_test(async {
+        let temp = tempfile::tempdir().unwrap();
+        let node = start_test_node(&replication_config_for_tests(temp.path())).await;
+        let (local, reason) = (&node.parts.local, "a block is corrupt");
+        let (shard, handle) = local.ready_shards().remove(0);
+        local.set_shard_state(shard, crate::shard::ShardState::Failed(reason.to_owned()));
+        (local.corrupt).record_corruption(handle.group.id.0, shard, reason);
+
+        let read = node.snapshot(shard, ReadLevel::Linearizable).await;
+        let expected = format!("shard {shard} is not available: {reason}");
+        assert_eq!(read.err().map(|failure| failure.message), Some(expected));
+    });
+}

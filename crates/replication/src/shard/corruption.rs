@@ -102,6 +102,10 @@ impl CorruptReplicas {
         self.replicas.lock().retain(|replica, _| keep(*replica));
     }
 
+    pub(crate) fn has_replica_of(&self, shard: ShardId) -> bool {
+        self.replicas.lock().values().any(|it| it.shard == shard)
+    }
+
     pub(crate) fn list_corrupt_replicas(&self) -> Vec<(u64, CorruptReplica)> {
         self.replicas
             .lock()

@@ -298,6 +298,14 @@ impl LocalShards {
         level: ReadLevel,
     ) -> Result<Arc<dyn SeriesSource>, Failure> {
         let local_replica = self.ready_replica(shard);
+        if local_replica.is_none()
+            && self.corrupt.has_replica_of(shard)
+            && self.remote_replica_nodes(shard).is_empty()
+        {
+            // The only replica is corrupt. This fails with the cause, instead of waiting for a
+            // leader that cannot come.
+            self.wait_for_replica(shard).await?;
+        }
         let requirement = match level {
             ReadLevel::MaxStaleness(age) => {
                 if let Some(handle) = &local_replica
