@@ -1,9 +1,10 @@
 """Scenarios of the chart's backup and restore. A directory of the node serves as the bucket."""
 
 import json
+import re
 from pathlib import Path
 
-from kube import INSTALL, UPGRADE, api, eventually, get, guide, import_image, kubectl, sh, wait_for_log, wait_healthy
+from kube import INSTALL, ROOT, UPGRADE, api, eventually, get, guide, import_image, kubectl, sh, wait_for_log, wait_healthy
 
 BUCKET = Path("bucket")
 RESTORED = Path("restored-backup")
@@ -24,6 +25,16 @@ def install() -> None:
     kubectl("create secret generic bucket --from-file=objstore.yml")
     sh(f"{INSTALL} --values values.yaml --set backup.objstoreSecret=bucket,backup.interval=10s,backup.keep=0 --wait")
     wait_healthy(3)
+
+
+def check_bucket() -> None:
+    """Runs the two commands of the guide. A pod of its own gets the directory that stands for the bucket too."""
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operate/backup.md").read_text(), re.S)
+    in_storage_pod, in_own_pod = (block for block in blocks if "kubectl" in block and "check-bucket" in block)
+    for key, entry in (("volumes", '"emptyDir": {}'), ("volumeMounts", '"mountPath": "/bucket"')):
+        in_own_pod = in_own_pod.replace(f'"{key}": [', f'"{key}": [{{"name": "directory", {entry}}}, ')
+    for script in (in_storage_pod, in_own_pod):
+        assert "list after the deletion" in sh(script)
 
 
 def list_backups() -> list[str]:

@@ -45,6 +45,7 @@ SUITES: dict[str, list[Callable[[], None]]] = {
     ],
     "restore": [
         restore.install,
+        restore.check_bucket,
         chart.pod_deletion,
         restore.restore_into_new_release,
         chart.lost_volume,
