@@ -456,7 +456,11 @@ fn read_of_a_shard_whose_only_replica_is_corrupt_does_not_wait_for_a_leader() {
         (local.corrupt).record_corruption(handle.group.id.0, shard, reason);
 
         let read = node.snapshot(shard, ReadLevel::Linearizable).await;
-        let expected = format!("shard {shard} is not available: {reason}");
-        assert_eq!(read.err().map(|failure| failure.message), Some(expected));
+        let message = format!("the only replica of shard {shard} is corrupt: {reason}");
+        // Queries retry a shard that is unavailable, but not one that is corrupt.
+        assert_eq!(
+            read.err(),
+            Some(model::Failure::new(model::Code::Corrupt, message))
+        );
     });
 }

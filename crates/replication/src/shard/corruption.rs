@@ -102,8 +102,11 @@ impl CorruptReplicas {
         self.replicas.lock().retain(|replica, _| keep(*replica));
     }
 
-    pub(crate) fn has_replica_of(&self, shard: ShardId) -> bool {
-        self.replicas.lock().values().any(|it| it.shard == shard)
+    /// Returns what is corrupt in the local replica of `shard`, if anything is.
+    pub(crate) fn corruption_of(&self, shard: ShardId) -> Option<String> {
+        let replicas = self.replicas.lock();
+        let replica = replicas.values().find(|replica| replica.shard == shard)?;
+        Some(replica.reason.clone())
     }
 
     pub(crate) fn list_corrupt_replicas(&self) -> Vec<(u64, CorruptReplica)> {

@@ -299,12 +299,12 @@ impl LocalShards {
     ) -> Result<Arc<dyn SeriesSource>, Failure> {
         let local_replica = self.ready_replica(shard);
         if local_replica.is_none()
-            && self.corrupt.has_replica_of(shard)
+            && let Some(reason) = self.corrupt.corruption_of(shard)
             && self.remote_replica_nodes(shard).is_empty()
         {
-            // The only replica is corrupt. This fails with the cause, instead of waiting for a
-            // leader that cannot come.
-            self.wait_for_replica(shard).await?;
+            // No leader can come, so neither this node nor the query may wait for one.
+            let message = format!("the only replica of shard {shard} is corrupt: {reason}");
+            return Err(Failure::new(Code::Corrupt, message));
         }
         let requirement = match level {
             ReadLevel::MaxStaleness(age) => {
