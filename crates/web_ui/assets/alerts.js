@@ -8,7 +8,7 @@ import { whatChangedLink } from "./alerts/what_changed.js";
 import { quorumIsLost } from "./banner.js";
 import { alertmanager, api, el, note, regions } from "./base.js";
 import { externalAlertmanagers, externalNote } from "./external.js";
-import { describeHeldRules } from "./held.js";
+import { endWaitButton, loadHolds } from "./held.js";
 import { pageOf } from "./link.js";
 import { live } from "./live.js";
 import { alertTest, filterOf, matchersOf, parseMatchers } from "./matchers.js";
@@ -96,7 +96,7 @@ async function load(filters) {
     groups: sorted(groups),
     external,
     otherTenants,
-    holds: describeHeldRules(definitions.data.groups),
+    holds: await loadHolds(definitions.data.groups),
     pending: selected.filter(({ state }) => state === "pending"),
     ofRules: Map.groupBy(alerts, ({ labels }) => labels.alertname),
     tells,
@@ -245,7 +245,7 @@ export async function alertsPage(main) {
     return [
       known.otherTenants,
       externalNote(external),
-      ...holds.map((text) => note("warn", text, " ", el("a", { href: "rules?problems=1" }, "Show rules"))),
+      ...holds.map(({ text, canEnd }) => note("warn", text, " ", el("a", { href: "rules?problems=1" }, "Show rules"), " ", canEnd && endWaitButton(said, () => page.look()))),
       tells || external.length ? null : note("warn", "No notifications are sent by Isobar itself: the configuration has no ", el("code", {}, "isobar: {alertmanager_file: …}"), ". This node knows no external Alertmanager either."),
       el("p", { class: "figures-line" }, pill(firing ? "bad" : quorumIsLost() || holds.length || regions.missing().length ? "warn" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${mutedCount.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
       selection.trail(),
