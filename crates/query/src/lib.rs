@@ -85,7 +85,8 @@ pub use metric_reads::{MetricReads, ReadCount, format_label_name, format_matcher
 pub use raw::RawSelection;
 pub use scheduler::active_queries::ActiveQuery;
 pub use scheduler::threads::{
-    spawn_compute_task, spawn_response_encoding_task, yield_if_time_slice_expired,
+    compute_on_runtime_of_caller, spawn_compute_task, spawn_response_encoding_task,
+    yield_if_time_slice_expired,
 };
 pub use stats::{
     CacheStatus, CacheUse, NetworkStats, QueryStats, RegionCost, StepSamples, Timings,

@@ -155,7 +155,11 @@ impl DiskGuard {
         };
 
         let free = stat.f_bavail * stat.f_frsize;
-        let total = stat.f_blocks * stat.f_frsize;
+        self.record_disk_usage(free, stat.f_blocks * stat.f_frsize, wal_room);
+    }
+
+    /// Records that `free` of the file system's `total` bytes are available.
+    pub(crate) fn record_disk_usage(&self, free: u64, total: u64, wal_room: u64) {
         let min = self
             .configured_min_free
             .unwrap_or_else(|| (total / 20).min(5 << 30));

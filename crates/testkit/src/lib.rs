@@ -1,5 +1,5 @@
-//! What the tests and benchmarks of all packages share: processes, mock servers, waiting and random
-//! numbers. Nothing here is part of the product, or depends on it.
+//! What the tests and benchmarks of all packages share: processes, mock servers, simulations, waiting
+//! and random numbers. Nothing here is part of the product, or depends on it.
 
 pub mod bucket;
 mod disk_usage;
@@ -9,6 +9,7 @@ pub mod node;
 pub mod power;
 mod prerequisites;
 mod random;
+pub mod simulation;
 mod wait;
 
 pub use disk_usage::disk_usage_bytes;

@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 use std::num::NonZero;
-use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -50,6 +50,15 @@ static LOW_PRIORITY_POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| 
 static NORMAL_PRIORITY_POOL: LazyLock<std::io::Result<Runtime>> =
     LazyLock::new(|| build_thread_pool("rule", || ()));
 
+static USES_POOLS: AtomicBool = AtomicBool::new(true);
+
+/// Runs all further queries of the process on the blocking threads of their caller's runtime, and
+/// without helper threads. A simulation needs this to decide when they run.
+pub fn compute_on_runtime_of_caller() {
+    USES_POOLS.store(false, Ordering::Relaxed);
+    FREE_CORES.store(0, Ordering::Relaxed);
+}
+
 fn build_thread_pool(name: &str, on_start: fn()) -> std::io::Result<Runtime> {
     // The thread limit is effectively unlimited, since query permits already bound the number of
     // threads. Work that waited for a thread while holding a permit could deadlock.
@@ -77,7 +86,8 @@ pub(crate) fn spawn_compute_task_with_priority<T: Send + 'static>(
         Priority::Low => &*LOW_PRIORITY_POOL,
         Priority::Normal => &*NORMAL_PRIORITY_POOL,
     };
-    let pool = pool.as_ref().map_or(&caller, Runtime::handle).clone();
+    let pool = (pool.as_ref().ok()).filter(|_| USES_POOLS.load(Ordering::Relaxed));
+    let pool = pool.map_or(&caller, Runtime::handle).clone();
 
     pool.spawn_blocking(move || {
         let _runtime_guard = caller.enter();

@@ -1,8 +1,8 @@
-//! Real nodes with their disks and their network in memory, on the caller's runtime.
+//! Real nodes with their disks and their network in memory, each on the runtime that started it.
 //!
-//! With a paused runtime, tests of other crates can run a large cluster on one thread and count its
-//! messages. Nothing is flushed or purged, and series cannot be read from another node. `sim` is the
-//! simulation with faults.
+//! With paused runtimes, tests of other crates can run a cluster in virtual time, count its messages,
+//! and stop, isolate and restart its nodes. Nothing is flushed or purged, so a restart replays the
+//! whole WAL. `sim` is the simulation with faults of single messages and writes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use futures::FutureExt as _;
 use model::seam::{BoxFuture, Clock, SeriesSource, ShardBatch};
 use model::{Failure, NodeId, ShardId};
 use parking_lot::Mutex;
@@ -23,10 +24,13 @@ use storage::log::{FaultyFiles, Wal};
 use storage::{Store, StoreConfig};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::peer_service::{PeerHandler, SharedFragmentRunner};
+use super::shutdown::TRANSFER_TIMEOUT;
 use super::{NodeParts, Replication};
 use crate::context::ContextSetup;
+use crate::data_dir::MembershipState;
 use crate::messages::Request;
 use crate::metrics::Metrics;
 use crate::peer_calls::{PeerCalls, ReadIndexes, SnapshotPieces, UnreachableSource};
@@ -41,42 +45,70 @@ const LATENCY: Duration = Duration::from_millis(2);
 /// The number of requests of each kind. A coordination request has the name of its handler.
 pub type RequestCounts = BTreeMap<String, u64>;
 
+/// The size of every disk.
+const DISK_BYTES: u64 = 1 << 40;
+
 struct Host {
+    node: NodeId,
     service: PeerHandler,
+    runtime: Handle,
     log: Arc<Wal>,
     is_isolated: Arc<AtomicBool>,
+    is_stopped: AtomicBool,
     received: Mutex<RequestCounts>,
 }
 
 /// The nodes, each with its name as its address.
-pub struct Network(Mutex<BTreeMap<Arc<str>, Arc<Host>>>);
+#[derive(Default)]
+pub struct Network {
+    hosts: Mutex<BTreeMap<Arc<str>, Arc<Host>>>,
+    /// The WAL of each storage node, by its name.
+    disks: Mutex<BTreeMap<String, FaultyFiles>>,
+}
 
 impl Network {
-    /// Creates a network without nodes. Must be called inside a Tokio runtime.
+    /// Creates a network without nodes, and a task that calls [`Network::sync_disks`].
     pub fn start() -> Arc<Self> {
-        let network = Arc::new(Self(Mutex::default()));
+        let network = Arc::<Self>::default();
         let weak = Arc::downgrade(&network);
         tokio::spawn(async move {
             while let Some(network) = weak.upgrade() {
-                let logs = Vec::from_iter(network.0.lock().values().map(|it| Arc::clone(&it.log)));
-                for log in logs.iter().filter(|log| log.has_queued_records()) {
-                    log.flush_next_batch();
-                }
+                network.sync_disks();
                 tokio::time::sleep(LATENCY).await;
             }
         });
         network
     }
 
-    /// Starts a node on an empty data directory.
+    /// Completes one sync of each WAL that waits for it.
+    pub fn sync_disks(&self) {
+        let hosts = Vec::from_iter(self.hosts.lock().values().cloned());
+        for host in hosts {
+            if !host.is_stopped.load(Ordering::Relaxed) && host.log.has_queued_records() {
+                host.log.flush_next_batch();
+            }
+        }
+    }
+
+    /// Starts a node on the current runtime. A storage node continues from its last run, if any.
     pub fn start_node(
         self: &Arc<Self>,
         config: ReplicationConfig,
         clock: Arc<dyn Clock>,
     ) -> Result<Arc<Replication>, ReplicationError> {
-        let data_dir = DataDir::open(&config.data_dir, None)?;
+        let (data_dir, files) = if config.is_storage_node {
+            let mut disks = self.disks.lock();
+            let files = disks.entry(config.node_name.clone()).or_default();
+            *files = files.simulate_process_kill();
+            (DataDir::open(&config.data_dir, None)?, files.clone())
+        } else {
+            (
+                DataDir::wipe_and_open(&config.data_dir, None)?,
+                FaultyFiles::new(),
+            )
+        };
         let registry = &mut Registry::default();
-        let files = Arc::new(FaultyFiles::new());
+        let files = Arc::new(files);
         let log =
             Wal::open_with_manual_flush(files, config.log.clone(), Arc::clone(&clock), registry)?;
         let store_config = StoreConfig {
@@ -87,7 +119,10 @@ impl Network {
             Store::open_on_key_value_backend(Arc::new(MemoryKv::new()), store_config, registry)?;
         let identity = Arc::new(ArcSwap::from_pointee(rpc::Identity {
             cluster_name: data_dir.identity().cluster_name,
-            cluster_id: 0,
+            cluster_id: match data_dir.identity().membership {
+                MembershipState::Member { cluster_id, .. } => cluster_id,
+                MembershipState::Empty | MembershipState::Bootstrapping(_) => 0,
+            },
             node: data_dir.identity().node,
         }));
         let is_isolated = Arc::<AtomicBool>::default();
@@ -120,12 +155,15 @@ impl Network {
 
         let fragment_runner = Arc::<SharedFragmentRunner>::default();
         let host = Host {
+            node: parts.context.node,
             service: PeerHandler::new(&parts, Arc::clone(&fragment_runner)),
+            runtime: Handle::current(),
             log,
             is_isolated,
+            is_stopped: AtomicBool::new(false),
             received: Mutex::default(),
         };
-        self.0.lock().insert(address.into(), Arc::new(host));
+        self.hosts.lock().insert(address.into(), Arc::new(host));
         membership::start_membership_task(&parts.membership);
         Ok(Arc::new(Replication {
             parts,
@@ -138,12 +176,31 @@ impl Network {
     }
 
     fn host(&self, node: &Replication) -> Arc<Host> {
-        Arc::clone(&self.0.lock()[node.parts.context.config.node_name.as_str()])
+        Arc::clone(&self.hosts.lock()[node.parts.context.config.node_name.as_str()])
     }
 
-    /// Drops all messages from and to `node` from now on.
-    pub fn isolate(&self, node: &Replication) {
-        self.host(node).is_isolated.store(true, Ordering::Relaxed);
+    /// Sets whether all messages from and to `node` are dropped.
+    pub fn set_isolated(&self, node: &Replication, is_isolated: bool) {
+        (self.host(node).is_isolated).store(is_isolated, Ordering::Relaxed);
+    }
+
+    /// Sets whether the disk of `node` has less free space than it must keep.
+    pub fn set_disk_full(node: &Replication, is_full: bool) {
+        let context = &node.parts.context;
+        let free = if is_full { 1 << 30 } else { DISK_BYTES };
+        (context.disk_guard).record_disk_usage(free, DISK_BYTES, context.log.available_bytes());
+    }
+
+    /// Does what other nodes notice of a clean shutdown. [`Network::kill`] must follow.
+    pub async fn hand_over(node: &Replication) {
+        node.parts.context.stopping.store(true, Ordering::SeqCst);
+        node.hand_over(TRANSFER_TIMEOUT, |_| ()).await;
+    }
+
+    /// Makes `node` refuse all connections and write no more. The caller must drop its runtime.
+    pub fn kill(&self, node: &Replication) {
+        self.host(node).is_stopped.store(true, Ordering::Relaxed);
+        node.parts.context.log.stop_without_flushing();
     }
 
     /// Returns the requests that `node` has received since the last call.
@@ -173,22 +230,32 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    async fn call_address<T, F: Future<Output = Result<T, Failure>>>(
+    /// Returns the node at `address`, unless messages to it are dropped.
+    fn find_host(&self, address: &str) -> Option<Arc<Host>> {
+        let host = self.network.hosts.lock().get(address).cloned();
+        let is_up = |is_isolated: &AtomicBool| !is_isolated.load(Ordering::Relaxed);
+        host.filter(|it| is_up(&it.is_isolated) && is_up(&self.is_isolated))
+    }
+
+    async fn call_address<T: Send + 'static, F>(
         &self,
         address: &str,
         (kind, timeout): (&str, Duration),
         serve: impl FnOnce(Arc<Host>) -> F,
-    ) -> Result<T, PeerError> {
-        let host = self.network.0.lock().get(address).cloned();
-        let is_up = |is_isolated: &AtomicBool| !is_isolated.load(Ordering::Relaxed);
+    ) -> Result<T, PeerError>
+    where
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
         let exchange = async {
-            let host = host.filter(|it| is_up(&it.is_isolated) && is_up(&self.is_isolated));
-            let Some(host) = host else {
+            let Some(host) = self.find_host(address) else {
                 return std::future::pending().await;
             };
             *host.received.lock().entry(kind.to_owned()).or_default() += 1;
-            let response = serve(host).await;
+            // The runtime of a stopped node cancels the task.
+            let task = host.runtime.spawn(serve(Arc::clone(&host)));
+            let response = AbortOnDropHandle::new(task).await;
             tokio::time::sleep(LATENCY).await;
+            let response = response.map_err(|_| refused_connection(address))?;
             response.map_err(PeerError::Failed)
         };
         (tokio::time::timeout(timeout, exchange).await).map_err(|_| PeerError::Timeout {
@@ -197,15 +264,23 @@ impl Client {
         })?
     }
 
-    async fn call<T, F: Future<Output = Result<T, Failure>>>(
+    async fn call<T: Send + 'static, F>(
         &self,
         node: NodeId,
         kind_and_timeout: (&str, Duration),
         serve: impl FnOnce(Arc<Host>) -> F,
-    ) -> Result<T, PeerError> {
+    ) -> Result<T, PeerError>
+    where
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
         let address = self
             .peer_address(node)
             .ok_or(PeerError::UnknownNode(node))?;
+        // A stateless node has another id after each start.
+        if self.find_host(&address).is_some_and(|it| it.node != node) {
+            tokio::time::sleep(LATENCY).await;
+            return Err(refused_connection(&address));
+        }
         let response = self.call_address(&address, kind_and_timeout, serve).await;
         if matches!(response, Ok(_) | Err(PeerError::Failed(_)))
             && let Some((_, responded_at)) = self.peers.lock().get_mut(&node)
@@ -218,11 +293,21 @@ impl Client {
     fn node(&self) -> NodeId {
         self.identity.load().node
     }
+}
 
-    async fn serve_meta_request(&self, host: Arc<Host>, body: Bytes) -> Result<Bytes, Failure> {
-        let from = self.identity.load_full();
-        Ok(host.service.handle_meta_request(&from, body).await?.into())
+fn refused_connection(address: &str) -> PeerError {
+    PeerError::Unreachable {
+        peer: address.to_owned(),
+        reason: "connection refused".to_owned(),
     }
+}
+
+async fn serve_meta_request(
+    host: Arc<Host>,
+    from: Arc<rpc::Identity>,
+    body: Bytes,
+) -> Result<Bytes, Failure> {
+    Ok(host.service.handle_meta_request(&from, body).await?.into())
 }
 
 impl PeerCalls for Client {
@@ -257,10 +342,9 @@ impl PeerCalls for Client {
         _: bool,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
+        let from = self.node();
         Box::pin(self.call(node, ("raft", timeout), move |host| async move {
-            let response = host
-                .service
-                .handle_raft_message(self.node(), group, message);
+            let response = host.service.handle_raft_message(from, group, message);
             Ok(response.await?.into())
         }))
     }
@@ -272,12 +356,10 @@ impl PeerCalls for Client {
         batch: Arc<ShardBatch>,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<WriteResponse, PeerError>> {
+        let from = self.node();
         Box::pin(self.call(node, ("write", timeout), move |host| async move {
             let batch = Arc::unwrap_or_clone(batch);
-            Ok(host
-                .service
-                .write_batch(self.node(), shard, batch, timeout)
-                .await)
+            Ok(host.service.write_batch(from, shard, batch, timeout).await)
         }))
     }
 
@@ -287,8 +369,9 @@ impl PeerCalls for Client {
         shards: &'a [ShardId],
         timeout: Duration,
     ) -> BoxFuture<'a, Result<ReadIndexes, PeerError>> {
+        let shards = shards.to_vec();
         Box::pin(self.call(node, ("read", timeout), move |host| async move {
-            Ok(host.service.raft_read_indexes(shards.to_vec()).await)
+            Ok(host.service.raft_read_indexes(shards).await)
         }))
     }
 
@@ -300,11 +383,9 @@ impl PeerCalls for Client {
     ) -> BoxFuture<'_, Result<Vec<u8>, PeerError>> {
         Box::pin(async move {
             let kind = coordination::split_request(&fragment).map_or("query", |(name, _)| name);
-            let fragment = fragment.clone();
-            let serve = |host: Arc<Host>| async move {
-                host.service
-                    .evaluate_query_fragment(self.node(), fragment)
-                    .await
+            let (from, fragment) = (self.node(), fragment.clone());
+            let serve = move |host: Arc<Host>| async move {
+                host.service.evaluate_query_fragment(from, fragment).await
             };
             self.call(node, (kind, timeout), serve).await
         })
@@ -322,7 +403,7 @@ impl PeerCalls for Client {
             _ => "status",
         };
         Box::pin(self.call(node, (kind, timeout), move |host| {
-            self.serve_meta_request(host, body)
+            serve_meta_request(host, self.identity.load_full(), body)
         }))
     }
 
@@ -332,7 +413,7 @@ impl PeerCalls for Client {
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, PeerError>> {
-        let serve = move |host| self.serve_meta_request(host, body);
+        let serve = move |host| serve_meta_request(host, self.identity.load_full(), body);
         Box::pin(self.call_address(address, ("discovery", timeout), serve))
     }
 
@@ -348,11 +429,18 @@ impl PeerCalls for Client {
 
     fn remote_replica(
         self: Arc<Self>,
-        _: &[NodeId],
-        _: ShardId,
-        _: ReadRequirement,
+        nodes: &[NodeId],
+        shard: ShardId,
+        requirement: ReadRequirement,
         _: Duration,
     ) -> Arc<dyn SeriesSource> {
-        Arc::new(UnreachableSource)
+        // Reads block their thread, so they cannot wait for another runtime.
+        let read = |node: &NodeId| {
+            let host = self.find_host(&self.peer_address(*node)?)?;
+            let host = Some(host).filter(|it| !it.is_stopped.load(Ordering::Relaxed))?;
+            let replica = host.service.wait_for_replica(shard, requirement);
+            replica.now_or_never()?.ok()
+        };
+        (nodes.iter().find_map(read)).unwrap_or_else(|| Arc::new(UnreachableSource))
     }
 }

@@ -19,7 +19,7 @@ use crate::raft::group::Group;
 /// process.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 /// The timeout for transferring all leaderships.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for a quorum to commit the departure of a stateless node.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the tasks of a runtime to finish.
@@ -83,16 +83,7 @@ impl Replication {
         )
         .await;
 
-        begin_step("transferring leadership");
-        // A timeout is ignored: if no replica can take over now, the others elect a leader once
-        // this node is unreachable.
-        let _ = timeout(step_timeout, transfer_all_leaderships(&self.parts.local)).await;
-
-        if !self.parts.context.config.is_storage_node {
-            begin_step("leaving the cluster");
-            // If leaving fails, the cluster removes this node after a timeout.
-            let _ = timeout(LEAVE_TIMEOUT, self.leave_cluster()).await;
-        }
+        self.hand_over(step_timeout, &begin_step).await;
 
         begin_step("a Raft group");
         self.stop_raft_groups().await;
@@ -113,6 +104,24 @@ impl Replication {
         let closed = spawn_blocking(move || log.close()).await;
         let closed = closed.map_err(|error| Failure::internal(error.to_string()))?;
         flushed.and(closed.map_err(|error| Failure::internal(error.to_string())))
+    }
+
+    /// Transfers all leaderships. A stateless node also leaves the cluster.
+    pub(super) async fn hand_over(
+        &self,
+        step_timeout: Duration,
+        begin_step: impl Fn(&'static str),
+    ) {
+        begin_step("transferring leadership");
+        // A timeout is ignored: if no replica can take over now, the others elect a leader once
+        // this node is unreachable.
+        let _ = timeout(step_timeout, transfer_all_leaderships(&self.parts.local)).await;
+
+        if !self.parts.context.config.is_storage_node {
+            begin_step("leaving the cluster");
+            // If leaving fails, the cluster removes this node after a timeout.
+            let _ = timeout(LEAVE_TIMEOUT, self.leave_cluster()).await;
+        }
     }
 
     /// Removes this stateless node from the cluster.

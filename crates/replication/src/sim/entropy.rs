@@ -1,51 +1,8 @@
-//! Makes the seed the only source of randomness in a simulated run.
-//!
-//! The standard library's hash keys, tokio's task order, openraft's election timers and node ids
-//! all derive from the system call `getrandom`. This process intercepts the call once a run has
-//! begun, so a run needs its own process and a single thread.
+//! The random decisions of a simulated run, and the hash of its trace.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use testkit::simulation::splitmix64_mix;
 
-/// The state of the generator that replaces `getrandom`. While it is 0, calls go to the operating
-/// system.
-static STATE: AtomicU64 = AtomicU64::new(0);
-
-/// Makes all further randomness of the process derive from `seed`.
-pub(crate) fn seed_process_randomness(seed: u64) {
-    STATE.store(seed.wrapping_mul(2).wrapping_add(1), Ordering::SeqCst);
-}
-
-/// Replaces the C library's `getrandom`. All requests for randomness in this test binary end up
-/// here, because a symbol of the binary takes precedence over those of libraries.
-#[allow(
-    unsafe_code,
-    reason = "a function of the C library is replaced, in this test binary only"
-)]
-#[unsafe(no_mangle)]
-extern "C" fn getrandom(buffer: *mut libc::c_void, len: usize, flags: libc::c_uint) -> isize {
-    if STATE.load(Ordering::SeqCst) == 0 {
-        // SAFETY: the arguments are forwarded unchanged; the kernel checks them.
-        return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) } as isize;
-    }
-    for offset in 0..len {
-        let state = STATE.fetch_add(0x9e37_79b9_7f4a_7c14, Ordering::SeqCst);
-        // SAFETY: the caller guarantees that the buffer has room for `len` bytes.
-        unsafe {
-            buffer
-                .cast::<u8>()
-                .add(offset)
-                .write(splitmix64_mix(state) as u8)
-        };
-    }
-    len as isize
-}
-
-/// Scrambles a generator state into a random number, with the output function of splitmix64.
-fn splitmix64_mix(state: u64) -> u64 {
-    let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
-}
+testkit::replace_getrandom!();
 
 /// The splitmix64 generator for the simulation's own random decisions.
 #[derive(Clone, Debug)]

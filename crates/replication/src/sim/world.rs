@@ -473,7 +473,7 @@ impl World {
         let mut rng = Rng::new(self.rng.next_u64());
         if let Some(kind) = rng.choose_random(&self.options.fault_kinds) {
             let line = format!("{} fault {}", self.now, kind.name());
-            super::log::log_sim_event(&line);
+            tracing::info!(target: "sim", "{line}");
             self.net.append_to_event_trace(&line);
             inject_simulated_fault(self, kind, &mut rng);
         }
@@ -1110,7 +1110,7 @@ impl World {
 
 #[cfg(feature = "seeded_bugs")]
 fn seed_bug(config: &mut crate::ReplicationConfig) {
-    let named = super::read_env_var("ISOBAR_SEEDED_BUG");
+    let named = testkit::simulation::read_env_var("ISOBAR_SEEDED_BUG");
     config.log.seeded_bug = named.as_deref().and_then(SeededBug::from_name);
 }
 

@@ -69,12 +69,14 @@ impl PreparedAlerting {
 
 impl Alerting {
     /// Creates the alerting component. Alerting starts with the first configuration, and runs only
-    /// while `may_alert` is true. Must be called inside a Tokio runtime.
+    /// while `may_alert` is true. `transport` replaces the HTTP clients. Must be called inside a Tokio
+    /// runtime.
     pub(super) fn new(
         flags: &ServeFlags,
         has_role: bool,
         may_alert: tokio::sync::watch::Receiver<bool>,
         coordinator: Coordinator,
+        transport: Option<Arc<dyn alert::Transport>>,
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
@@ -84,7 +86,7 @@ impl Alerting {
         ));
         let store = Arc::new(ReplicatedStateStore::new(coordinator.clone(), may_alert));
         let dependencies = AlertingDependencies {
-            transport: Arc::clone(&senders) as _,
+            transport: transport.unwrap_or_else(|| Arc::clone(&senders) as _),
             store: Arc::clone(&store) as _,
             built_in_state_file: flags.data_dir.join("built-in-alerts.json"),
             clock: Arc::clone(clock),

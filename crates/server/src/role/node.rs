@@ -1,4 +1,4 @@
-//! A cluster node: its wiring, and the order of startup and shutdown.
+//! A cluster node: the order of its startup and shutdown. `wiring` connects its components.
 //!
 //! Startup: flags → configuration → listeners (so that a port in use fails immediately) → data
 //! directory, WAL and groups → ingest, query, scraping → HTTP. Shutdown: not ready → scraping,
@@ -21,26 +21,21 @@ use drift::ConfigComparison;
 use futures::future::OptionFuture;
 use ingest::Ingest;
 use model::Labels;
-use model::seam::{Clock, ShardReader, ShardWriter, SystemClock};
+use model::seam::{Clock, SystemClock};
 use operator::Operator;
 use prometheus_client::registry::Registry;
 use query::Frontend;
 use replication::Replication;
-use replication::data_dir::MembershipState;
 use statefulset::{StatefulSet, StatefulSetOptions};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::availability::Availability;
-use super::flag_options::{
-    api_settings, external_url_for_targets_page, query_config_from_flags, replication_config,
-    url_path,
-};
+use super::flag_options::{api_settings, replication_config, url_path};
 use super::process::ReloadState;
 use super::remote_write::RemoteWriteRole;
 use super::restore_guard::RestoreGuard;
 use super::roles::Roles;
-use super::rules::{ClusterServices, Rules};
+use super::rules::Rules;
 use super::scraping::ScrapeCoordination;
 use super::start::{self, Startup};
 
@@ -50,9 +45,12 @@ mod reload;
 pub(super) mod retention;
 mod rule_sink;
 mod shutdown;
+#[cfg(test)]
+mod simulation;
 mod statistics;
 mod unused_files;
 mod usage;
+mod wiring;
 
 /// The active configuration, and the components to which a reload applies a new one.
 struct RunningNode {
@@ -67,6 +65,9 @@ struct RunningNode {
     readiness: Arc<Readiness>,
     scraper: Arc<scrape::Manager>,
     scraping: Arc<ScrapeCoordination>,
+    /// Where the simulation writes the scrapes that it generates.
+    #[cfg(test)]
+    scrape_sink: Arc<dyn model::seam::SampleSink>,
     rules: Arc<Rules>,
     remote_write: Arc<RemoteWriteRole>,
     ingest: Arc<Ingest>,
@@ -120,7 +121,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         web,
         listeners,
         initial_fingerprint,
-        mut loaded,
+        loaded,
     } = start::bind_ports_and_load_config(&mut flags)?;
     let external_path = url_path(&flags.external_url);
     let type_and_unit_labels = enabled.engine.type_and_unit_labels;
@@ -151,225 +152,20 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     settings.operator_token = api::OperatorToken::read_or_create(&flags.data_dir.join("operator.token"))
         .inspect_err(|error| tracing::warn!(%error, "failed to create operator.token; cluster operations need --web.enable-admin-api"))
         .ok();
-    // Everything else uses the cluster's clock, so that samples, rules and queries agree on the time.
-    let clock = replication.cluster_wall_clock();
 
-    let queries = query_config_from_flags(&flags, enabled);
-    tokio::spawn(queries.memory.clone().watch_memory_pressure());
-    let query_memory = queries.memory.clone();
-    replication.exclude_query_memory(move || query_memory.resident_bytes_estimate());
-    let limiter = Limiter::start_limiter(
-        &replication,
-        Arc::clone(&loaded.isobar.limits),
-        flags.sizes.resolve_sizes().memory_limit,
-        &mut registry,
-    );
-
-    let writer: Arc<dyn ShardWriter> = Arc::clone(&replication) as _;
-    let reader: Arc<dyn ShardReader> = Arc::clone(&replication) as _;
-    let limits = ingest::Limits {
-        cache_bytes: flags.sizes.resolve_sizes().series_cache as usize,
-        ..ingest::Limits::default()
-    };
-    let ingest = Ingest::new(
-        writer,
-        replication.shard_map(),
-        limits,
-        Arc::clone(&clock),
-        &mut registry,
-    );
-    let ingest = Arc::new(ingest);
-    ingest.set_max_connections(flags.max_connections);
-    // Apply the HA settings before the first write, which would otherwise be stored with its
-    // replica label.
-    ingest.set_ha_config(&loaded.isobar.ha);
-    ingest.set_tenant_limits(&loaded.isobar.limits);
-
-    let (horizon_known_sender, horizon_known) = tokio::sync::oneshot::channel();
-    tokio::spawn(retention::update_ingest_limits(
-        Arc::clone(&replication),
-        Arc::clone(&ingest),
-        Arc::clone(&clock),
-        horizon_known_sender,
-    ));
-
-    let restore_guard = RestoreGuard::new(&replication, &flags, &settings, &mut registry);
-    restore_guard.restrict_config_for_restore_drill(&mut loaded);
-    let queue = (flags.data_dir.join("remote-write"), Some(&replication));
-    let remote_write = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));
-    // Set up remote write now, so that samples that arrive before the configuration is applied are
-    // forwarded too.
-    let endpoints = remote_write
-        .build_remote_write_transports(&loaded.remote_write)
-        .or_else(|error| {
-            loaded = start::load_last_good_config(&flags, &web, error)?;
-            restore_guard.restrict_config_for_restore_drill(&mut loaded);
-            remote_write
-                .build_remote_write_transports(&loaded.remote_write)
-                .map_err(anyhow::Error::msg)
-        })?;
-    remote_write
-        .activate_remote_write_endpoints(endpoints)
-        .await
-        .map_err(anyhow::Error::msg)?;
-    let sink = remote_write.storing_remote_write_sink(
-        Some(Arc::clone(&ingest) as _),
-        settings.default_tenant.clone(),
-    );
-
-    let frontend = Frontend::new(reader, queries, Arc::clone(&clock), &mut registry);
-    frontend.set_tenant_limits(&loaded.isobar.limits);
-    frontend.set_cost_limits(loaded.global.query_cost_limits);
-    replication.set_query_fragment_runner(Arc::new(query::Leaf::new(frontend.clone())));
-
-    // The metrics registry is complete only when all components are built. No scrape starts before
-    // that.
-    let final_registry: Arc<OnceLock<Arc<Registry>>> = Arc::default();
-    let options = scrape::Options {
-        own_metrics: Some(self_scrape_metrics(&final_registry)),
-        forward: Some(remote_write.remote_write_only_sink()),
-        tenant: settings.default_tenant.clone(),
-        offset_seed: scrape::Options::seed_from_node_name(&replication.node_id().to_string()),
-        external_url: external_url_for_targets_page(&flags),
-        features: enabled.scrape,
-        state_dir: Some(flags.data_dir.join("scrape")),
-        ..scrape::Options::default()
-    };
-    let scrape_sink = restore_guard.wrap_sink_to_detect_new_samples(Arc::clone(&ingest) as _);
-    let scraper = Arc::new(scrape::Manager::new(
-        options,
-        scrape_sink,
-        Arc::clone(&clock),
-        &mut registry,
-    ));
-    let scraping = ScrapeCoordination::new(&replication);
-    scraper.enable_sharding(Arc::clone(&scraping) as _);
-
-    let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
-    let status_outputs = (Arc::clone(&readiness), Arc::clone(&notifications));
-    let compared_roles = drift::Roles {
-        store: roles.store,
-        scrape: roles.scrape,
-        rule: roles.rule,
-        alert: roles.alert,
-    };
-    let config_comparison = ConfigComparison::new(
-        &replication,
-        &flags.external_url,
-        compared_roles,
-        &settings,
-        status_outputs,
-        &mut registry,
-    );
-    let regions = build_queryable_regions(
-        &replication,
-        frontend.config(),
-        &settings,
-        &clock,
-        &mut registry,
-    );
-    let cluster = ClusterServices {
-        federation: regions.shard_reader(),
-        coordinator: replication.coordinator(),
-        clock: replication.cluster_wall_clock(),
-        availability: Availability::start_tracking(
-            &replication,
-            config_comparison.watch_role_status(),
-            Arc::clone(&restore_guard),
-            settings.default_tenant.clone(),
-            (Arc::clone(&readiness), Arc::clone(&notifications)),
-            &mut registry,
-        ),
-        restore_guard: Arc::clone(&restore_guard),
-        may_alert: config_comparison.watch_alerting_lease_eligibility(),
-        suspended: config_comparison.watch_scrape_and_rule_suspension(),
-    };
-
-    let tenant = settings.default_tenant.clone();
-    let rule_sink = rule_sink::RuleSink {
-        inner: Arc::clone(&sink),
-        replication: Arc::clone(&replication),
-    };
-    let rules = Rules::new(
-        &flags,
+    let prepared = wiring::PreparedNode {
+        flags,
         roles,
-        &frontend,
-        Arc::new(rule_sink),
-        cluster,
-        tenant,
-        &mut registry,
-    );
-    let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
-
-    let counted_ingest = Arc::downgrade(&ingest);
-    let stored_samples = move || {
-        let ingest = counted_ingest.upgrade();
-        ingest.map_or_else(Vec::new, |ingest| ingest.stored_sample_counts_by_tenant())
-    };
-    let usage_meter =
-        cardinality::UsageMeter::start_measuring(&replication, stored_samples, &mut registry);
-
-    let cold_storage = ColdStorage::new(
-        Arc::clone(&replication),
-        loaded.isobar.cold_storage.clone().filter(|_| roles.store),
-        config::backup::load_backup_destination,
-        &mut registry,
-    );
-
-    let node = Arc::new(RunningNode {
-        flags: flags.clone(),
-        roles,
-        restore: BackgroundRestore::new(
-            Arc::clone(&replication),
-            Arc::clone(&cold_storage),
-            config::backup::load_backup_destination,
-            &mut registry,
-        ),
-        cold_storage,
-        current: ArcSwap::from_pointee(loaded),
-        last_valid_rules: parking_lot::Mutex::default(),
-        apply_lock: tokio::sync::Mutex::default(),
-        ingest: Arc::clone(&ingest),
-        statistics: statistics::CardinalityStatistics::start(
-            &replication,
-            &frontend,
-            &limiter,
-            usage_meter,
-        ),
-        limiter,
-        config_comparison,
-        readiness,
-        scraper: Arc::clone(&scraper),
-        scraping,
-        rules: Arc::clone(&rules),
-        remote_write: Arc::clone(&remote_write),
-        frontend: frontend.clone(),
-        operator: Operator::new(
-            &operator::Kind::ALL,
-            scraper.discovery_context().clone(),
-            &mut registry,
-        ),
-        regions,
-        statefulset,
-        backups: BackupScheduler::new(
-            Arc::clone(&replication),
-            roles.store,
-            config::backup::load_backup_destination,
-            Arc::clone(&clock),
-            &mut registry,
-        ),
-        replication: Arc::clone(&replication),
-        restore_guard,
-        reload_state: Arc::default(),
-        notifications,
-        web: Arc::clone(&web),
-        clock: Arc::clone(&clock),
+        enabled,
+        settings,
+        loaded,
+        web,
         initial_fingerprint,
-    });
-
-    let parts = api_state::ApiComponents::new(&node, registry, sink, settings, start_ms);
-    // Setting the final registry cannot fail, because the cell is set only here.
-    let _ = final_registry.set(Arc::clone(&parts.registry));
+        statefulset,
+        notification_transport: None,
+        start_ms,
+    };
+    let (node, parts, horizon_known) = Box::pin(prepared.build(replication, registry)).await?;
     Box::pin(serve_until_exit(
         &node,
         parts,
@@ -445,30 +241,7 @@ async fn serve_until_exit(
     super::systemd::notify_service_manager("READY=1");
 
     let started = async {
-        tokio::select! {
-            () = wait_until_raft_groups_catch_up(replication) => {}
-            never = rules.enable_built_in_alerts_if_startup_is_slow(&node.current, &node.scraper) => match never {},
-        }
-        node.config_comparison
-            .publish_tenancy_settings_at_startup()
-            .await;
-        wait_for_cluster_time(replication).await;
-        node.scraper.restore_buffered_scrapes().await;
-        node.apply_config_at_startup().await?;
-        if tokio::time::timeout(retention::HORIZON_TIMEOUT, horizon_known)
-            .await
-            .is_err()
-        {
-            tracing::warn!(
-                "too few members report their time; samples of any age are accepted until they do"
-            );
-        }
-
-        retention::log_retention_policy(
-            &retention::requested_retention_settings(flags, &node.current.load()),
-            replication,
-        );
-        readiness.set_lifecycle_state(ReadyState::Ready);
+        node.become_ready(horizon_known).await?;
         let addresses = flags
             .listen
             .iter()
@@ -523,6 +296,37 @@ async fn serve_until_exit(
         result => result?,
     }
     outcome
+}
+
+impl RunningNode {
+    /// Waits until the node has caught up, applies its configuration, and marks it as ready.
+    async fn become_ready(&self, horizon_known: tokio::sync::oneshot::Receiver<()>) -> Result<()> {
+        tokio::select! {
+            () = wait_until_raft_groups_catch_up(&self.replication) => {}
+            never = self.rules.enable_built_in_alerts_if_startup_is_slow(&self.current, &self.scraper) => match never {},
+        }
+        self.config_comparison
+            .publish_tenancy_settings_at_startup()
+            .await;
+        wait_for_cluster_time(&self.replication).await;
+        self.scraper.restore_buffered_scrapes().await;
+        self.apply_config_at_startup().await?;
+        if tokio::time::timeout(retention::HORIZON_TIMEOUT, horizon_known)
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "too few members report their time; samples of any age are accepted until they do"
+            );
+        }
+
+        retention::log_retention_policy(
+            &retention::requested_retention_settings(&self.flags, &self.current.load()),
+            &self.replication,
+        );
+        self.readiness.set_lifecycle_state(ReadyState::Ready);
+        Ok(())
+    }
 }
 
 /// Waits, logging the progress, until this node belongs to a cluster and each of its groups either
@@ -625,38 +429,6 @@ async fn wait_for_stop(
         () = stopped => Ok(()),
         never = reloads => never,
     }
-}
-
-/// Builds the set of regions that this node queries. It contains only the local cluster until a
-/// configuration names others.
-fn build_queryable_regions(
-    local_cluster: &Arc<Replication>,
-    queries: &query::Config,
-    settings: &Settings,
-    clock: &Arc<dyn Clock>,
-    registry: &mut Registry,
-) -> query::Regions {
-    let replication = Arc::downgrade(local_cluster);
-    let id = Arc::new(move || match replication.upgrade()?.identity().membership {
-        MembershipState::Member { cluster_id, .. } => Some(cluster_id),
-        MembershipState::Empty | MembershipState::Bootstrapping(_) => None,
-    });
-    let local = query::LocalCluster {
-        name: settings.region.clone(),
-        id,
-    };
-    let tenancy = query::Tenancy {
-        is_enabled: settings.tenancy_enabled,
-        default: settings.default_tenant.clone(),
-    };
-    query::Regions::new(
-        Arc::clone(local_cluster) as _,
-        local,
-        tenancy,
-        queries,
-        clock,
-        registry,
-    )
 }
 
 /// Returns `global.external_labels` as a label set. The set is empty if the node queries several

@@ -7,7 +7,7 @@
 mod built_in_alerts;
 pub(super) mod coordination;
 mod file_aliases;
-mod queries;
+pub(super) mod queries;
 mod region_outages;
 #[cfg(test)]
 mod scale_test;
@@ -56,6 +56,8 @@ pub(super) struct ClusterServices {
     pub(super) availability: Arc<Availability>,
     pub(super) federation: Arc<query::Federation>,
     pub(super) restore_guard: Arc<RestoreGuard>,
+    /// Replaces the HTTP clients that send notifications.
+    pub(super) notification_transport: Option<Arc<dyn alert::Transport>>,
     /// Whether this node may hold the alerting lease.
     pub(super) may_alert: watch::Receiver<bool>,
     /// Whether this node must not evaluate rule files, because its default tenant differs from the
@@ -280,6 +282,7 @@ impl Rules {
             availability,
             federation,
             restore_guard,
+            notification_transport,
             may_alert,
             suspended,
         } = cluster;
@@ -314,6 +317,7 @@ impl Rules {
             roles.alert,
             may_alert,
             coordinator.clone(),
+            notification_transport,
             &clock,
             registry,
         );
@@ -414,6 +418,12 @@ impl Rules {
             alertmanagers: Arc::new(move || external_alertmanagers.active_and_dropped_urls()),
             lease_holder: self.alerting.lease_holder_client(),
         }
+    }
+
+    /// Returns the notifier for external Alertmanagers.
+    #[cfg(test)]
+    pub(super) fn external_alertmanagers(&self) -> &Alertmanagers {
+        &self.external_alertmanagers
     }
 
     /// Watches whether any tenant has stored an SLO.

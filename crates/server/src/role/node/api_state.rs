@@ -97,15 +97,11 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
     let usage =
         super::usage::Usage::start_measuring_ingestion_rate(data_dir, Arc::downgrade(&node.ingest));
 
-    let sink = crate::role::relabeling::with_tenant_relabeling(sink, &node.frontend);
-
     ApiState {
         frontend: node.frontend.with_shard_reader(node.regions.shard_reader()),
         local_frontend: node.frontend.clone(),
         federation: node.regions.shard_reader(),
-        sink: node
-            .limiter
-            .with_rate_limit(node.restore_guard.wrap_sink_to_detect_new_samples(sink)),
+        sink,
         targets: Arc::clone(&node.scraper) as _,
         storage: Arc::clone(&replication) as _,
         import_space: Some(

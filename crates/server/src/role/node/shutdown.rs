@@ -69,23 +69,7 @@ impl RunningNode {
         self.notifications
             .set_banner_active(STOPPING, true, self.clock.now_ms());
 
-        let scrapes = async {
-            // Hand the targets over to other nodes before stopping the scraper.
-            self.scraper.hand_over_targets().await;
-            self.scraper.shutdown().await;
-        };
-        // Stop scrapes, statistics and rules concurrently, so that this node does not take over the
-        // rule groups of other stopping nodes in the meantime.
-        tokio::join!(
-            run_shutdown_step("scrapes", started + WORK_DEADLINE, scrapes),
-            self.statistics.shutdown(),
-            self.limiter.hand_over_tenants(),
-            run_shutdown_step(
-                "rules and notifications",
-                started + WORK_DEADLINE,
-                self.rules.shutdown()
-            )
-        );
+        self.stop_work(started).await;
 
         self.notifications.close_notification_streams();
         drained.cancel();
@@ -110,5 +94,27 @@ impl RunningNode {
             .context("the HTTP server")?;
         tracing::info!("stopped");
         Ok(())
+    }
+
+    /// Stops scrapes, rules and notifications, and hands them over to other nodes. The shutdown
+    /// began at `started`.
+    pub(super) async fn stop_work(&self, started: Instant) {
+        let scrapes = async {
+            // Hand the targets over to other nodes before stopping the scraper.
+            self.scraper.hand_over_targets().await;
+            self.scraper.shutdown().await;
+        };
+        // Stop scrapes, statistics and rules concurrently, so that this node does not take over the
+        // rule groups of other stopping nodes in the meantime.
+        tokio::join!(
+            run_shutdown_step("scrapes", started + WORK_DEADLINE, scrapes),
+            self.statistics.shutdown(),
+            self.limiter.hand_over_tenants(),
+            run_shutdown_step(
+                "rules and notifications",
+                started + WORK_DEADLINE,
+                self.rules.shutdown()
+            )
+        );
     }
 }

@@ -17,7 +17,7 @@ use ruler::{
 use super::region_outages::RegionOutages;
 
 #[derive(Clone)]
-pub(super) struct RuleQueries {
+pub(in crate::role) struct RuleQueries {
     frontend: Frontend,
     /// A query frontend for the same data that runs at the priority of ad-hoc queries instead of
     /// that of rules.
@@ -33,7 +33,7 @@ fn regions_unavailable_error(warnings: String) -> Failure {
 }
 
 impl RuleQueries {
-    pub(super) fn new(
+    pub(in crate::role) fn new(
         frontend: &Frontend,
         federation: Arc<Federation>,
         clock: Arc<dyn Clock>,

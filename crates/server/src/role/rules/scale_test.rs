@@ -310,7 +310,7 @@ async fn a_hundred_nodes_with_rules_and_limits_spare_the_meta_group() {
     assert!(to_others["limits"] > writes && !to_leader.contains_key("limits"));
     assert_eq!(roster_reads, 0);
 
-    network.isolate(&nodes[leader].replication);
+    network.set_isolated(&nodes[leader].replication, true);
     let entries = count_entries(&others[0].replication, INTERVAL_SECONDS + 5).await;
     println!("after the loss of the leader: {entries:?}");
     assert_ne!(meta_leader(others[0]), nodes[leader].replication.node_id());
