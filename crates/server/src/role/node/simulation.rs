@@ -1,0 +1,97 @@
+//! A deterministic simulation of the way from a sample to a page, at default settings.
+//!
+//! One to six nodes are wired as in production, over a network and disks in memory. Scrapers,
+//! senders and receivers are models. docs/internals/faults.md describes what is checked.
+//!
+//! | module | job |
+//! |---|---|
+//! | `scenario` | generates the installation and its faults from a seed |
+//! | `services` | generates the pods and incidents that are monitored |
+//! | `rules` | the rules and configuration files |
+//! | `process`, `cluster` | run the nodes in virtual time |
+//! | `senders`, `pager` | write samples, and receive notifications |
+//! | `world` | runs a scenario, and records what was disrupted |
+//! | `reference` | evaluates the rules over the samples that were finally stored |
+//! | `checks` | compares the two |
+
+mod checks;
+mod cluster;
+mod pager;
+mod process;
+mod reference;
+mod rules;
+mod scenario;
+mod senders;
+mod services;
+mod world;
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::Path;
+
+use parking_lot::Mutex;
+use testkit::simulation::{Run, Simulation, format_elapsed};
+
+use self::scenario::{Fault, Scenario};
+use self::world::World;
+
+testkit::replace_getrandom!();
+
+const SECOND: i64 = 1000;
+const MINUTE: i64 = 60 * SECOND;
+const HOUR: i64 = 60 * MINUTE;
+/// The time at which a run starts, an hour after midnight. All times are in ms since the Unix epoch.
+const START: i64 = 20_800 * 24 * HOUR + HOUR;
+
+const SIMULATION: Simulation = Simulation {
+    package: "isobar",
+    test: "role::node::simulation::no_page_is_lost_or_false",
+    seeds: 16,
+    regression_seeds: &[],
+    simulate,
+};
+
+/// The events of the run in this process, with their times.
+static TIMELINE: Mutex<Vec<(i64, String)>> = Mutex::new(Vec::new());
+
+fn note(time: i64, event: String) {
+    TIMELINE.lock().push((time, event));
+}
+
+fn format_time(time: i64) -> String {
+    format_elapsed(time - START)
+}
+
+fn simulate(seed: u64, dir: &Path) -> Run {
+    // The evaluation times of a group derive from the path of its file, which must not vary.
+    std::fs::create_dir_all(dir).unwrap();
+    std::env::set_current_dir(dir).unwrap();
+    query::compute_on_runtime_of_caller();
+
+    let scenario = Scenario::generate(seed);
+    note(START, scenario.to_string());
+    let result = World::new(&scenario).run();
+    let result = result.and_then(|history| checks::check_history(&scenario, &history));
+
+    let mut timeline = std::mem::take(&mut *TIMELINE.lock());
+    timeline.sort_by_key(|(time, _)| *time);
+    let lines = timeline.iter();
+    let trace = Vec::from_iter(lines.map(|(time, text)| format!("{} {text}", format_time(*time))));
+    let mut hasher = DefaultHasher::new();
+    trace.hash(&mut hasher);
+    Run {
+        hash: hasher.finish(),
+        trace,
+        result,
+    }
+}
+
+#[test]
+fn no_page_is_lost_or_false() {
+    let Some(events) = SIMULATION.run_seeds() else {
+        return;
+    };
+    let faults = [Fault::StopAll, Fault::RollingRestart].map(|fault| format!("{fault:?}"));
+    for event in faults.iter().map(String::as_str).chain(checks::EVENTS) {
+        assert!(events.get(event) > Some(&0), "no run had: {event}");
+    }
+}

@@ -1,0 +1,350 @@
+//! Compares what Isobar has sent and recorded with the reference.
+
+use std::ops::Range;
+
+use model::{Labels, is_stale};
+use testkit::simulation::EventCounts;
+
+use super::pager::{Periods, format_alert};
+use super::reference::{CATCH_UP_TIMEOUT, Effect, FIRST_CHECK, RECOVERY_TIME, Reference};
+use super::rules::{GROUP_INTERVAL, WATCHDOG};
+use super::scenario::{Fault, Scenario};
+use super::world::History;
+use super::{MINUTE, SECOND, format_time, note};
+
+const PAGES: &str = "required pages";
+const PAGES_AFTER_WAIT: &str = "required pages that a wait may delay";
+const FILLED_SAMPLES: &str = "required recorded samples during a fault";
+const BUILT_IN_PAGES: &str = "required built-in pages";
+/// What the usual seeds must have exercised.
+pub(super) const EVENTS: [&str; 4] = [PAGES, PAGES_AFTER_WAIT, FILLED_SAMPLES, BUILT_IN_PAGES];
+
+const SENDERS_MISSING: &str = "IsobarSendersMissing";
+/// The time within which the failure of a tier pages, and the watchdog stops.
+const PAGE_LIMIT: i64 = 5 * MINUTE;
+const LOOKBACK: i64 = 5 * MINUTE;
+
+struct Checks<'a> {
+    scenario: &'a Scenario,
+    history: &'a History,
+    reference: Reference<'a>,
+    events: EventCounts,
+    violations: Vec<(i64, String)>,
+}
+
+/// Returns the events of a run, or its first violation. All violations are noted in the timeline.
+pub(super) fn check_history(scenario: &Scenario, history: &History) -> Result<EventCounts, String> {
+    let mut checks = Checks {
+        scenario,
+        history,
+        reference: Reference::new(scenario, history),
+        events: EventCounts::new(),
+        violations: Vec::new(),
+    };
+    checks.note_reference();
+    for (receiver, open) in [
+        ("pager", &history.pager),
+        ("external Alertmanager", &history.external),
+    ] {
+        checks.check_no_page_is_lost(receiver, open);
+        checks.check_no_page_is_false(receiver, open);
+    }
+    checks.check_recorded_series();
+    checks.check_built_in_pages();
+    checks.check_watchdog();
+
+    for (time, violation) in &checks.violations {
+        note(*time, format!("VIOLATION {violation}"));
+    }
+    match checks.violations.iter().min() {
+        Some((time, violation)) => Err(format!("{} {violation}", format_time(*time))),
+        None => Ok(checks.events),
+    }
+}
+
+fn periods_of<'a>(periods: &'a Periods, labels: &Labels) -> &'a [Range<i64>] {
+    periods.get(labels).map_or(&[], Vec::as_slice)
+}
+
+fn alert_name(labels: &Labels) -> &str {
+    labels.get("alertname").unwrap()
+}
+
+fn is_open(periods: &Periods, name: &str, time: i64) -> bool {
+    let named = periods
+        .iter()
+        .filter(|(labels, _)| alert_name(labels) == name);
+    named
+        .flat_map(|(_, periods)| periods)
+        .any(|it| it.contains(&time))
+}
+
+fn seconds(range: Range<i64>) -> impl Iterator<Item = i64> {
+    range.step_by(SECOND as usize)
+}
+
+/// Returns the built-in alerts that `fault` may cause. It must cause the first if it lasts.
+fn built_in_alerts_of(fault: Fault) -> &'static [&'static str] {
+    match fault {
+        Fault::QuorumLost | Fault::StorageAway => &["IsobarQuorumLost"],
+        Fault::DisksFull => &["IsobarCannotStore"],
+        Fault::ScrapersDie | Fault::RuleNodeDies => &["IsobarNoNodeForRole"],
+        Fault::ScrapersCutOff => &["IsobarNoNodeForRole", "IsobarQuorumLost"],
+        Fault::OneWrongClock => &["IsobarClockWrong"],
+        _ => &[],
+    }
+}
+
+impl Checks<'_> {
+    fn count(&mut self, event: &str) {
+        *self.events.entry(event.to_owned()).or_default() += 1;
+    }
+
+    fn note_reference(&mut self) {
+        let Reference {
+            must_fire,
+            may_fire,
+            ..
+        } = &self.reference;
+        let external = &self.history.external;
+        for (what, all) in [
+            ("must fire", must_fire),
+            ("may fire", may_fire),
+            ("is open externally", external),
+        ] {
+            for (labels, periods) in all {
+                for period in periods {
+                    let end = format_time(period.end.min(self.scenario.end));
+                    note(
+                        period.start,
+                        format!("    {} {what} until {end}", format_alert(labels)),
+                    );
+                }
+            }
+        }
+        for it in &self.reference.disruptions {
+            note(
+                it.wait_end,
+                format!("    the wait after {:?} must have ended", it.fault),
+            );
+            *self.events.entry(format!("{:?}", it.fault)).or_default() += 1;
+        }
+    }
+
+    /// The time that an evaluation's result takes to reach the pager.
+    fn delivery_time(&self) -> i64 {
+        GROUP_INTERVAL + 5 * SECOND
+    }
+
+    /// Returns the time by which the result of the evaluation at `time` must have been notified.
+    fn notification_deadline(&self, time: i64) -> i64 {
+        let mut deadline = time + self.delivery_time();
+        for it in &self.reference.disruptions {
+            // Evaluations go on without scrapers.
+            let from = if it.effect == Effect::Scraping {
+                it.period.end
+            } else {
+                it.period.start
+            };
+            if deadline > from && time < it.wait_end {
+                deadline =
+                    deadline.max(it.wait_end + self.scenario.rules.interval + self.delivery_time());
+            }
+        }
+        deadline
+    }
+
+    /// Whether alerts may have expired at the external Alertmanager, because nothing could renew them.
+    fn may_have_expired(&self, time: i64) -> bool {
+        self.reference.disruptions.iter().any(|it| {
+            let is_silent = it.fault.stops_all_nodes()
+                || it.fault == Fault::ClockBack
+                || it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
+            // An evaluation confirms an alert only once its ranges have samples again.
+            let confirmed_at = self.notification_deadline(it.period.end) + LOOKBACK;
+            is_silent && (it.period.start + MINUTE..confirmed_at).contains(&time)
+        })
+    }
+
+    fn check_no_page_is_lost(&mut self, receiver: &str, open: &Periods) {
+        for (labels, periods) in self.reference.must_fire.clone() {
+            for period in periods {
+                let required =
+                    self.notification_deadline(period.start)..period.end.min(self.scenario.end);
+                if !required.is_empty() {
+                    self.count(PAGES);
+                    if required.start > period.start + self.delivery_time() {
+                        self.count(PAGES_AFTER_WAIT);
+                    }
+                }
+                let is_missing = |time: &i64| {
+                    !periods_of(open, &labels).iter().any(|it| it.contains(time))
+                        && (receiver == "pager" || !self.may_have_expired(*time))
+                };
+                if let Some(time) = seconds(required).find(is_missing) {
+                    let text = format!(
+                        "I32 {} is not open at the {receiver}",
+                        format_alert(&labels)
+                    );
+                    self.violations.push((time, text));
+                }
+            }
+        }
+    }
+
+    fn check_no_page_is_false(&mut self, receiver: &str, open: &Periods) {
+        let is_ordinary = |name: &str| name != WATCHDOG && !name.starts_with("Isobar");
+        for (labels, periods) in open.iter().filter(|(it, _)| is_ordinary(alert_name(it))) {
+            let allowed = periods_of(&self.reference.may_fire, labels);
+            let name = format_alert(labels);
+            for period in periods {
+                let is_current = |it: &Range<i64>| {
+                    // The end of an alert that the built-in Alertmanager has accepted may be postponed.
+                    let was_accepted = (self.reference.disruptions.iter()).any(|fault| {
+                        receiver == "pager"
+                            && (it.start..it.start + self.delivery_time())
+                                .contains(&fault.period.start)
+                    });
+                    let end = it.end.min(self.scenario.end)
+                        + self.scenario.rules.interval
+                        + self.delivery_time();
+                    it.start <= period.start && (period.start < end || was_accepted)
+                };
+                let is_outdated = |time: &i64| {
+                    let deadline =
+                        |it: &Range<i64>| self.notification_deadline(it.end.min(self.scenario.end));
+                    !(allowed.iter()).any(|it| (it.start..deadline(it)).contains(time))
+                };
+                if !allowed.iter().any(is_current) {
+                    let text = format!("I32 {name} is a false page at the {receiver}");
+                    self.violations.push((period.start, text));
+                } else if let Some(time) =
+                    seconds(period.start..period.end.min(self.scenario.end)).find(is_outdated)
+                {
+                    self.violations.push((
+                        time,
+                        format!("I32 {name} is not resolved at the {receiver}"),
+                    ));
+                }
+            }
+        }
+    }
+
+    fn check_recorded_series(&mut self) {
+        for (labels, expected) in self.reference.recorded.clone() {
+            let stored = self
+                .history
+                .stored
+                .get(&labels)
+                .cloned()
+                .unwrap_or_default();
+            for (time, expected) in expected {
+                if !self.reference.prescribes(&labels, time)
+                    || self.notification_deadline(time) > self.scenario.end
+                {
+                    continue;
+                }
+                let is_right = match stored.range(time - LOOKBACK + 1..=time).next_back() {
+                    found if is_stale(expected) => found.is_none_or(|(_, value)| is_stale(*value)),
+                    found => found.is_some_and(|(at, value)| {
+                        *at == time
+                            && ((value - expected).abs() <= 1e-9 * expected.abs()
+                                || value.is_nan() && expected.is_nan())
+                    }),
+                };
+                if !is_right {
+                    let (name, job) = (labels.metric_name(), format_alert(&labels));
+                    let text = format!(
+                        "I33 {name} {job} is {:?} instead of {expected}",
+                        stored.get(&time)
+                    );
+                    self.violations.push((time, text));
+                    break;
+                }
+                if self
+                    .scenario
+                    .faults
+                    .iter()
+                    .any(|(_, period)| period.contains(&time))
+                {
+                    self.count(FILLED_SAMPLES);
+                }
+            }
+        }
+    }
+
+    fn check_built_in_pages(&mut self) {
+        let (disruptions, pager) = (&self.reference.disruptions, &self.history.pager);
+        let is_backlog_arriving = |since: i64, time: i64| {
+            (self.history.backlogs.iter())
+                .any(|it| it.start < since + RECOVERY_TIME && time < it.end)
+        };
+        for (labels, periods) in pager
+            .iter()
+            .filter(|(it, _)| alert_name(it).starts_with("Isobar"))
+        {
+            for period in periods {
+                let name = alert_name(labels);
+                let is_caused = disruptions.iter().any(|it| match name {
+                    SENDERS_MISSING => {
+                        let timeout = it.period.end + CATCH_UP_TIMEOUT;
+                        period.start >= timeout && is_backlog_arriving(it.period.end, timeout)
+                    }
+                    _ => {
+                        built_in_alerts_of(it.fault).contains(&name)
+                            && (it.period.start..it.period.end + MINUTE).contains(&period.start)
+                    }
+                });
+                if !is_caused {
+                    self.violations
+                        .push((period.start, format!("I31 {name} pages without a cause")));
+                }
+            }
+        }
+
+        let mut required = Vec::new();
+        for it in disruptions {
+            let has_no_notifier =
+                it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
+            let is_unused = it.effect == Effect::Routine && it.fault != Fault::OneWrongClock;
+            if it.period.end - it.period.start > PAGE_LIMIT && !has_no_notifier && !is_unused {
+                let name = built_in_alerts_of(it.fault).first();
+                required.extend(name.map(|name| (*name, it.period.start + PAGE_LIMIT)));
+            }
+        }
+        for (name, time) in required {
+            self.count(BUILT_IN_PAGES);
+            if !is_open(pager, name, time) {
+                self.violations
+                    .push((time, format!("I31 {name} has not paged")));
+            }
+        }
+    }
+
+    /// The watchdog fires whenever Isobar works, also while rules wait, and stops when it does not.
+    fn check_watchdog(&mut self) {
+        let outages = self
+            .reference
+            .disruptions
+            .iter()
+            .filter(|it| it.effect != Effect::Routine);
+        let restart_time = RECOVERY_TIME + self.scenario.rules.interval + 5 * SECOND;
+        let is_wrong = |time: &i64| {
+            let mut outages = outages.clone();
+            match is_open(&self.history.external, WATCHDOG, *time) {
+                true => outages.any(|it| {
+                    it.fault != Fault::ClockBack
+                        && (it.period.start + PAGE_LIMIT..it.period.end).contains(time)
+                }),
+                false => !outages
+                    .any(|it| (it.period.start..it.period.end + restart_time).contains(time)),
+            }
+        };
+        if let Some(time) = seconds(FIRST_CHECK..self.scenario.end).find(is_wrong) {
+            self.violations.push((
+                time,
+                "I31 the watchdog does not show whether Isobar works".into(),
+            ));
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Starts, stops and advances the nodes.
+
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use api::ReadyState;
+use clap::Parser as _;
+use config::ConfigSources;
+use config::flags::ServeFlags;
+use model::seam::{Clock, SampleSink};
+use replication::node::in_memory::Network;
+use testkit::simulation::set_log_context;
+use tokio::task::JoinHandle;
+
+use super::pager::Receivers;
+use super::process::Process;
+use super::{START, note};
+use crate::role::flag_options::{api_settings, replication_config};
+use crate::role::node::RunningNode;
+use crate::role::node::wiring::PreparedNode;
+use crate::role::roles::Roles;
+use crate::role::{start, web};
+
+static NOW: AtomicI64 = AtomicI64::new(START);
+
+/// Returns the true time.
+pub(super) fn now() -> i64 {
+    NOW.load(Relaxed)
+}
+
+/// The clocks of a machine, in ms.
+#[derive(Default)]
+pub(super) struct MachineClock {
+    pub(super) error: AtomicI64,
+    uptime: AtomicI64,
+}
+
+impl Clock for MachineClock {
+    fn now_ms(&self) -> i64 {
+        now() + self.error.load(Relaxed)
+    }
+
+    fn monotonic_time(&self) -> Duration {
+        Duration::from_millis(self.uptime.load(Relaxed).unsigned_abs())
+    }
+}
+
+/// One run of a node.
+pub(super) struct Node {
+    pub(super) process: Process,
+    pub(super) running: Arc<RunningNode>,
+    /// Where the API writes the samples of senders.
+    pub(super) sink: Arc<dyn SampleSink>,
+    pub(super) started_at: i64,
+    is_ready: Arc<OnceLock<()>>,
+    startup: JoinHandle<()>,
+    shutdown: Option<JoinHandle<()>>,
+}
+
+pub(super) struct Machine {
+    pub(super) roles: &'static str,
+    pub(super) clock: Arc<MachineClock>,
+    pub(super) node: Option<Node>,
+    pub(super) is_suspended: bool,
+}
+
+impl Machine {
+    /// Returns the node if it serves requests.
+    pub(super) fn ready_node(&self) -> Option<&Node> {
+        let is_ready = |node: &&Node| node.is_ready.get().is_some() && node.shutdown.is_none();
+        (self.node.as_ref().filter(is_ready)).filter(|_| !self.is_suspended)
+    }
+}
+
+pub(super) struct Cluster {
+    pub(super) machines: Vec<Machine>,
+    pub(super) network: Arc<Network>,
+    receivers: Arc<Receivers>,
+}
+
+impl Cluster {
+    pub(super) fn new(roles: &[&'static str], receivers: Arc<Receivers>) -> Self {
+        let machines = roles.iter().map(|roles| Machine {
+            roles,
+            clock: Arc::default(),
+            node: None,
+            is_suspended: false,
+        });
+        Self {
+            machines: machines.collect(),
+            network: Arc::default(),
+            receivers,
+        }
+    }
+
+    /// Returns the indexes of the machines that have `role`.
+    pub(super) fn with_role(&self, role: &str) -> Vec<usize> {
+        let indexes = 0..self.machines.len();
+        Vec::from_iter(indexes.filter(|index| self.machines[*index].roles.contains(role)))
+    }
+
+    fn flags(&self, index: usize) -> ServeFlags {
+        let mut flags = ServeFlags::parse_from([
+            "isobar",
+            "--config.file=prometheus.yml",
+            "--web.external-url=http://isobar.example",
+            "--cluster.shards=2",
+            &format!("--storage.tsdb.path=n{index}"),
+            &format!("--node.name=n{index}"),
+            &format!("--role={}", self.machines[index].roles),
+        ]);
+        if self.machines.len() > 1 {
+            let storage = self.with_role("store");
+            flags.cluster.bootstrap_expect = storage.len();
+            flags.cluster.join = storage.iter().map(|it| format!("n{it}")).collect();
+        }
+        flags
+    }
+
+    pub(super) fn start(&mut self, index: usize) {
+        note(now(), format!("n{index} starts"));
+        let flags = self.flags(index);
+        let roles = Roles::from_flags(&flags).unwrap();
+        let web = web::load_initial_web_config(None).unwrap();
+        let loaded = start::load_config(&flags, &web, ConfigSources::default()).unwrap();
+        let settings = api_settings(&flags, "", &loaded).unwrap();
+        let mut config =
+            replication_config(&flags, roles, &loaded, &settings.default_tenant).unwrap();
+        (config.log.segment_bytes, config.log.cache_bytes) = (1 << 20, 1 << 20);
+        config.memory_limit = None;
+        // The objects of an earlier run may still hold the lock, which a real process would not.
+        let lock = config.data_dir.join("LOCK");
+        if lock.exists() {
+            std::fs::remove_file(lock).unwrap();
+        }
+
+        let prepared = PreparedNode {
+            enabled: config::features::parse_feature_flags(&flags.features).0,
+            flags,
+            roles,
+            settings,
+            loaded,
+            web,
+            initial_fingerprint: None,
+            statefulset: None,
+            notification_transport: Some(Arc::clone(&self.receivers) as _),
+            start_ms: now(),
+        };
+        let (process, clock) = (Process::new(), Arc::clone(&self.machines[index].clock));
+        let (running, parts, _) = process.runtime.block_on(async {
+            let replication = self.network.start_node(config, clock).unwrap();
+            Network::set_disk_full(&replication, false);
+            let built = Box::pin(prepared.build(replication, Default::default()));
+            built.await.unwrap()
+        });
+        let receivers = Arc::clone(&self.receivers);
+        (running.rules.external_alertmanagers()).set_alert_hold_back_predicate(Arc::new(
+            move |alert| {
+                receivers.post_to_external_alertmanager(alert);
+                true
+            },
+        ));
+
+        let is_ready = Arc::<OnceLock<()>>::default();
+        let (node, ready) = (Arc::clone(&running), Arc::clone(&is_ready));
+        let startup = process.runtime.spawn(async move {
+            // Retention is not simulated, so nothing would signal that its horizon is known.
+            let (_, horizon_known) = tokio::sync::oneshot::channel();
+            node.become_ready(horizon_known).await.unwrap();
+            note(now(), format!("n{index} is ready"));
+            ready.get_or_init(|| ());
+            match node.run_background_tasks().await {}
+        });
+        self.machines[index].node = Some(Node {
+            process,
+            running,
+            sink: parts.sink,
+            started_at: now(),
+            is_ready,
+            startup,
+            shutdown: None,
+        });
+    }
+
+    /// Begins a clean shutdown.
+    pub(super) fn stop(&mut self, index: usize) {
+        note(now(), format!("n{index} stops"));
+        let node = self.machines[index].node.as_mut().unwrap();
+        node.startup.abort();
+        let running = Arc::clone(&node.running);
+        node.shutdown = Some(node.process.runtime.spawn(async move {
+            running.readiness.set_lifecycle_state(ReadyState::Stopping);
+            running.rules.stop_built_in_alerts();
+            running.stop_work(tokio::time::Instant::now()).await;
+            Network::hand_over(&running.replication).await;
+        }));
+    }
+
+    pub(super) fn kill(&mut self, index: usize) {
+        note(now(), format!("n{index} is down"));
+        let node = self.machines[index].node.take().unwrap();
+        self.network.kill(&node.running.replication);
+        node.process.kill();
+    }
+
+    pub(super) fn is_any_node_running(&self) -> bool {
+        (self.machines.iter()).any(|it| it.node.is_some() && !it.is_suspended)
+    }
+
+    /// Lets each node run for `ms`. Messages between nodes take about that long.
+    pub(super) fn advance(&mut self, ms: i64) {
+        NOW.fetch_add(ms, Relaxed);
+        self.network.sync_disks();
+        for index in 0..self.machines.len() {
+            let machine = &mut self.machines[index];
+            let Some(node) = machine.node.as_mut().filter(|_| !machine.is_suspended) else {
+                continue;
+            };
+            set_log_context(now() - START, index);
+            machine.clock.uptime.fetch_add(ms, Relaxed);
+            node.process.advance(ms);
+            if node.shutdown.as_ref().is_some_and(JoinHandle::is_finished) {
+                self.kill(index);
+            }
+        }
+    }
+}

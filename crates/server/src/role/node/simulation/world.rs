@@ -1,0 +1,225 @@
+//! Runs a scenario: applies its faults, and lets the senders and nodes act.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures::FutureExt as _;
+use model::seam::SeriesData;
+use model::{Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
+use parking_lot::Mutex;
+use replication::node::in_memory::Network;
+use ruler::Queries as _;
+use testkit::Random;
+
+use super::cluster::{Cluster, now};
+use super::pager::{Periods, Receivers};
+use super::scenario::{Fault, Scenario};
+use super::senders::Sender;
+use super::{MINUTE, SECOND, START, note, rules};
+use crate::role::rules::queries::RuleQueries;
+
+/// The samples of each series, with staleness markers.
+pub(super) type Samples = BTreeMap<Labels, BTreeMap<i64, f64>>;
+
+/// What a run has shown to the outside.
+pub(super) struct History {
+    pub(super) stored: Samples,
+    pub(super) pager: Periods,
+    pub(super) external: Periods,
+    /// The periods in which a sender had a backlog.
+    pub(super) backlogs: Vec<Range<i64>>,
+}
+
+pub(super) struct World<'a> {
+    scenario: &'a Scenario,
+    random: Random,
+    cluster: Cluster,
+    senders: Vec<Sender<'a>>,
+    receivers: Arc<Receivers>,
+}
+
+impl<'a> World<'a> {
+    pub(super) fn new(scenario: &'a Scenario) -> Self {
+        rules::write_config_files(scenario);
+        let mut random = Random::new(scenario.seed + 1);
+        let senders = (scenario.services.iter()).map(|it| Sender::new(it, random.next_u64()));
+        let receivers = Arc::<Receivers>::default();
+        Self {
+            scenario,
+            senders: senders.collect(),
+            random,
+            cluster: Cluster::new(scenario.topology, Arc::clone(&receivers)),
+            receivers,
+        }
+    }
+
+    pub(super) fn run(mut self) -> Result<History, String> {
+        self.start_missing_nodes();
+        for (fault, period) in &self.scenario.faults {
+            self.run_until(period.start);
+            note(now(), format!("FAULT {fault:?} begins"));
+            self.apply_fault(*fault, period);
+            note(now(), format!("FAULT {fault:?} ends"));
+            self.start_missing_nodes();
+        }
+        self.run_until(self.scenario.end);
+
+        let stored = self.read_stored_samples()?;
+        let history = History {
+            stored,
+            pager: self.receivers.pager.lock().clone(),
+            external: self.receivers.external.lock().clone(),
+            backlogs: (self.senders.iter().flat_map(|it| it.backlogs.clone())).collect(),
+        };
+        for node in self
+            .cluster
+            .machines
+            .iter_mut()
+            .filter_map(|it| it.node.take())
+        {
+            node.process.kill();
+        }
+        Ok(history)
+    }
+
+    fn run_until(&mut self, time: i64) {
+        let step = if self.scenario.topology.len() == 1 {
+            50
+        } else {
+            25
+        };
+        while now() < time {
+            let is_running = self.cluster.is_any_node_running();
+            // Senders must still fail and back off.
+            (self.cluster).advance(if is_running {
+                step
+            } else {
+                SECOND.min(time - now())
+            });
+            for sender in &mut self.senders {
+                sender.act(&self.cluster);
+            }
+        }
+    }
+
+    fn start_missing_nodes(&mut self) {
+        for index in 0..self.cluster.machines.len() {
+            if self.cluster.machines[index].node.is_none() {
+                self.cluster.start(index);
+            }
+        }
+    }
+
+    fn stop_nodes(&mut self, indexes: &[usize]) {
+        indexes.iter().for_each(|index| self.cluster.stop(*index));
+        let deadline = now() + 30 * SECOND;
+        while (indexes.iter()).any(|index| self.cluster.machines[*index].node.is_some()) {
+            assert!(now() < deadline, "a node does not stop");
+            self.run_until(now() + 100);
+        }
+    }
+
+    /// Applies `fault` until the end of `period`. The caller restarts the nodes.
+    fn apply_fault(&mut self, fault: Fault, period: &Range<i64>) {
+        let mut victims = self.cluster.with_role(match fault {
+            Fault::QuorumLost | Fault::StorageAway | Fault::DisksFull | Fault::CrashOne => "store",
+            Fault::ScrapersDie | Fault::ScrapersCutOff => "scrape",
+            Fault::RuleNodeDies => "rule",
+            _ => "",
+        });
+        let chosen = victims[self.random.below(victims.len())];
+        match fault {
+            Fault::QuorumLost => victims.retain(|index| *index != chosen),
+            Fault::CrashOne | Fault::OneWrongClock => victims = vec![chosen],
+            _ => {}
+        }
+        match fault {
+            Fault::StopAll => self.stop_nodes(&victims),
+            Fault::RollingRestart => {
+                for index in victims.drain(..) {
+                    self.stop_nodes(&[index]);
+                    self.run_until(now() + 3 * SECOND);
+                    self.cluster.start(index);
+                    self.run_until(now() + 20 * SECOND);
+                }
+            }
+            _ => {}
+        }
+        for is_active in [true, false] {
+            for index in &victims {
+                self.set_fault_of_machine(*index, fault, period, is_active);
+            }
+            self.run_until(period.end);
+        }
+    }
+
+    fn set_fault_of_machine(
+        &mut self,
+        index: usize,
+        fault: Fault,
+        period: &Range<i64>,
+        is_active: bool,
+    ) {
+        let machine = &mut self.cluster.machines[index];
+        let Some(node) = &machine.node else {
+            return;
+        };
+        let replication = &node.running.replication;
+        match fault {
+            Fault::Suspend => machine.is_suspended = is_active,
+            Fault::DisksFull => Network::set_disk_full(replication, is_active),
+            Fault::ScrapersCutOff => self.cluster.network.set_isolated(replication, is_active),
+            Fault::ClockBack | Fault::OneWrongClock => {
+                let error = period.start - period.end - 10 * SECOND;
+                machine
+                    .clock
+                    .error
+                    .store(if is_active { error } else { 0 }, Relaxed);
+            }
+            _ => self.cluster.kill(index),
+        }
+    }
+
+    fn read_stored_samples(&mut self) -> Result<Samples, String> {
+        let node = self.cluster.machines[0]
+            .ready_node()
+            .ok_or("n0 is not ready at the end")?;
+        let (running, stored) = (Arc::clone(&node.running), Arc::<Mutex<Samples>>::default());
+        let found = Arc::clone(&stored);
+        let visit = Box::new(move |_, series: &SeriesData| {
+            let samples = series
+                .timestamps
+                .iter()
+                .copied()
+                .zip(series.values.iter().copied());
+            found
+                .lock()
+                .entry(series.labels.clone())
+                .or_default()
+                .extend(samples);
+        });
+        let read = node.process.runtime.spawn(async move {
+            let (regions, clock) = (running.regions.shard_reader(), Arc::clone(&running.clock));
+            let queries =
+                RuleQueries::new(&running.frontend, regions, clock, &mut Default::default());
+            let all = Matcher::new(METRIC_NAME, MatchOp::Regex, ".+").unwrap();
+            let (tenant, range) = (
+                TenantId::anonymous(),
+                TimeRange::from_inclusive_bounds(START, now()),
+            );
+            queries
+                .scan_series(&tenant, vec![vec![all]], range, visit)
+                .await
+        });
+        let deadline = now() + MINUTE;
+        while !read.is_finished() && now() < deadline {
+            self.run_until(now() + 100);
+        }
+        match read.now_or_never() {
+            Some(Ok(Ok(()))) => Ok(std::mem::take(&mut stored.lock())),
+            outcome => Err(format!("the samples cannot be read: {outcome:?}")),
+        }
+    }
+}
