@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the property tests of storage and both simulations with other seeds than the fixed ones of the test suite.
-# Usage: [FIRST=2] [SEEDS=200] scripts/seeds.sh     the simulations take ten seeds for each one of the property tests
+# Runs the property tests of storage and the simulations with other seeds than the fixed ones of the test suite.
+# Usage: [FIRST=2] [SEEDS=200] scripts/seeds.sh     the simulation of pages takes as many seeds, and the others ten times as many
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -19,4 +19,6 @@ done
 # Without nextest, whose timeout is meant for the usual number of seeds.
 ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$((count * 10)) cargo test --locked --no-fail-fast -p replication -p ruler --lib -- \
     simulated_clusters global::simulation:: || failures+=("the simulations")
+ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$count cargo test --locked -p isobar -p workspace_hack --lib -- \
+    no_page_is_lost_or_false || failures+=("the simulation of pages")
 [ ${#failures[@]} = 0 ] || { printf 'failed: %s\n' "${failures[@]}" >&2; exit 1; }

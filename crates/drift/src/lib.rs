@@ -53,6 +53,8 @@ pub struct RoleStatus {
     /// The members with an Alertmanager configuration, in the order in which they are chosen to
     /// send built-in alerts.
     pub notifiers: Vec<NodeId>,
+    /// Whether it is known that no member has scrape jobs.
+    pub has_no_scrape_jobs: bool,
 }
 
 /// The roles of a node. They determine which of its settings are compared.
@@ -593,6 +595,11 @@ impl ConfigComparison {
         });
         self.role_status.send_modify(|status| {
             status.notifiers = notifiers.iter().map(|member| member.node).collect();
+            let scrapes = |it: &NodeSettings| {
+                it.work.contains("scrape") || it.remembered_work.contains("scrape")
+            };
+            status.has_no_scrape_jobs = (is_complete || status.has_no_scrape_jobs)
+                && !members.iter().any(|it| scrapes(&it.settings));
             if is_complete {
                 status.unassigned = Some(verdict.unassigned.clone());
             } else if let Some(unassigned) = &mut status.unassigned {

@@ -86,9 +86,12 @@ impl Progress {
     }
 }
 
+/// The prefix of the keys of all [`Progress`] records.
+pub(crate) const PROGRESS_PREFIX: &str = "slot/";
+
 /// Returns the key of a group's [`Progress`] in the coordination store.
 pub(crate) fn rule_group_progress_key(group: u128) -> String {
-    format!("slot/{group:032x}")
+    format!("{PROGRESS_PREFIX}{group:032x}")
 }
 
 /// The live nodes that evaluate rules, and the groups that each has loaded.

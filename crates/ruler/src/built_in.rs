@@ -178,7 +178,7 @@ impl Problem {
         Self::new(CLOCK_WRONG, summary, description)
     }
 
-    /// Rules have stopped waiting for these senders of each tenant.
+    /// Rules have stopped waiting for the backlog of these targets of each tenant.
     pub fn senders_missing(by_tenant: &BTreeMap<String, BTreeSet<String>>) -> Self {
         let mut names = Vec::new();
         for (tenant, senders) in by_tenant {
@@ -194,7 +194,7 @@ impl Problem {
         };
         names.truncate(NAMED_SENDERS);
         let summary = format!(
-            "Senders have not caught up after an outage of Isobar: {}{more}.",
+            "A backlog is still arriving after an outage of Isobar, for example that of {}{more}.",
             names.join(", ")
         );
         let description = "Rules no longer wait for their samples, so alerts on them may resolve although the incident lasts. \
@@ -357,6 +357,7 @@ impl Incident {
             evaluated_at: now,
             owner: Some(TenantId::anonymous()),
             evidence: None,
+            may_have_expired: false,
         };
         self.sent = Some((alert.clone(), self.failed_checks));
         alert

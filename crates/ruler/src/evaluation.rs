@@ -61,6 +61,8 @@ pub struct Alert {
     pub resolved_at: Option<i64>,
     /// When the alert was last sent.
     pub last_sent_at: Option<i64>,
+    /// The time until which Alertmanagers are known to have the alert; `None` if they never got it.
+    pub valid_until: Option<i64>,
     /// The time since which the alert has been firing only because of `keep_firing_for`.
     pub keep_firing_since: Option<i64>,
     /// The regions whose data the alert depends on. Set for alerts of global rules, unless the
@@ -81,6 +83,7 @@ impl Alert {
             fired_at: None,
             resolved_at: None,
             last_sent_at: None,
+            valid_until: None,
             keep_firing_since: None,
             evidence: None,
             is_held: false,
@@ -131,6 +134,9 @@ pub struct OutgoingAlert {
     /// For an alert of a global rule: the regions whose data it depends on; see
     /// [`Alert::evidence`].
     pub evidence: Option<Evidence>,
+    /// Whether no evaluation has confirmed the alert since it may have expired at an external
+    /// Alertmanager, which would take it for a new incident.
+    pub may_have_expired: bool,
 }
 
 /// The time of an evaluation, with the resend delay and region coverage that apply to it.
@@ -436,9 +442,14 @@ fn update_alert_states(
             (AlertState::Pending, true) => hold.blocks_start(labels),
             // An alert that has only ever been pending under a hold has no progress to keep.
             (AlertState::Pending, false) => {
-                hold.blocks_resolution(labels) && alert.active_at + interval < eval_time
+                hold.blocks_start(labels)
+                    && hold.blocks_resolution(labels)
+                    && alert.active_at + interval < eval_time
             }
-            (AlertState::Firing, false) => hold.blocks_resolution(labels),
+            // One that started in a postponed evaluation and is already over must page nobody.
+            (AlertState::Firing, false) => {
+                hold.blocks_resolution(labels) && alert.valid_until.is_some()
+            }
             _ => false,
         });
         if alert.is_held {
@@ -487,8 +498,9 @@ fn update_alert_states(
                 alert.state = AlertState::Firing;
                 alert.fired_at = Some(eval_time);
             }
-            // A firing alert becomes pending again if a reload has increased the rule's `for`.
-            (AlertState::Firing, false) => {
+            // A firing alert becomes pending again if a reload has increased the rule's `for`. A
+            // watchdog may have started after an evaluation that was postponed.
+            (AlertState::Firing, false) if alert.active_at <= eval_time => {
                 alert.state = AlertState::Pending;
                 (alert.fired_at, alert.last_sent_at, alert.keep_firing_since) = (None, None, None);
             }
@@ -571,6 +583,7 @@ fn take_alerts_to_send(
             evaluated_at: eval_time,
             owner: None,
             evidence: alert.evidence.clone(),
+            may_have_expired: false,
         });
     }
     outgoing

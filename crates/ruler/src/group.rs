@@ -62,6 +62,9 @@ pub struct Settings {
     /// times of its alerts.
     #[cfg(feature = "seeded_bugs")]
     pub loses_alert_start_times: bool,
+    /// A seeded bug: the evaluations that were postponed after an outage never run.
+    #[cfg(feature = "seeded_bugs")]
+    pub skips_postponed_evaluations: bool,
 }
 
 impl Default for Settings {
@@ -78,6 +81,8 @@ impl Default for Settings {
             tenancy: false,
             #[cfg(feature = "seeded_bugs")]
             loses_alert_start_times: false,
+            #[cfg(feature = "seeded_bugs")]
+            skips_postponed_evaluations: false,
         }
     }
 }
@@ -100,7 +105,9 @@ pub(crate) struct Shared {
     /// Limits concurrent evaluations of local rules. Global rules take no permit, because they may
     /// wait long for a region.
     pub(crate) eval_permits: FairSemaphore,
-    /// Makes SLO backfills and the filling of gaps run one query at a time.
+    /// Makes each tenant fill its gaps one query at a time.
+    pub(crate) fill_permits: FairSemaphore,
+    /// Makes SLO backfills run one query at a time.
     pub(crate) backfill_lock: tokio::sync::Mutex<()>,
     /// Whether retention rules select series by their labels.
     pub(crate) has_selective_retention: AtomicBool,
@@ -166,7 +173,8 @@ pub(crate) struct RunningGroup {
     pub(crate) stop: CancellationToken,
     pub(crate) label: GroupLabel,
     pub(crate) recovery: Mutex<Recovery>,
-    pub(crate) evaluation_finished: tokio::sync::Notify,
+    pub(crate) recovery_writes: tokio::sync::Mutex<()>,
+    pub(crate) gap_opened: tokio::sync::Notify,
     pub(crate) aggregation_cache: tokio::sync::Mutex<crate::aggregation::AggregationCache>,
 }
 
@@ -225,7 +233,8 @@ impl RunningGroup {
             stop: shared.shutdown.child_token(),
             label,
             recovery: Mutex::default(),
-            evaluation_finished: tokio::sync::Notify::new(),
+            recovery_writes: tokio::sync::Mutex::default(),
+            gap_opened: tokio::sync::Notify::new(),
             aggregation_cache: tokio::sync::Mutex::default(),
         }
     }
@@ -252,14 +261,30 @@ impl RunningGroup {
     /// Delays pending alerts by `ms`, so that time without evaluations does not count towards
     /// `for`.
     pub(crate) fn postpone_pending_alerts(&self, ms: i64) {
+        self.update_alerts(|alert| {
+            if alert.state == AlertState::Pending {
+                alert.active_at += ms;
+            }
+        });
+    }
+
+    /// Moves all times of alerts back by `ms`, with a clock that was set back.
+    pub(crate) fn rewind_alerts(&self, ms: i64) {
+        self.update_alerts(|alert| {
+            alert.last_sent_at = None;
+            let times = [
+                &mut alert.fired_at,
+                &mut alert.resolved_at,
+                &mut alert.keep_firing_since,
+            ];
+            (times.into_iter().flatten().chain([&mut alert.active_at]))
+                .for_each(|time| *time -= ms);
+        });
+    }
+
+    fn update_alerts(&self, update: impl Fn(&mut crate::Alert)) {
         for rule in &self.rules {
-            let mut rule = rule.lock();
-            let pending = rule
-                .0
-                .alerts
-                .values_mut()
-                .filter(|alert| alert.state == AlertState::Pending);
-            pending.for_each(|alert| alert.active_at += ms);
+            rule.lock().0.alerts.values_mut().for_each(&update);
         }
     }
 
@@ -297,7 +322,6 @@ impl RunningGroup {
             },
         };
 
-        // Global rules have holds of their own. For them, this only finds missing senders.
         let holds = Box::pin(self.compute_holds(eval_time)).await;
         for batch in batches {
             if shared.shutdown.is_cancelled() {
@@ -488,7 +512,7 @@ impl RunningGroup {
             hold,
             ..self.eval_time_with_resend_delay(due, coverage)
         };
-        let result = if self.is_stopped_watchdog(rule, eval_time) {
+        let result = if self.is_stopped_watchdog(rule) {
             &[]
         } else {
             result
@@ -693,8 +717,9 @@ impl RunningGroup {
     }
 
     /// Restores the `for` state of alerts from what `ALERTS_FOR_STATE` held before the evaluation
-    /// at `first_eval_time`, for the rules that are not restored yet.
-    pub(crate) async fn restore_pending_alerts(&self, first_eval_time: i64) {
+    /// at `first_eval_time`, for the rules that are not restored yet. `now` is the time of the last
+    /// evaluation.
+    pub(crate) async fn restore_pending_alerts(&self, first_eval_time: i64, now: i64) {
         let until = first_eval_time - self.group.query_offset - 1;
         let settings = &self.shared.settings;
         for (rule, rule_state) in self.group.rules.iter().zip(&self.rules) {
@@ -702,7 +727,6 @@ impl RunningGroup {
                 continue;
             }
 
-            let now = self.shared.clock.now_ms();
             let mut last_samples = Vec::new();
             if let Some(matchers) = alerts_for_state_matchers(rule) {
                 let from = until.min(now - settings.outage_tolerance);

@@ -101,6 +101,7 @@ impl RunningGroup {
                     fired_at,
                     resolved_at,
                     last_sent_at,
+                    valid_until: None,
                     keep_firing_since,
                     evidence: None,
                     is_held: false,

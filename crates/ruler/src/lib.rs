@@ -16,13 +16,13 @@
 //! nodes. The owner records each evaluation before and after it runs, so a successor neither
 //! repeats nor skips one. Alerts are restored from the series that the rules wrote. A missed
 //! evaluation is caught up only if some node saw ingestion available at that time
-//! (`server/src/role/availability.rs`).
+//! (see the crate `outages`).
 //!
 //! [`identity`] determines which rule files are the same file on all nodes.
 //!
 //! # Outages
 //!
-//! `catch_up` holds the alerts and recordings that missing samples could change, and fills the gap
+//! `catch_up` postpones evaluations while the backlog of an outage arrives, and fills the gap
 //! afterwards. [`built_in`] defines the alerts for failures that no rule could report.
 //!
 //! # Global rules
@@ -80,7 +80,10 @@ mod yaml_output;
 
 pub use aggregation::{Aggregation, AggregationOutput, warnings_for_rules_reading_expired_inputs};
 pub use assignment::Peer;
-pub use catch_up::{Hold, Outage, OutageCause, has_group_caught_up, read_missing_senders};
+pub use catch_up::{
+    Hold, Outage, OutageCause, RecoveryPhase, has_group_caught_up, read_last_evaluation_time,
+    wait_end_key,
+};
 pub use check::{CheckReport, check_rule_file_text, check_rule_files, lint_duplicate_rules};
 pub use evaluation::{
     Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, evaluate_rule,

@@ -21,7 +21,7 @@ use crate::assignment::{
     NODE_GROUPS_PREFIX, Progress, RulerMembership, encode_loaded_rule_groups_of_node,
     rule_group_progress_key,
 };
-use crate::catch_up::RecordingRules;
+use crate::catch_up::{RecordingRules, RecoveryPhase, wait_end_key};
 use crate::global::key_of_all_regions_evaluated_marker;
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
@@ -108,6 +108,7 @@ impl Manager {
             template_env: RwLock::default(),
             recorded_names: RwLock::default(),
             recording_rules: RwLock::default(),
+            fill_permits: FairSemaphore::new(1),
             backfill_lock: tokio::sync::Mutex::default(),
             shutdown: CancellationToken::new(),
         };
@@ -313,6 +314,36 @@ impl Manager {
                 .is_some())
     }
 
+    /// Returns how far `tenant` has recovered from the outages of this cluster.
+    pub async fn recovery_phase(&self, tenant: &TenantId) -> RecoveryPhase {
+        let outages = self
+            .shared
+            .recent_outages(tenant, self.shared.clock.now_ms())
+            .await;
+        let now = self.shared.clock.now_ms();
+        let phases = outages.iter().map(|outage| outage.phase(now));
+        phases.max().unwrap_or(RecoveryPhase::Complete)
+    }
+
+    /// Ends what the rules on the samples of `tenant` wait for or hold because of past outages, on
+    /// all nodes.
+    pub async fn end_wait(&self, tenant: &TenantId) -> Result<(), Failure> {
+        let records = self.shared.coordination.records();
+        for member in tenant.members() {
+            let (key, now) = (
+                wait_end_key(&member),
+                self.shared.clock.now_ms().to_string(),
+            );
+            if !(records.compare_and_set(key.clone(), records.get(&key)?, Some(now.into()))).await?
+            {
+                let message = "the wait is being ended concurrently; try again";
+                return Err(Failure::unavailable(message, Duration::from_secs(1)));
+            }
+            tracing::warn!(tenant = %member, "an operator has ended the wait of rules after an outage");
+        }
+        Ok(())
+    }
+
     fn running_groups(&self) -> Vec<Arc<RunningGroup>> {
         self.groups
             .lock()
@@ -417,12 +448,6 @@ impl Manager {
         self.shared.shutdown.cancel();
         let groups = std::mem::take(&mut *self.groups.lock());
         let deadline = tokio::time::Instant::now() + SHUTDOWN_GRACE;
-        if groups
-            .values()
-            .any(|(group, _)| group.is_evaluated_locally.load(Ordering::Relaxed))
-        {
-            self.shared.record_stop().await;
-        }
         for (group, mut task) in groups.into_values() {
             match tokio::time::timeout_at(deadline, &mut task).await {
                 Ok(Ok(())) => {}

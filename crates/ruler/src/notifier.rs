@@ -421,8 +421,10 @@ impl Alertmanagers {
         }
 
         let is_held = Arc::clone(&self.hold.lock());
-        let outgoing: Vec<&OutgoingAlert> =
-            outgoing.iter().filter(|alert| !is_held(alert)).collect();
+        let outgoing: Vec<&OutgoingAlert> = outgoing
+            .iter()
+            .filter(|alert| !alert.may_have_expired && !is_held(alert))
+            .collect();
         let fields: Vec<serde_json::Value> = outgoing
             .iter()
             .map(|alert| {

@@ -16,12 +16,6 @@ impl World {
         self.start_node(0, 2, rules).await
     }
 
-    /// Adds a sample of `x` at `time`, as a sender does that has caught up.
-    fn deliver_sample(&self, time: i64) {
-        let labels = Labels::from_pairs([("__name__", "x"), ("i", "1")]).unwrap();
-        self.insert_out_of_order(vec![(labels, time, 1.0)]);
-    }
-
     /// Asserts that the alert has so far neither resolved nor expired before it was resent.
     fn assert_alert_fired_continuously(&self) {
         let sent = self.sent_alerts.lock();
@@ -53,7 +47,6 @@ async fn evaluations_during_an_ingestion_outage_are_not_caught_up() {
     nodes.remove(owner).kill_for_tests();
     let outage = world.clock.now_ms() + 10_000..world.clock.now_ms() + 30_000;
     *world.outage.lock() = outage.clone();
-    world.deliver_sample(outage.end + 1);
     sleep(SECOND * 40).await;
     world.remove_peer(owner as u64);
     sleep(SECOND * 10).await;
@@ -87,7 +80,6 @@ async fn evaluation_delayed_by_an_ingestion_outage_writes_no_samples() {
             .0
             + 60_000;
         *world.outage.lock() = next - 1..next + 30_000;
-        world.deliver_sample(next + 30_001);
         if waits_for_claim {
             *world.lost_response.lock() = Some((0, "begun", false));
         } else {

@@ -114,10 +114,14 @@ impl RunningGroup {
             };
             match outcome {
                 Err(error) => output.error = error,
-                Ok(outcome) => {
+                Ok(mut outcome) => {
                     // Multi-region rules are written one at a time, so the mask of unreadable
                     // regions is never overwritten by that of another such rule.
                     missing_regions = outcome.state.coverage.missing_region_mask();
+                    outcome.alerts_to_send.retain_mut(|update| {
+                        let alert = outcome.state.alerts.get_mut(&update.labels);
+                        alert.is_none_or(|alert| self.prepare_update(alert, update))
+                    });
                     self.rules[index].lock().0 = outcome.state;
                     alerts.extend(
                         outcome

@@ -2,14 +2,15 @@
 //!
 //! An Alertmanager considers an alert resolved once it has not been resent for a while. A query
 //! that fails, hangs or lacks a quorum gives no information about the incident, so such alerts are
-//! resent as last evaluated.
+//! resent as last evaluated. Once one may have expired, only an evaluation can send it again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::evaluation::{AlertState, OutgoingAlert, VALID_PERIODS};
+use crate::catch_up::OutageCause;
+use crate::evaluation::{Alert, AlertState, OutgoingAlert, VALID_PERIODS};
 use crate::global::Evidence;
 use crate::group::RunningGroup;
 
@@ -18,35 +19,97 @@ use crate::group::RunningGroup;
 const FREEZE_THRESHOLD: Duration = Duration::from_secs(2);
 
 impl RunningGroup {
+    /// Returns the time between two sends of a firing alert, in ms. It is up to twice as long.
+    fn resend_period(&self) -> i64 {
+        self.group.interval.max(self.shared.settings.resend_delay)
+    }
+
     /// Resends the firing alerts that evaluations have failed to resend, before they expire.
     pub(crate) async fn run_alert_resend_loop(&self) -> Infallible {
         let clock = &self.shared.clock;
-        let period = self.group.interval.max(self.shared.settings.resend_delay);
-        let check_interval = Duration::from_millis((period / 2).max(100).unsigned_abs());
-        let started = clock.now_ms();
-
+        let check_interval =
+            Duration::from_millis((self.resend_period() / 2).max(100).unsigned_abs());
         loop {
             let sleep_start = clock.monotonic_time();
             tokio::time::sleep(check_interval).await;
-            if clock.monotonic_time().saturating_sub(sleep_start)
-                > check_interval + FREEZE_THRESHOLD
-                || !self.is_owned_locally()
-            {
-                continue;
-            }
-
-            let alerts = self.take_overdue_alerts(period, started);
-            if !alerts.is_empty() {
-                self.shared.metrics.renewed.inc_by(alerts.len() as u64);
-                self.shared.alerts.send_alerts(alerts).await;
+            let slept = clock.monotonic_time().saturating_sub(sleep_start);
+            if slept <= check_interval + FREEZE_THRESHOLD && self.is_owned_locally() {
+                self.resend_overdue_alerts().await;
             }
         }
     }
 
-    /// Returns the firing alerts that are overdue for a resend, and marks them as sent. `started`
-    /// is when this node took the group over.
-    fn take_overdue_alerts(&self, period: i64, started: i64) -> Vec<OutgoingAlert> {
+    pub(crate) async fn resend_overdue_alerts(&self) {
+        let alerts = self.take_overdue_alerts();
+        if !alerts.is_empty() {
+            self.shared.metrics.renewed.inc_by(alerts.len() as u64);
+            self.shared.alerts.send_alerts(alerts).await;
+        }
+    }
+
+    /// Assumes that the firing alerts of the group's previous owner were resent as long as the
+    /// cluster worked, if not by the owner then by the holder of the alerting lease.
+    pub(crate) fn estimate_validity_of_restored_alerts(&self, last_eval_time: i64) {
+        let outages = self.recovery.lock().outages.clone();
+        let later = outages.iter().filter(|it| {
+            it.cause == OutageCause::Storage && it.end.is_none_or(|end| end > last_eval_time)
+        });
+        let resent_until = later.map(|it| it.start.max(last_eval_time)).min();
+        let valid_until =
+            resent_until.unwrap_or(self.shared.clock.now_ms()) + 2 * self.resend_period();
+        for state in &self.rules {
+            let alerts = &mut state.lock().0.alerts;
+            for alert in alerts
+                .values_mut()
+                .filter(|it| it.state == AlertState::Firing)
+            {
+                alert.valid_until.get_or_insert(valid_until);
+            }
+        }
+    }
+
+    /// Completes an update that an evaluation has produced for `alert`. Returns whether to send it.
+    pub(crate) fn prepare_update(&self, alert: &mut Alert, update: &mut OutgoingAlert) -> bool {
+        if alert.state != AlertState::Firing {
+            return true;
+        }
+        if update.evaluated_at + self.group.interval <= self.recovery.lock().waited_until {
+            // A later evaluation is due too, and may show that the incident is over.
+            alert.last_sent_at = None;
+            return false;
+        }
+        let is_confirmed = !alert.is_held
+            && alert.keep_firing_since.is_none()
+            && !alert.is_alert_state_unconfirmed();
+        self.extend_validity(alert, update, is_confirmed);
+        true
+    }
+
+    fn extend_validity(&self, alert: &mut Alert, update: &mut OutgoingAlert, is_confirmed: bool) {
         let now = self.shared.clock.now_ms();
+        // Whole seconds leave the alerts of a punctual evaluation as Prometheus sends them.
+        let delay = (now - update.evaluated_at) / 1000 * 1000;
+        update.ends_at = update.evaluated_at + delay + VALID_PERIODS * self.resend_period();
+        match alert
+            .valid_until
+            .filter(|until| *until < now && !is_confirmed)
+        {
+            None => alert.valid_until = Some(update.ends_at),
+            Some(until) => {
+                (update.may_have_expired, alert.last_sent_at) = (true, None);
+                if alert.evidence.is_none() {
+                    update.evaluated_at = update.evaluated_at.min(until);
+                }
+            }
+        }
+    }
+
+    /// Returns the firing alerts that are overdue for a resend, and marks them as sent.
+    fn take_overdue_alerts(&self) -> Vec<OutgoingAlert> {
+        let (now, period) = (self.shared.clock.now_ms(), self.resend_period());
+        // Evaluations resend an alert within two periods. More than its whole validity remains only
+        // if the clock was set back.
+        let usual_validity = period * 3 / 2..=VALID_PERIODS * period;
         let template_env = Arc::clone(&self.shared.template_env.read());
         let mut overdue = Vec::new();
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
@@ -62,29 +125,27 @@ impl RunningGroup {
                 self.evaluated_at.load(Ordering::Relaxed)
             };
             for (labels, alert) in &mut state.alerts {
-                // Regular evaluations resend an alert within two resend periods, so it is overdue
-                // only after that. An alert that another node sent last may already be that old.
-                let resend_at = alert
-                    .last_sent_at
-                    .map_or(started + self.group.interval, |sent| sent + period * 5 / 2);
-                if alert.state != AlertState::Firing || now < resend_at {
+                let is_overdue = (alert.valid_until)
+                    .is_some_and(|until| !usual_validity.contains(&(until - now)));
+                if alert.state != AlertState::Firing || !is_overdue {
                     continue;
                 }
 
-                alert.last_sent_at = Some(now);
-                let outgoing = OutgoingAlert {
+                let mut outgoing = OutgoingAlert {
                     labels: labels.clone(),
                     annotations: alert.annotations.clone(),
                     starts_at: alert.fired_at.unwrap_or(alert.active_at),
-                    ends_at: now + VALID_PERIODS * period,
+                    ends_at: now,
                     expr: rule.expr.clone(),
-                    evaluated_at,
+                    evaluated_at: evaluated_at.min(now),
+                    may_have_expired: false,
                     owner: None,
                     evidence: alert.evidence.clone().map(|evidence| Evidence {
                         is_current: false,
                         ..evidence
                     }),
                 };
+                self.extend_validity(alert, &mut outgoing, false);
                 overdue.push(self.add_tenant_and_external_labels(outgoing, &template_env));
             }
         }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, TimeRange, is_stale};
 
-use crate::catch_up::Hold;
+use crate::catch_up::{Hold, Outage};
 use crate::evaluation::{Alert, AlertState, Outcome, RuleState};
 use crate::group::{DueEvaluation, EvaluationReport, RunningGroup};
 use crate::restore::{GroupState, LastSample};
@@ -32,6 +32,16 @@ impl RunningGroup {
     /// Rebuilds the state of the rules after the evaluation at `last_eval_time`, which another node
     /// or an earlier run of this node performed.
     pub(crate) async fn restore_rule_group_state(&self, last_eval_time: i64) {
+        let outages = self
+            .shared
+            .recent_outages(self.group.queried_tenant(), last_eval_time)
+            .await;
+        self.recovery.lock().outages = outages;
+        self.rebuild_rule_states(last_eval_time).await;
+        self.estimate_validity_of_restored_alerts(last_eval_time);
+    }
+
+    async fn rebuild_rule_states(&self, last_eval_time: i64) {
         let group = &self.group;
         let shared = &self.shared;
         if group.aggregation.is_some() {
@@ -135,7 +145,9 @@ impl RunningGroup {
             rule_state_from_alert_series(group, rule, last_eval_time, alert_samples);
         stored_state.alerts.extend(kept);
         // The evaluation that is repeated may have been held.
-        let hold = (!self.recovery.lock().outages().is_empty()).then(Hold::of_all_starts);
+        let time = last_eval_time - group.query_offset;
+        let covers = |it: &Outage| it.start < time && time <= it.first_scrape_end();
+        let hold = (self.recovery.lock().outages.iter().any(covers)).then(Hold::of_all_starts);
 
         let evaluated = async {
             let query_result = self
@@ -262,6 +274,7 @@ impl RunningGroup {
                 }
             }
         }
+        self.estimate_validity_of_restored_alerts(last_eval_time);
     }
 
     /// Reads the last samples of the group's alert series up to `last_eval_time`. Retries until
@@ -423,6 +436,7 @@ pub(crate) fn rule_state_from_alert_series(
                 .then_some(group.firing_start_time(rule, active_at).min(last_eval_time)),
             resolved_at: None,
             last_sent_at: None,
+            valid_until: None,
             keep_firing_since: None,
             evidence: None,
             is_held: false,

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::assignment::{Progress, rule_group_progress_key};
-use crate::catch_up::{Outage, OutageCause};
+use crate::catch_up::{Outage, OutageCause, Plan, Recovery, format_time};
 use crate::group::{DueEvaluation, RunningGroup};
 use crate::rule::Group;
 
@@ -22,22 +22,25 @@ const SHORT_OUTAGE: i64 = 5 * 60_000;
 const PROGRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Other nodes may take over the rule groups of a node that is unreachable for longer than this.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(2);
-/// An evaluation that starts more than this many ms after its evaluation time counts as a catch-up
-/// evaluation.
-const CATCH_UP_THRESHOLD: i64 = 1_000;
 /// The interval for polling the evaluation progress of a rule group while it is handed over between
 /// nodes.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The position in a group's schedule at which a node starts evaluating the group.
-struct StartPoint {
+/// A node's position in the schedule of a group.
+struct Position {
     /// The rule group's last claimed evaluation, as read from the coordination store.
     progress: Option<Progress>,
-    /// The time of the first evaluation to run, in ms.
+    /// The time of the next evaluation, in ms.
     eval_time: i64,
     /// The first evaluation time that was still in the future when this node took the rule group
-    /// over. Earlier, missed evaluations are run in order.
+    /// over, or when a wait ended. Earlier, missed evaluations are run in order.
     first_future_time: i64,
+    /// By how many intervals the next evaluation may lag.
+    max_lag: i64,
+    /// The time of the evaluations that an outage has prevented since the last one, in ms.
+    skipped: i64,
+    /// The last evaluation time for which only the watchdog was evaluated.
+    watchdog_time: Option<i64>,
 }
 
 /// The outcome of a node's attempt to claim one evaluation of a rule group for itself in the
@@ -49,8 +52,6 @@ enum Claim {
     /// The node's claim on the rule evaluation could not be written to the coordination store in
     /// time.
     TimedOut,
-    /// Ingestion was unavailable at the evaluation time.
-    InOutage,
 }
 
 impl RunningGroup {
@@ -113,22 +114,25 @@ impl RunningGroup {
 
     /// Determines the evaluation time at which this node continues the rule group, and rebuilds the
     /// group's state if needed. Returns `None` if another node owns the group after all.
-    async fn take_over_rule_group(&self) -> Option<StartPoint> {
+    async fn take_over_rule_group(&self) -> Option<Position> {
         let group = &self.group;
         let clock = &self.shared.clock;
         let mut changes = self.shared.coordination.watch_changes();
         loop {
             changes.borrow_and_update();
             let stored_progress = self.read_evaluation_progress();
-            self.load_recovery(stored_progress.map(|progress| progress.eval_time));
+            self.load_recovery();
             let first_future_time = group.eval_time_at_or_before(clock.now_ms()) + group.interval;
-            let fresh_start = StartPoint {
+            let start_at = |eval_time| Position {
                 progress: stored_progress,
-                eval_time: first_future_time,
+                eval_time,
                 first_future_time,
+                max_lag: MAX_CATCH_UP_EVALS - 1,
+                skipped: 0,
+                watchdog_time: None,
             };
             let Some(progress) = stored_progress else {
-                return Some(fresh_start);
+                return Some(start_at(first_future_time));
             };
 
             let local_peer = self.shared.coordination.local_peer();
@@ -137,10 +141,8 @@ impl RunningGroup {
             {
                 // The group's state is still in this node's memory, either after a reload or
                 // because the group was assigned to another node only briefly.
-                return Some(self.plan_evaluation_catch_up(
+                return Some(start_at(
                     group.eval_time_at_or_before(progress.eval_time) + group.interval,
-                    stored_progress,
-                    first_future_time,
                 ));
             }
 
@@ -165,11 +167,14 @@ impl RunningGroup {
 
             let first_missed = group.eval_time_at_or_before(progress.eval_time)
                 + if progress.is_done { group.interval } else { 0 };
-            let had_live_peer = first_missed > live_since;
             let last_eval_time = first_missed - group.interval;
-            if !had_live_peer && first_future_time - first_missed > SHORT_OUTAGE {
+            if first_missed <= live_since {
+                let outage = Outage::new(OutageCause::Rules, last_eval_time, Some(live_since));
+                self.recovery.lock().time_without_rules = Some(outage);
+            }
+            if live_since - first_missed > SHORT_OUTAGE {
                 self.restore_alerts_after_long_outage(last_eval_time).await;
-                return Some(fresh_start);
+                return Some(start_at(first_missed));
             }
 
             // If this node still has the rule group's alert state in memory, use it, because
@@ -183,156 +188,204 @@ impl RunningGroup {
             if !has_state {
                 self.restore_rule_group_state(last_eval_time).await;
             }
-
-            if !had_live_peer {
-                if !has_state {
-                    // Skip the missed rule evaluations instead of running them late: no node was
-                    // live at those times, so their input samples may be missing too.
-                    self.postpone_pending_alerts(first_future_time - first_missed);
-                    self.count_missed_evaluations(
-                        (first_future_time - first_missed) / group.interval,
-                    );
-                }
-                return Some(fresh_start);
-            }
-            return Some(self.plan_evaluation_catch_up(
-                first_missed,
-                stored_progress,
-                first_future_time,
-            ));
+            return Some(start_at(first_missed));
         }
     }
 
-    /// Returns the evaluation time from which a rule group makes up missed evaluations:
-    /// `first_missed`, or a later time if too many were missed. Counts the skipped evaluations as
-    /// missed.
-    fn plan_evaluation_catch_up(
-        &self,
-        first_missed: i64,
-        progress: Option<Progress>,
-        first_future_time: i64,
-    ) -> StartPoint {
-        let eval_time =
-            first_missed.max(first_future_time - MAX_CATCH_UP_EVALS * self.group.interval);
-        self.count_missed_evaluations((eval_time - first_missed) / self.group.interval);
-        StartPoint {
-            progress,
-            eval_time,
-            first_future_time,
-        }
-    }
-
-    async fn run_evaluation_loop(&self, start: StartPoint) {
-        let clock = Arc::clone(&self.shared.clock);
-        let interval = self.group.interval;
-        let StartPoint {
-            mut progress,
-            mut eval_time,
-            first_future_time,
-        } = start;
-        let mut roster = self.shared.roster.subscribe();
-        let local_peer = self.shared.coordination.local_peer();
-        let mut completed = 0u64;
-        let mut skipped = 0u64;
-        let mut is_takeover = true;
+    async fn run_evaluation_loop(&self, mut position: Position) {
+        let (clock, interval) = (&self.shared.clock, self.group.interval);
+        let (mut first_eval_time, mut completed) = (None, 0u64);
         let mut global_rules = self.init_global_rule_schedule();
 
-        loop {
-            loop {
-                let wait = eval_time - clock.now_ms();
-                if wait <= 0 {
-                    break;
-                }
-                if wait > interval {
-                    // The system clock was set back, so recompute the next evaluation time.
-                    eval_time = self.group.eval_time_at_or_before(clock.now_ms()) + interval;
-                }
-                let wait = Duration::from_millis(wait.min(interval).unsigned_abs());
-                tokio::select! {
-                    () = tokio::time::sleep(wait) => {}
-                    _ = roster.wait_for(|roster| !roster.is_owned_by(self.group.id_hash(), local_peer)) => return,
-                    () = self.stop.cancelled() => return,
-                }
-            }
-
-            self.detect_outages(eval_time, std::mem::take(&mut is_takeover))
-                .await;
-            let is_resumed = progress
+        while self.wait_until_runnable(&mut position).await {
+            let eval_time = position.eval_time;
+            let is_resumed = (position.progress)
                 .is_some_and(|progress| progress.eval_time == eval_time && !progress.is_done);
             let retry_until = eval_time.max(clock.now_ms()) + interval;
             let claimed_at = clock.monotonic_time();
-            match self
-                .claim_evaluation_unless_ingestion_outage(&mut progress, eval_time, retry_until)
-                .await
-            {
+            let claim = self
+                .claim_evaluation(&mut position.progress, eval_time, retry_until)
+                .await;
+            match claim {
+                Claim::Lost => return,
+                // The claim may have waited for an outage to end.
+                _ if self.plan_evaluation(eval_time).await != Plan::Run => continue,
+                Claim::TimedOut => {
+                    self.count_missed_evaluations(1);
+                    self.extend_gap(eval_time - 1, eval_time);
+                }
                 Claim::Acquired => {
+                    let skipped = std::mem::take(&mut position.skipped);
                     if skipped > 0 {
                         let Group { file, name, .. } = &self.group;
-                        let evaluations = std::mem::take(&mut skipped);
-                        tracing::warn!(%file, group = %name, evaluations, "evaluations were skipped: ingestion was unavailable at their time");
+                        tracing::warn!(%file, group = %name, evaluations = skipped / interval, "evaluations were skipped: ingestion was unavailable at their time, or no node evaluated rules");
+                        self.postpone_pending_alerts(skipped);
                     }
 
                     tracing::debug!(group = %self.group.name, slot = eval_time, "evaluation started");
                     self.retry_restoring_firing_alerts().await;
-                    self.evaluate_group(
-                        DueEvaluation {
-                            eval_time,
-                            retry_until,
-                            is_resumed,
-                            claimed_at,
-                        },
-                        &mut global_rules,
-                    )
-                    .await;
-                    progress = self.mark_evaluation_done(progress).await;
+                    let due = DueEvaluation {
+                        eval_time,
+                        retry_until,
+                        is_resumed,
+                        claimed_at,
+                    };
+                    self.evaluate_group(due, &mut global_rules).await;
+                    position.progress = self.mark_evaluation_done(position.progress).await;
                     completed += 1;
                     // Restore pending alerts only after the second evaluation: they may depend on
                     // series that recording rules have only just begun to write.
+                    let first_eval_time = *first_eval_time.get_or_insert(eval_time);
                     if completed == 2 {
-                        self.restore_pending_alerts(start.eval_time).await;
+                        self.restore_pending_alerts(first_eval_time, eval_time)
+                            .await;
                     }
-                    Box::pin(self.continue_backlog_checks(eval_time)).await;
-                }
-                Claim::Lost => return,
-                Claim::TimedOut => self.count_missed_evaluations(1),
-                Claim::InOutage => {
-                    skipped += 1;
-                    self.count_missed_evaluations(1);
                 }
             }
 
-            if self.stop.is_cancelled() || !self.is_owned_locally() {
-                return;
-            }
-
-            let next = eval_time + interval;
-            // Choose by how many intervals the rule group may lag before evaluations are skipped.
-            // While it makes up missed evaluations, allow a large lag, so that those that become
-            // due meanwhile also run. Otherwise allow a small one, so that an occasional slow
-            // evaluation leaves no gap.
-            let max_lag = if next < first_future_time + MAX_CATCH_UP_EVALS * interval {
+            position.eval_time += interval;
+            let took = clock
+                .monotonic_time()
+                .saturating_sub(claimed_at)
+                .as_millis() as i64;
+            position.max_lag = if !global_rules.is_empty() && took > interval / 4 {
+                // A region that is slow now is slow for past times too, and alerts must reflect the
+                // present.
+                0
+            } else if position.eval_time
+                < position.first_future_time + MAX_CATCH_UP_EVALS * interval
+            {
+                // The evaluations that become due during a catch-up also run.
                 MAX_CATCH_UP_EVALS
             } else {
                 MAX_LAG_INTERVALS
             };
-            // A slow rule group that queries several regions skips missed evaluations: a region
-            // that is slow now is slow for past times too, and alerts must reflect the present.
-            let waited = clock
-                .monotonic_time()
-                .saturating_sub(claimed_at)
-                .as_millis() as i64;
-            let max_lag = if !global_rules.is_empty() && waited > interval / 4 {
-                0
+        }
+    }
+
+    /// Waits until the next evaluation can run, and moves past those that cannot. Returns `false`
+    /// if this node no longer evaluates the group.
+    async fn wait_until_runnable(&self, position: &mut Position) -> bool {
+        let (group, clock) = (&self.group, &self.shared.clock);
+        let mut roster = self.shared.roster.subscribe();
+        let local_peer = self.shared.coordination.local_peer();
+        while !self.stop.is_cancelled() && self.is_owned_locally() {
+            let remaining = position.eval_time - clock.now_ms();
+            let pause = if remaining > group.interval {
+                self.follow_clock_set_back(position).await;
+                Recovery::POLL_INTERVAL
+            } else if remaining > 0 {
+                Duration::from_millis(remaining.unsigned_abs())
             } else {
-                max_lag
+                match self.plan_evaluation(position.eval_time).await {
+                    Plan::Run if self.skip_evaluations_if_lagging(position) => continue,
+                    Plan::Run => return true,
+                    Plan::Skip { until, reason } => {
+                        let (first, last) =
+                            (position.eval_time, group.eval_time_at_or_before(until));
+                        position.eval_time = last + group.interval;
+                        position.skipped += position.eval_time - first;
+                        self.count_missed_evaluations(
+                            (position.eval_time - first) / group.interval,
+                        );
+                        if position.progress.is_some() {
+                            self.fill_later(first, last).await;
+                        }
+                        self.keep_alerts_alive(position, &reason).await;
+                        continue;
+                    }
+                    Plan::Wait(reason) => {
+                        self.keep_alerts_alive(position, &reason).await;
+                        #[cfg(feature = "seeded_bugs")]
+                        if self.shared.settings.skips_postponed_evaluations {
+                            position.eval_time = group.eval_time_at_or_before(clock.now_ms());
+                        }
+                        Recovery::POLL_INTERVAL
+                    }
+                }
             };
-            eval_time =
-                next.max(self.group.eval_time_at_or_before(clock.now_ms()) - max_lag * interval);
-            self.count_missed_evaluations((eval_time - next) / interval);
-            if eval_time > next {
-                self.fill_later_if_recovering(next - interval, eval_time - interval);
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                _ = roster.wait_for(|roster| !roster.is_owned_by(group.id_hash(), local_peer)) => return false,
+                () = self.stop.cancelled() => return false,
             }
         }
+        false
+    }
+
+    /// Waits until the clock is back at the time of the next evaluation, because the times before it
+    /// have the samples of past incidents. After a large step, continues at the new time instead.
+    async fn follow_clock_set_back(&self, position: &mut Position) {
+        let next = self
+            .group
+            .eval_time_at_or_before(self.shared.clock.now_ms())
+            + self.group.interval;
+        let step = position.eval_time - next;
+        if step > self.shared.settings.catch_up_timeout {
+            tracing::warn!(group = %self.group.name, seconds = step / 1000, "the clock was set back; evaluations continue at the new time");
+            self.rewind_alerts(step);
+            self.recovery.lock().waited_until = 0;
+            (position.eval_time, position.first_future_time) = (next, next);
+        } else {
+            let reason = format!(
+                "The clock was set back; rules resume at {}.",
+                format_time(position.eval_time)
+            );
+            self.keep_alerts_alive(position, &reason).await;
+        }
+    }
+
+    /// Takes the place of evaluations while they wait for `reason`.
+    async fn keep_alerts_alive(&self, position: &mut Position, reason: &str) {
+        self.show_wait(reason);
+        let time = self
+            .group
+            .eval_time_at_or_before(self.shared.clock.now_ms());
+        position.first_future_time = time + self.group.interval;
+        let previous = position.watchdog_time.replace(time);
+        if previous == Some(time) {
+            return;
+        }
+        if previous != Some(time - self.group.interval) {
+            tracing::info!(group = %self.group.name, "{reason}");
+        }
+        // A node that is cut off sees an outage too, while another evaluates the group.
+        let progress = self.read_evaluation_progress();
+        let write = self.compare_and_set_evaluation_progress(progress, progress);
+        let has_quorum = tokio::time::timeout(PROGRESS_WRITE_TIMEOUT, write).await;
+        if matches!(has_quorum, Ok(Ok(true))) && self.is_owned_locally() {
+            self.evaluate_watchdogs(time).await;
+            self.resend_overdue_alerts().await;
+        }
+    }
+
+    /// Skips evaluations if the group is too slow, and returns whether it did. Those that waited
+    /// after an outage all run, and those within one are skipped by their plan.
+    fn skip_evaluations_if_lagging(&self, position: &mut Position) -> bool {
+        let (group, first) = (&self.group, position.eval_time);
+        let mut next = group.eval_time_at_or_before(self.shared.clock.now_ms())
+            - position.max_lag * group.interval;
+        let recovery = self.recovery.lock();
+        for outage in recovery.outages.iter().filter(|it| it.start >= first) {
+            next = next.min(group.eval_time_at_or_before(outage.start) + group.interval);
+        }
+        let has_waited = (recovery.outages.iter())
+            .any(|it| it.start < first && first <= it.waits_until && it.end.is_some());
+        if next <= first
+            || first <= recovery.waited_until
+            || has_waited && group.scope == crate::RuleScope::Local
+        {
+            return false;
+        }
+        drop(recovery);
+
+        self.count_missed_evaluations((next - first) / group.interval);
+        // A backlog can make a group lag that otherwise does not.
+        if self.is_recovering() {
+            self.extend_gap(first - 1, next - group.interval);
+        }
+        position.eval_time = next;
+        true
     }
 
     pub(crate) fn count_missed_evaluations(&self, evaluations: i64) {
@@ -347,38 +400,6 @@ impl RunningGroup {
                 .iterations
                 .get_or_create(&self.label)
                 .inc_by(evaluations.unsigned_abs());
-        }
-    }
-
-    /// Returns whether `eval_time` is in the past and fell into an ingestion outage. Evaluating it
-    /// now would miss the samples that senders have yet to deliver, and a gap is better than a
-    /// wrong value.
-    pub(crate) async fn is_in_ingestion_outage(&self, eval_time: i64) -> bool {
-        let coordination = &self.shared.coordination;
-        let covers =
-            |outage: &Outage| outage.cause == OutageCause::Storage && outage.start < eval_time;
-        self.shared.clock.now_ms() - eval_time > CATCH_UP_THRESHOLD
-            && coordination
-                .outages_since(&self.group.tenant, eval_time)
-                .await
-                .iter()
-                .any(covers)
-    }
-
-    /// Claims `eval_time` unless it fell into an ingestion outage. Checks again afterwards, because
-    /// the claim may have waited for an outage to end.
-    async fn claim_evaluation_unless_ingestion_outage(
-        &self,
-        progress: &mut Option<Progress>,
-        eval_time: i64,
-        deadline: i64,
-    ) -> Claim {
-        if self.is_in_ingestion_outage(eval_time).await {
-            return Claim::InOutage;
-        }
-        match self.claim_evaluation(progress, eval_time, deadline).await {
-            Claim::Acquired if self.is_in_ingestion_outage(eval_time).await => Claim::InOutage,
-            claim => claim,
         }
     }
 

@@ -70,6 +70,10 @@ struct World {
     /// The period in which the cluster accepted no samples, in ms.
     outage: Mutex<Range<i64>>,
     outage_cause: Mutex<OutageCause>,
+    /// How long rules wait for senders after the outage, in ms.
+    wait: Mutex<i64>,
+    /// The interval of the scrapes that the outage interrupts.
+    scrape_interval: Mutex<Option<i64>>,
     /// The time until which instant queries fail, in ms.
     failing_until: Mutex<i64>,
     resend_delay: Mutex<i64>,
@@ -311,10 +315,17 @@ impl CoordinationStore for NodeCoordination {
     fn outages_since<'a>(&'a self, _: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>> {
         let (Range { start, end }, now) = (self.0.outage.lock().clone(), self.0.clock.now_ms());
         let outage = Outage {
-            cause: self.0.outage_cause.lock().clone(),
-            start,
-            confirmed_at: start,
-            end: (end <= now).then_some(end),
+            waits_until: if end <= now {
+                end + *self.0.wait.lock()
+            } else {
+                i64::MAX
+            },
+            scrape_interval: *self.0.scrape_interval.lock(),
+            ..Outage::new(
+                *self.0.outage_cause.lock(),
+                start,
+                (end <= now).then_some(end),
+            )
         };
         Box::pin(async move { Vec::from_iter((start <= now && since < end).then_some(outage)) })
     }
@@ -351,6 +362,8 @@ impl World {
             query_latency: Mutex::new(Duration::from_millis(5)),
             lost_response: Mutex::default(),
             outage: Mutex::default(),
+            wait: Mutex::default(),
+            scrape_interval: Mutex::default(),
             outage_cause: Mutex::new(OutageCause::Storage),
             failing_until: Mutex::default(),
             resend_delay: Mutex::new(3_600_000),

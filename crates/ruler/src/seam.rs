@@ -164,8 +164,7 @@ pub trait CoordinationStore: Send + Sync {
         self.watch_changes()
     }
 
-    /// Returns the outages of this cluster that affect `tenant` and had not ended at `since` (ms),
-    /// as far as running nodes have observed them.
+    /// Returns the outages of this cluster that affect `tenant` and had not ended at `since` (ms).
     fn outages_since<'a>(&'a self, tenant: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>>;
 
     /// Requests the status of the rule groups that `peer` evaluates, as encoded by

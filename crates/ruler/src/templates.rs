@@ -419,6 +419,7 @@ pub(crate) fn format_label_set(labels: &Labels) -> String {
 }
 
 /// Formats a series in the usual PromQL notation: `up{job="a"}`.
+#[cfg(test)]
 pub(crate) fn format_series_as_promql(labels: &Labels) -> String {
     let name = labels.get("__name__").unwrap_or_default();
     let rest = Labels::from_pairs(labels.iter().filter(|(name, _)| *name != "__name__"))

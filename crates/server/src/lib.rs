@@ -10,7 +10,7 @@
 //!   holder of the alerting lease. `rules/file_aliases.rs` records the identities of rule files.
 //! - `rules/built_in_alerts.rs` sends the built-in alerts through a second dispatcher that needs
 //!   neither lease nor storage.
-//! - `availability.rs` records the outages of this cluster, after which rules wait for senders.
+//! - `node/wiring.rs` connects the crate `outages`, which decides how long rules wait for senders.
 //! - `alerting/regions.rs` polls the notification logs and silences of other regions.
 //! - `restore_guard.rs` holds the notifications of a restored cluster.
 

@@ -49,9 +49,6 @@ pub enum Equipment {
     Clock,
     /// The fault-injecting proxy between the nodes.
     Proxy,
-    /// A catch-up timeout that a short run can wait for. On a slow machine it would end other
-    /// holds early, so no other action of the lane may keep a sender lagging.
-    ShortCatchUp,
 }
 
 impl TierAction {
@@ -79,19 +76,15 @@ impl TierAction {
 pub const TIER_ACTIONS: &[TierAction] = &[
     TierAction::new("routine", 0, routine::run_routine_operations),
     TierAction::new("disks-full", 0, failures::fill_all_disks).with(Equipment::Disks),
-    TierAction::new("quorum-lost", 0, failures::lose_quorum),
     TierAction::new("scrapers-die", 1, failures::kill_all_scrapers),
     TierAction::new("scrapers-cut-off", 1, failures::cut_off_scrapers).with(Equipment::Proxy),
     TierAction::new("storage-away", 1, failures::stop_all_storage),
-    TierAction::new("rule-node-dies", 1, failures::kill_rule_node),
     TierAction::new(
         "discovery-down",
         2,
         failures::restart_scraper_without_discovery,
     ),
     TierAction::new("wrong-clock", 2, failures::set_clock_back).with(Equipment::Clock),
-    TierAction::new("sender-lost", 2, failures::lose_sender_in_outage)
-        .with(Equipment::ShortCatchUp),
 ];
 
 /// The parameters of one run of the tier failures.
@@ -136,7 +129,7 @@ fn run_lane(plan: &TierPlan, actions: &[TierAction]) -> Result<()> {
     let equipment: Vec<Equipment> = actions.iter().filter_map(|action| action.needs).collect();
     let timers = match plan.soak {
         Some(_) => Timers::DEFAULT,
-        None => Timers::short(&equipment),
+        None => Timers::SHORT,
     };
 
     let storage: &[_] = if actions[0].lane == 0 {

@@ -14,6 +14,8 @@ const MAX_OBSERVATION_GAP_MS: u64 = 2_000;
 /// The minimum time that rules get to resend their alerts after an outage, in ms. Nodes must first
 /// replay their logs, and rule groups move between nodes.
 const MIN_RECOVERY_MS: i64 = 60_000;
+/// The age of an alert's last evaluation beyond which an outage may have outlasted its incident, in ms.
+const LONG_OUTAGE_MS: i64 = 600_000;
 
 /// The latest period in which this node has seen a quorum without interruption. Times are in ms.
 #[derive(Clone, Copy, Debug, Default)]
@@ -63,6 +65,12 @@ impl QuorumSpan {
 }
 
 impl State {
+    /// Whether a rule's firing alert was last evaluated long ago, and before the last outage.
+    pub(super) fn is_unconfirmed_after_long_outage(&self, alert: &Alert, now: i64) -> bool {
+        alert.expiry == Expiry::Held
+            && alert.updated_at < self.running_since.min(now - LONG_OUTAGE_MS)
+    }
+
     /// Resolves the alerts that were not resent in time, and marks them for persistence.
     pub fn expire_alerts(&mut self, config: &Config, quorum: QuorumSpan, now: i64) {
         self.running_since = quorum.quorum_uninterrupted_since(now);

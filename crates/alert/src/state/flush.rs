@@ -168,7 +168,12 @@ impl State {
             let has_ended = |(fingerprint, alert): &(&u64, &Alert)| {
                 alert.is_resolved(now) || self.is_resolved_in_peer_region(**fingerprint, now)
             };
-            let must_wait = !held.is_empty() && others.iter().all(has_ended);
+            // A repeat would present the state from before a long outage as news.
+            let is_old_news = |(fingerprint, alert): &(&u64, &Alert)| {
+                self.is_unconfirmed_after_long_outage(alert, now) && notified.contains(fingerprint)
+            };
+            let must_wait = !held.is_empty() && others.iter().all(has_ended)
+                || !others.is_empty() && others.iter().all(is_old_news);
             fingerprints.append(&mut held);
             postponed.extend(must_wait.then(|| id.clone()));
             !must_wait

@@ -15,6 +15,7 @@ use axum::response::{AppendHeaders, IntoResponse, Response};
 use http::{HeaderValue, header};
 use model::percent::query_escape;
 use query::{Frontend, LinkStatus, MissingRegions, Region, Warnings, headers};
+use ruler::RecoveryPhase;
 use serde_json::{Value, json};
 
 pub(crate) use self::exemption::requester_of_region_request;
@@ -124,15 +125,39 @@ pub(crate) async fn serve_query_from_multi_region_frontend(
     }
 }
 
+/// Returns the header with which this cluster reports how far the probed tenant has recovered.
+async fn report_recovery(
+    state: &ApiState,
+    parts: &http::request::Parts,
+    params: &Params,
+) -> Option<(&'static str, &'static str)> {
+    const WAITING: (&str, &str) = (headers::OUTAGE, "true");
+    if state.readiness.has_outage() {
+        return Some(WAITING);
+    }
+    // A nested federation does not know the state of its regions.
+    let rules = state
+        .rules
+        .as_ref()
+        .filter(|_| !matches!(params.parse_bool_flag("nested"), Ok(true)))?;
+    let tenant = resolve_tenant_or_union(parts, state).ok()?;
+    Some(match rules.rules.recovery_phase(&tenant).await {
+        RecoveryPhase::Waiting => WAITING,
+        RecoveryPhase::Gap => (headers::RECOVERY, "gap"),
+        RecoveryPhase::Complete => (headers::RECOVERY, "complete"),
+    })
+}
+
 /// Succeeds if [`serve_query_from_multi_region_frontend`] would accept a request with these
 /// parameters.
-pub(crate) async fn probe_region(State(state): SharedState, params: Params) -> Response {
+pub(crate) async fn probe_region(
+    State(state): SharedState,
+    parts: http::request::Parts,
+    params: Params,
+) -> Response {
     match select_query_frontend_for_federated_request(&state, &params) {
         Ok(_) => {
-            let outage = state
-                .readiness
-                .has_outage()
-                .then_some((headers::OUTAGE, "true"));
+            let outage = report_recovery(&state, &parts, &params).await;
             (
                 [(header::CONTENT_TYPE, "application/octet-stream")],
                 AppendHeaders(outage),

@@ -372,6 +372,16 @@ pub(crate) async fn list_local_alerts(State(state): SharedState, params: Params)
     })
 }
 
+/// Ends the wait of the request's tenant after an outage.
+pub(crate) async fn end_wait(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let rules = super::stored_rules::require_rules(&state)?;
+    rules.rules.end_wait(&params.tenant()).await?;
+    Ok(success_response(|out| out.push_str("null")))
+}
+
 /// Lists the external Alertmanagers to which this node sends alerts.
 pub(crate) async fn list_alertmanagers(State(state): SharedState, params: Params) -> Response {
     let (active, dropped) = default_tenant_rules(&state, &params)

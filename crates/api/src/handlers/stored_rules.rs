@@ -9,7 +9,7 @@ use crate::http::body::success_response;
 use crate::params::Params;
 use crate::state::{ApiState, Rules, SharedState, StoredRules};
 
-fn require_rules(state: &ApiState) -> Result<&Rules, ApiError> {
+pub(super) fn require_rules(state: &ApiState) -> Result<&Rules, ApiError> {
     let rules = state.rules.as_ref();
     rules.ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))
 }

@@ -128,6 +128,14 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             "POST stores a file with one SLO; DELETE removes a stored SLO",
             post(stored_rules::store_slo).delete(stored_rules::delete_slo),
         )
+        .add_route(
+            "/api/v1/rules_end_wait",
+            POST,
+            &[],
+            json,
+            "Ends the wait of the tenant's rules after an outage",
+            post(super::rules::end_wait),
+        )
         .with_access_scope(AccessScope::TenantRead)
         .add_route(
             "/api/v1/markdown",

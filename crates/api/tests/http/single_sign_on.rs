@@ -359,6 +359,7 @@ async fn each_role_allows_only_its_own_endpoints() {
         ("POST /prometheus/config/v1/rules/team", "rules"),
         ("DELETE /mimir/prometheus/config/v1/rules/team", "rules"),
         ("POST /api/v1/rules_preview", "read"),
+        ("POST /api/v1/rules_end_wait", "rules"),
         ("GET /api/v1/dashboards", "read dashboards"),
         ("POST /api/v1/dashboards", "dashboards"),
         ("DELETE /api/v1/dashboards?uid=a", "dashboards"),

@@ -642,22 +642,23 @@ impl RegionLink for Link {
     fn probe_region_endpoints<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
         let probe_endpoint_status = move |endpoint: usize| async move {
             let started = Instant::now();
-            let mut has_outage = None;
+            let (mut has_outage, mut has_gap) = (None, None);
             let outcome = match self.probe_endpoint(endpoint, tenant).await {
                 Ok(response @ OutboundResponse { status: 200, .. }) => {
                     has_outage = Some(response.headers.contains_key(headers::OUTAGE));
+                    has_gap = (response.headers.get(headers::RECOVERY)).map(|it| it == "gap");
                     Ok(started.elapsed())
                 }
                 Ok(response) => Err(self.failure_from_response(&response).message),
                 Err(failure) => Err(failure.message),
             };
             let url = http_client::redact_url(self.config.endpoints[endpoint].expose());
-            ((url, outcome), has_outage)
+            ((url, outcome), (has_outage, has_gap))
         };
 
         Box::pin(async move {
             let probes = (0..self.config.endpoints.len()).map(probe_endpoint_status);
-            let (mut endpoints, outages): (Vec<_>, Vec<_>) =
+            let (mut endpoints, (outages, gaps)): (Vec<_>, (Vec<_>, Vec<_>)) =
                 futures::future::join_all(probes).await.into_iter().unzip();
             if let Err(error) = self.identity.ensure_region_maps_to_one_cluster() {
                 for (_, outcome) in endpoints.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
@@ -670,6 +671,7 @@ impl RegionLink for Link {
                 endpoints,
                 // A single node that reports an outage may just be cut off from the others.
                 has_outage: outages.contains(&Some(true)) && !outages.contains(&Some(false)),
+                has_gap: gaps.into_iter().max().flatten(),
                 requests: self.counters.requests.get(),
                 failures: self.counters.failures.get(),
                 sent_bytes: self.counters.sent.get(),

@@ -25,8 +25,12 @@ pub mod headers {
     pub const NAMED: &str = "x-isobar-region-named";
     /// Response header: a warning from one of a federation's regions.
     pub const WARNING: &str = "x-isobar-warning";
-    /// In the response to a probe: the region serves queries, but fails to scrape or store samples.
+    /// In the response to a probe: the region serves queries, but fails to scrape or store samples,
+    /// or waits for their backlog.
     pub const OUTAGE: &str = "x-isobar-outage";
+    /// In the response to a probe without an outage: `gap` while recent scrapes are missing, and
+    /// otherwise `complete`.
+    pub const RECOVERY: &str = "x-isobar-recovery";
 }
 
 /// Sends query fragments and label or metadata lookups to a region.
@@ -78,6 +82,8 @@ pub struct LinkStatus {
     pub endpoints: Vec<(String, Result<Duration, String>)>,
     /// Whether the region responds, but reports that it fails to scrape or store samples.
     pub has_outage: bool,
+    /// Whether the region lacks recent scrapes; `None` unless it reports that its wait is over.
+    pub has_gap: Option<bool>,
     /// The number of requests to the region since it was configured.
     pub requests: u64,
     /// The number of requests for which the region was unavailable or returned an error.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,9 @@ use model::{
 };
 use parking_lot::Mutex;
 
-use super::{Inputs, Recovery};
+use super::inputs::Writer;
+use super::unscraped::{JobsByQuery, SHORTEST_GAP};
+use super::{Inputs, OutageCause, Outputs, Recovery};
 use crate::assignment::{Progress, rule_group_progress_key};
 use crate::group::RunningGroup;
 use crate::rule::Rule;
@@ -24,10 +27,9 @@ use crate::sample::SampleValue;
 const MAX_GAP: i64 = 6 * 3_600_000;
 /// The maximum number of evaluations in one query.
 const MAX_STEPS: usize = 60;
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The evaluations of a group that may be missing. Times are in ms.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Gap {
     pub(super) after: i64,
     pub(super) until: i64,
@@ -35,91 +37,163 @@ pub(super) struct Gap {
     pub(super) filled_depth: usize,
 }
 
+impl Gap {
+    /// The depth that shows that all rules are filled.
+    pub(super) const FILLED: usize = usize::MAX;
+}
+
 /// Samples by series and time.
 type Samples<T> = BTreeMap<Labels, BTreeMap<i64, T>>;
+/// Recorded series whose inputs have no samples, and the period of that.
+type Unscraped = Vec<(Outputs, Range<i64>)>;
 
 impl RunningGroup {
     /// Adds the evaluations after `after`, up to `until`, to the gap.
-    pub(crate) fn extend_gap(&self, recovery: &mut Recovery, after: i64, until: i64) {
-        if !self.group.rules.iter().all(Rule::is_alerting) {
-            let gap = recovery.gap.get_or_insert(Gap {
-                after,
-                until,
+    pub(crate) fn extend_gap(&self, after: i64, until: i64) {
+        if self.group.aggregation.is_none() && !self.group.rules.iter().all(Rule::is_alerting) {
+            let gap = &mut self.recovery.lock().gap;
+            *gap = Some(Gap {
+                after: gap.map_or(after, |it| it.after.min(after)),
+                until: gap.map_or(until, |it| it.until.max(until)),
                 filled_depth: 0,
             });
-            (gap.after, gap.until) = (gap.after.min(after), gap.until.max(until));
+            self.gap_opened.notify_one();
         }
     }
 
-    /// Adds skipped evaluations to the gap while the group recovers from an outage. The checks and
-    /// the backlog of that time can make a group lag that otherwise does not.
-    pub(crate) fn fill_later_if_recovering(&self, after: i64, until: i64) {
-        let mut recovery = self.recovery.lock();
-        if !recovery.waits.is_empty() {
-            self.extend_gap(&mut recovery, after, until);
-        }
-    }
-
-    /// Fills the group's gap whenever its senders have caught up.
+    /// Fills the group's gap whenever there is one, and its senders have caught up.
     pub(crate) async fn fill_gaps(&self) -> Infallible {
-        let new_backoff = || Backoff::new(POLL_INTERVAL, Duration::from_secs(60));
+        let new_backoff = || Backoff::new(Recovery::POLL_INTERVAL, Duration::from_secs(60));
         let mut backoff = new_backoff();
         loop {
-            self.evaluation_finished.notified().await;
-            let gap = {
-                let mut recovery = self.recovery.lock();
-                recovery.must_fill_again = false;
-                recovery.gap.filter(|_| recovery.has_caught_up)
-            };
-            let Some((gap, until)) = gap.zip(self.last_eval_time()) else {
+            let Some(gap) = ({ self.recovery.lock().gap }) else {
+                self.gap_opened.notified().await;
                 continue;
             };
+            match self.continue_filling(gap).await {
+                Ok(()) => backoff = new_backoff(),
+                Err(error) => {
+                    tracing::warn!(group = %self.group.name, %error, "failed to fill the gap in recorded series; will retry");
+                }
+            }
+            self.store_recovery().await;
+            tokio::time::sleep(backoff.advance()).await;
+        }
+    }
 
-            if let Err(error) = self.fill_gap(gap.after, until).await {
-                tracing::warn!(group = %self.group.name, %error, "failed to fill the gap in recorded series; will retry");
-                tokio::time::sleep(backoff.advance()).await;
-                continue;
-            }
-            backoff = new_backoff();
-            let mut recovery = self.recovery.lock();
-            if recovery.must_fill_again {
-                continue;
-            }
-            let rest = recovery
-                .gap
-                .filter(|gap| gap.until >= until + self.group.interval);
-            recovery.gap = rest.map(|gap| Gap {
-                after: until,
-                filled_depth: 0,
+    /// Does the next step of filling `gap`, if that is possible yet.
+    async fn continue_filling(&self, gap: Gap) -> Result<(), Failure> {
+        let tenant = self.group.queried_tenant();
+        let outages = self
+            .shared
+            .recent_outages(tenant, gap.after - self.group.query_offset)
+            .await;
+        let complete_at = outages.iter().map(|it| it.complete_at()).max().unwrap_or(0);
+        let awaits_regions = self.rules.iter().any(|it| !it.lock().0.outages.is_empty());
+        if self.shared.clock.now_ms() < complete_at || awaits_regions {
+            return Ok(());
+        }
+
+        let periods = outages
+            .iter()
+            .filter_map(|it| Some((it.cause, it.start..it.end?)));
+        let periods = Vec::from_iter(periods);
+        let rest = if gap.filled_depth != Gap::FILLED {
+            self.fill_gap(gap.after, gap.until, &periods, complete_at)
+                .await?;
+            Some(Gap {
+                filled_depth: Gap::FILLED,
                 ..gap
-            });
-        }
+            })
+        } else if self.last_eval_time() > Some(gap.until) {
+            // That evaluation did not know the series of the gap, and so marked none of them stale.
+            let next = self.group.eval_time_at_or_before(gap.until) + self.group.interval;
+            for rule in self.group.rules.iter().filter(|rule| !rule.is_alerting()) {
+                self.fill_rule(
+                    rule,
+                    &self.inputs_of(rule),
+                    next..next + 1,
+                    &Unscraped::new(),
+                )
+                .await?;
+            }
+            None
+        } else {
+            return Ok(());
+        };
+
+        let current = &mut self.recovery.lock().gap;
+        *current = match *current {
+            Some(it) if (it.after, it.until) == (gap.after, gap.until) => rest,
+            // The gap has grown meanwhile.
+            grown => grown.map(|it| Gap {
+                after: if it.after < gap.after {
+                    it.after
+                } else {
+                    gap.until
+                },
+                filled_depth: 0,
+                ..it
+            }),
+        };
+        Ok(())
     }
 
-    /// Waits until an evaluation has found the group's inputs and recorded series complete.
+    /// Waits until the group's inputs and recorded series are complete.
     pub(crate) async fn wait_until_gap_is_filled(&self) {
-        let is_complete = |recovery: &Recovery| recovery.has_caught_up && !recovery.has_gap();
-        while !is_complete(&self.recovery.lock()) {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        while self.is_recovering() {
+            tokio::time::sleep(Recovery::POLL_INTERVAL).await;
         }
     }
 
-    async fn fill_gap(&self, after: i64, until: i64) -> Result<(), Failure> {
+    async fn fill_gap(
+        &self,
+        after: i64,
+        until: i64,
+        outages: &[(OutageCause, Range<i64>)],
+        complete_at: i64,
+    ) -> Result<(), Failure> {
         let group = &self.group;
         let first = group.eval_time_at_or_before(after.max(until - MAX_GAP)) + group.interval;
-        let rules = group.rules.iter().filter(|rule| !rule.is_alerting());
-        let mut rules = Vec::from_iter(rules.map(|rule| (rule, self.inputs_of(rule))));
-        rules.sort_by_key(|(_, inputs)| inputs.depth);
+        let rules = group
+            .rules
+            .iter()
+            .zip(&self.rules)
+            .filter(|(rule, _)| !rule.is_alerting());
+        let mut rules =
+            Vec::from_iter(rules.map(|(rule, state)| (rule, state, self.inputs_of(rule))));
+        rules.sort_by_key(|(.., inputs)| inputs.depth);
 
-        let mut samples = 0;
-        for (rule, inputs) in &rules {
+        let (mut samples, mut known) = (0, JobsByQuery::new());
+        for (rule, state, inputs) in &rules {
             if let Some(gap) = &mut self.recovery.lock().gap {
                 gap.filled_depth = inputs.depth;
             }
-            while !self.are_inputs_filled(inputs, until)? {
-                tokio::time::sleep(POLL_INTERVAL).await;
+            while !self.are_inputs_recorded(inputs, until + 1, inputs.depth, complete_at) {
+                self.store_recovery().await;
+                tokio::time::sleep(Recovery::POLL_INTERVAL).await;
             }
-            samples += self.fill_rule(rule, inputs, first, until).await?;
+
+            let of_regions = state.lock().0.outages.ended.clone();
+            let of_regions = of_regions.into_iter().map(|it| (OutageCause::Storage, it));
+            let mut unscraped = Unscraped::new();
+            for (cause, period) in outages.iter().cloned().chain(of_regions) {
+                if period.end - period.start > SHORTEST_GAP
+                    && period.end > after - group.query_offset
+                {
+                    let outputs =
+                        self.find_outputs_with_gap(inputs, (cause, period.clone()), &mut known);
+                    unscraped.extend(
+                        outputs
+                            .await
+                            .or_else(all_outputs_unless_retryable)?
+                            .map(|it| (it, period)),
+                    );
+                }
+            }
+            samples += self
+                .fill_rule(rule, inputs, first..until + 1, &unscraped)
+                .await?;
         }
 
         let evaluations = ((first - 1 - after) / group.interval).unsigned_abs();
@@ -136,36 +210,48 @@ impl RunningGroup {
         Ok(())
     }
 
-    /// Whether the other groups that a rule reads have filled what it needs up to `until`.
-    fn are_inputs_filled(&self, inputs: &Inputs, until: i64) -> Result<bool, Failure> {
-        let others = inputs
-            .writers
-            .iter()
-            .filter(|(id, _)| **id != self.group.id_hash());
-        for (&writer, interval) in others {
-            let records = self.shared.coordination.records();
-            let progress = records.get(&rule_group_progress_key(writer))?;
-            // A group records its gap before it claims an evaluation.
-            let progress = progress.as_deref().and_then(Progress::decode);
-            let is_behind = progress.is_some_and(|progress| progress.eval_time + interval <= until);
-            let gap = self.read_gap_of(writer);
-            let has_gap =
-                gap.is_some_and(|gap| gap.after < until && gap.filled_depth < inputs.depth);
-            if (is_behind || has_gap) && self.shared.roster.borrow().rule_group_has_owner(writer) {
-                return Ok(false);
+    /// Whether the rules below `depth` that a rule reads in other groups have recorded all times before `time`. The
+    /// samples of senders were complete at `complete_at`.
+    pub(super) fn are_inputs_recorded(
+        &self,
+        inputs: &Inputs,
+        time: i64,
+        depth: usize,
+        complete_at: i64,
+    ) -> bool {
+        let is_unfilled = |gap: Gap| gap.after < time && gap.filled_depth < depth;
+        let mut others = (inputs.writers.iter()).filter(|(id, _)| **id != self.group.id_hash());
+        others.all(|(&id, &Writer { interval, is_aggregation })| {
+            let progress = match self.shared.coordination.records().get(&rule_group_progress_key(id)) {
+                Ok(record) => record.as_deref().and_then(Progress::decode),
+                Err(error) => {
+                    tracing::error!(group = %self.group.name, %error, "failed to read the progress of a rule group; waiting for it");
+                    return false;
+                }
+            };
+            let Some(progress) = progress.filter(|_| self.shared.roster.borrow().rule_group_has_owner(id)) else {
+                return true;
+            };
+            let done = progress.eval_time - if progress.is_done { 0 } else { interval };
+            if is_aggregation {
+                // Its next evaluation revises what it computed from incomplete samples.
+                return done >= complete_at && done + interval >= time;
             }
-        }
-        Ok(true)
+            // A group records its gap before it claims an evaluation.
+            let gap = self.read_gap_of(id);
+            gap.map_or(done, |it| it.until.max(done)) + interval >= time && !gap.is_some_and(is_unfilled)
+        })
     }
 
-    /// Fills the evaluations from `next` to `last`, and returns the number of new samples.
+    /// Fills the evaluations in `times`, and returns the number of new samples.
     async fn fill_rule(
         &self,
         rule: &Rule,
         inputs: &Inputs,
-        mut next: i64,
-        last: i64,
+        times: Range<i64>,
+        unscraped: &Unscraped,
     ) -> Result<u64, Failure> {
+        let (mut next, last) = (times.start, times.end - 1);
         let (interval, offset) = (self.group.interval, self.group.query_offset);
         // These give other results in a range query than step by step.
         let uses_query_range = ["start()", "end()", "step()", "range()"]
@@ -180,10 +266,11 @@ impl RunningGroup {
         while next <= last {
             let mut grid = StepGrid::for_range_query(next - offset, last - offset, interval);
             grid.count = grid.count.min(max_steps);
-            let _one_at_a_time = self.shared.backfill_lock.lock().await;
-            match self.fill_steps(rule, inputs, grid).await {
+            let permit = self.shared.fill_permits.request_permit(&self.group.tenant);
+            let _permit = permit.wait_until_granted().await;
+            match self.fill_steps(rule, grid, unscraped).await {
                 Ok(count) => samples += count,
-                Err(error) if matches!(error.code, Code::Unavailable | Code::WrongOwner) => {
+                Err(error) if is_retryable(&error) => {
                     return Err(error);
                 }
                 Err(_) if grid.count > 1 => {
@@ -203,8 +290,8 @@ impl RunningGroup {
     async fn fill_steps(
         &self,
         rule: &Rule,
-        inputs: &Inputs,
         grid: StepGrid,
+        unscraped: &Unscraped,
     ) -> Result<u64, Failure> {
         let mut computed = self.compute_samples(rule, grid).await?;
         let mut stored = self.read_stored_samples(rule, grid).await?;
@@ -217,10 +304,7 @@ impl RunningGroup {
         for labels in stored.keys().filter(|_| is_only_writer) {
             computed.entry(labels.clone()).or_default();
         }
-        if self.recovery.lock().must_fill_again {
-            return Ok(0);
-        }
-        let evaluations = self.remove_incomplete_samples(rule, inputs, &mut computed, &stored);
+        let evaluations = remove_incomplete_samples(&mut computed, &stored, unscraped);
         if evaluations > 0 {
             tracing::warn!(group = %self.group.name, rule = %rule.name, evaluations, "some recorded series keep their gap, because their inputs lack samples");
             self.shared.metrics.unfilled.inc_by(evaluations);
@@ -248,43 +332,6 @@ impl RunningGroup {
         }
         self.shared.metrics.filled.inc_by(count);
         Ok(count)
-    }
-
-    /// Removes the samples whose inputs are incomplete, and returns the number of evaluations that
-    /// lack a series because of that.
-    fn remove_incomplete_samples(
-        &self,
-        rule: &Rule,
-        inputs: &Inputs,
-        computed: &mut Samples<SampleValue>,
-        stored: &Samples<bool>,
-    ) -> u64 {
-        let settings = &self.shared.settings;
-        let mut unfilled = BTreeSet::new();
-        let waits = match self.group.rules.iter().position(|it| it == rule) {
-            Some(index) if rule.is_global => self.rules[index].lock().0.outages.ended.clone(),
-            _ => self.recovery.lock().waits.clone(),
-        };
-        for wait in &waits {
-            let unscraped = wait.outputs_without_data(inputs, settings.lookback);
-            // A local rule fills these when their senders return.
-            let lagging = (rule.is_global
-                || wait.reports_missing_senders(settings.catch_up_timeout))
-            .then(|| wait.outputs_of_lagging_targets(inputs));
-            computed.retain(|labels, samples| {
-                let lags = lagging.as_ref().is_some_and(|it| it.contains(labels));
-                let gap = unscraped.as_ref().filter(|(it, _)| it.contains(labels));
-                samples.retain(|time, _| {
-                    let is_incomplete = lags || gap.is_some_and(|(_, gap)| gap.contains(time));
-                    if is_incomplete && stored.get(labels).is_none_or(|it| !it.contains_key(time)) {
-                        unfilled.insert(*time);
-                    }
-                    !is_incomplete
-                });
-                !lags
-            });
-        }
-        unfilled.len() as u64
     }
 
     /// Evaluates `rule` at the times of `grid`. Fails where a regular evaluation would.
@@ -345,6 +392,38 @@ impl RunningGroup {
             .await?;
         Ok(std::mem::take(&mut stored.lock()))
     }
+}
+
+fn is_retryable(error: &Failure) -> bool {
+    matches!(error.code, Code::Unavailable | Code::WrongOwner)
+}
+
+fn all_outputs_unless_retryable(error: Failure) -> Result<Option<Outputs>, Failure> {
+    if is_retryable(&error) {
+        return Err(error);
+    }
+    tracing::warn!(%error, "failed to find the jobs without samples; all series of the rule keep their gap");
+    Ok(Some(Outputs::all()))
+}
+
+/// Removes the samples whose inputs are incomplete, and returns the number of evaluations that lack
+/// a series because of that.
+fn remove_incomplete_samples(
+    computed: &mut Samples<SampleValue>,
+    stored: &Samples<bool>,
+    unscraped: &Unscraped,
+) -> u64 {
+    let mut unfilled = BTreeSet::new();
+    for (labels, samples) in computed {
+        for (_, period) in unscraped.iter().filter(|(it, _)| it.contains(labels)) {
+            let removed = samples.extract_if(period.start + 1..=period.end, |_, _| true);
+            let times = removed.map(|(time, _)| time);
+            unfilled.extend(
+                times.filter(|time| stored.get(labels).is_none_or(|it| !it.contains_key(time))),
+            );
+        }
+    }
+    unfilled.len() as u64
 }
 
 /// Adds the `computed` samples that are not `stored`, and a staleness marker where the series ends.

@@ -4,23 +4,31 @@ use std::collections::BTreeSet;
 
 use model::Labels;
 
-use super::check::keep_labels;
+use super::sensitivity::may_fire_on_missing_samples;
+use crate::rule::Rule;
+
+fn keep_labels(labels: &Labels, names: &[&str]) -> Labels {
+    let kept = labels.iter().filter(|(name, _)| names.contains(name));
+    // A subset of valid labels is valid.
+    Labels::from_pairs(kept).unwrap_or_default()
+}
 
 /// A set of alerts or recorded series: those that agree with one of `values` in the labels `names`.
 #[derive(Clone, Debug)]
-pub(super) struct Outputs {
+pub(crate) struct Outputs {
     names: Vec<&'static str>,
     values: BTreeSet<Labels>,
 }
 
 impl Outputs {
-    /// Returns the outputs that `targets` contribute to, in a rule that keeps `names` separate.
-    pub(super) fn of_targets(
-        names: Vec<&'static str>,
-        targets: impl Iterator<Item = Labels>,
-    ) -> Self {
-        let values = targets.map(|target| keep_labels(&target, &names)).collect();
+    /// Returns the outputs that `sources` contribute to, in a rule that keeps `names` separate.
+    pub(crate) fn of_sources(names: Vec<&'static str>, sources: &[Labels]) -> Self {
+        let values = sources.iter().map(|it| keep_labels(it, &names)).collect();
         Self { names, values }
+    }
+
+    pub(super) fn all() -> Self {
+        Self::of_sources(Vec::new(), &[Labels::empty()])
     }
 
     pub(super) fn contains(&self, labels: &Labels) -> bool {
@@ -42,10 +50,20 @@ pub struct Hold {
 impl Hold {
     /// Returns a hold under which no alert starts firing.
     pub(crate) fn of_all_starts() -> Self {
-        let all = Outputs::of_targets(Vec::new(), std::iter::once(Labels::empty()));
         Self {
-            starts: vec![all],
+            starts: vec![Outputs::all()],
             ..Self::default()
+        }
+    }
+
+    /// Returns a hold of the changes that missing samples could cause in the `outputs` of `rule`.
+    pub(crate) fn of_outputs(rule: &Rule, outputs: &Outputs, reason: String) -> Self {
+        let held_if = |is_held: bool| Vec::from_iter(is_held.then(|| outputs.clone()));
+        Self {
+            resolutions: held_if(rule.is_alerting()),
+            starts: held_if(may_fire_on_missing_samples(&rule.tree)),
+            recordings: held_if(!rule.is_alerting()),
+            reason,
         }
     }
 

@@ -7,16 +7,13 @@ use model::scope::{REGION_LABEL, SOURCE_REGION_LABEL};
 use model::{METRIC_NAME, MatchOp, Matcher, TenantId};
 
 use super::keeps_label_separate;
-use super::selector::{Selector, TARGET_LABELS, only_metric_name};
-use super::warm_up::{RecordedWindows, WarmUp};
-use crate::batching::ALERT_SERIES;
+use super::outage::LONGEST_HOLD;
 use crate::{Coverage, Group, Rule, RuleScope};
 
+/// The labels by which series are assumed to reach Isobar in the same way.
+pub(super) const JOB_LABELS: [&str; 2] = ["cluster", "job"];
 /// The longest chain of recording rules that is followed.
 const MAX_DEPTH: usize = 12;
-/// The longest wait for one recording rule, in ms. Slower ones are read through ranges, which bridge
-/// their gaps.
-const MAX_DELAY: i64 = 5 * 60_000;
 
 /// A rule, as the indexes of its group and of the rule in that group.
 type RuleId = (usize, usize);
@@ -27,33 +24,36 @@ pub(crate) struct RecordingRules {
     groups: Vec<Group>,
     /// An aggregation is listed as `*SUFFIX`, after the suffix that it adds to metric names.
     by_metric: BTreeMap<(TenantId, String), Vec<RuleId>>,
-    windows: RecordedWindows,
 }
 
 /// What one rule reads, directly or through recording rules. Times are in ms.
 #[derive(Debug, Default)]
 pub(crate) struct Inputs {
-    /// The selectors of all series that senders may write.
-    pub(super) selectors: Vec<Selector>,
-    /// Whether an alert has a range beyond the lookback delta, in which a rare series has no sample.
-    pub(super) may_read_rare_series: bool,
-    /// The lengths of all range selectors.
-    pub(super) ranges: BTreeSet<i64>,
+    /// The selectors of the series that no rule records.
+    pub(super) selectors: Vec<Vec<Matcher>>,
     /// The labels in which every output agrees with all raw series behind it.
-    pub(super) separate_labels: Vec<&'static str>,
-    /// How long the recording rules in between can take to notice that senders have caught up, and
-    /// to write their results.
-    pub(super) delay: i64,
-    /// The intervals of their groups, by ID hash.
-    pub(super) writers: BTreeMap<u128, i64>,
+    pub(crate) separate_labels: Vec<&'static str>,
+    /// How long the recording rules in between can take to pass a change on.
+    pub(crate) delay: i64,
+    /// Their groups, by ID hash.
+    pub(super) writers: BTreeMap<u128, Writer>,
     /// The length of their longest chain.
-    pub(super) depth: usize,
+    pub(crate) depth: usize,
     /// Whether one of the rules reads its own output.
     pub(super) is_recursive: bool,
-    /// Whether the past of a recorded series is read, and not only its newest sample.
-    pub(super) reads_recorded_range: bool,
-    pub(super) query_offset: i64,
-    pub(super) warm_up: WarmUp,
+}
+
+/// A group whose output a rule reads.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Writer {
+    pub(super) interval: i64,
+    pub(super) is_aggregation: bool,
+}
+
+/// Returns the name of the metric that `matchers` select, if that is only one.
+pub(super) fn only_metric_name(matchers: &[Matcher]) -> Option<&str> {
+    let is_name = |it: &&Matcher| it.name() == METRIC_NAME && it.match_op() == MatchOp::Equal;
+    matchers.iter().find(is_name).map(Matcher::value)
 }
 
 impl RecordingRules {
@@ -70,7 +70,6 @@ impl RecordingRules {
         Self {
             groups: groups.to_vec(),
             by_metric,
-            windows: RecordedWindows::new(groups),
         }
     }
 
@@ -125,11 +124,7 @@ impl RecordingRules {
 
     pub(super) fn find_inputs(&self, group: &Group, rule: &Rule) -> Inputs {
         let mut inputs = Inputs {
-            separate_labels: TARGET_LABELS.into(),
-            query_offset: group.query_offset,
-            warm_up: self
-                .windows
-                .alert_warm_up_after_gap(group.queried_tenant(), rule),
+            separate_labels: JOB_LABELS.into(),
             ..Inputs::default()
         };
         let alike = self
@@ -160,7 +155,11 @@ impl RecordingRules {
         let (mut depth, mut delay) = (0, 0);
         for id in self.add_inputs_of_rule(inputs, group, rule) {
             let (writer, written) = self.get(id);
-            inputs.writers.insert(writer.id_hash(), writer.interval);
+            let schedule = Writer {
+                interval: writer.interval,
+                is_aggregation: writer.aggregation.is_some(),
+            };
+            inputs.writers.insert(writer.id_hash(), schedule);
             if !visited.contains_key(&id)
                 && visited.values().filter(|it| it.is_none()).count() < MAX_DEPTH
             {
@@ -178,45 +177,14 @@ impl RecordingRules {
                 None if writer.id() != group.id() => {
                     2 * writer.interval + writer.query_offset.max(0)
                 }
-                // Only the rules of a local group share their waits.
+                // Only the rules of a local group are evaluated as one.
                 None if !rule.is_global && Some(id.1) <= position => 0,
                 None => writer.interval,
             };
             depth = depth.max(writer_depth + 1);
-            delay = delay.max(writer_delay + step.min(MAX_DELAY));
+            delay = delay.max(writer_delay + step.min(LONGEST_HOLD));
         }
         (depth, delay)
-    }
-
-    /// Returns the selector for those series of `matchers` that senders may write.
-    fn select_sent_series(
-        &self,
-        group: &Group,
-        rule: &Rule,
-        mut matchers: Vec<Matcher>,
-        writers: &[RuleId],
-    ) -> Option<Selector> {
-        let name = only_metric_name(&matchers);
-        if !writers.is_empty() || name.is_some_and(|name| ALERT_SERIES.contains(&name)) {
-            let writers = Vec::from_iter(writers.iter().map(|id| self.get(*id).0));
-            let is_ordinary =
-                |it: &&Group| it.scope == RuleScope::Local && it.aggregation.is_none();
-            return (writers.iter().all(is_ordinary))
-                .then(|| Selector::of_rule_output(matchers, writers));
-        }
-
-        // A rule that reads all metrics would wait for its own output, which is held.
-        let allows_own = |it: &Matcher| it.name() != METRIC_NAME || it.matches(&rule.name);
-        if name.is_none() && matchers.iter().all(allows_own) {
-            let recorded = self
-                .by_metric
-                .keys()
-                .filter(|(tenant, _)| *tenant == group.tenant);
-            let names = recorded.map(|(_, name)| name.as_str()).chain(ALERT_SERIES);
-            matchers
-                .extend(names.flat_map(|name| Matcher::new(METRIC_NAME, MatchOp::NotEqual, name)));
-        }
-        Some(Selector::of_raw_series(matchers))
     }
 
     /// Adds what `rule` reads directly, and returns the recording rules among that.
@@ -232,30 +200,18 @@ impl RecordingRules {
                 && rule.labels.iter().all(|(name, _)| name != label)
         });
         let mut all_writers = BTreeSet::new();
-        for (selector, range) in rule.tree.all_selectors() {
+        for (selector, _) in rule.tree.all_selectors() {
             let writers = self.find_writers(group, &selector.matchers);
-            let sent = self.select_sent_series(group, rule, selector.matchers.clone(), &writers);
-            let new = sent.filter(|selector| !inputs.selectors.contains(selector));
-            inputs.selectors.extend(new);
-            inputs.ranges.extend(range);
-            inputs.reads_recorded_range |=
-                !writers.is_empty() && (range.is_some() || has_subquery(&rule.tree));
+            if writers.is_empty() && !inputs.selectors.contains(&selector.matchers) {
+                inputs.selectors.push(selector.matchers.clone());
+            }
             all_writers.extend(writers);
         }
         all_writers
     }
 }
 
-fn has_subquery(expr: &promql::Expr) -> bool {
-    matches!(expr.kind, promql::ExprKind::Subquery(_))
-        || expr.children().into_iter().any(has_subquery)
-}
-
 impl Inputs {
-    pub(super) fn raw_selectors(&self) -> impl Iterator<Item = &Selector> {
-        self.selectors.iter().filter(|selector| selector.is_raw())
-    }
-
     /// Returns whether one of the rule's source selectors can match series whose region label is
     /// `label`.
     pub(crate) fn may_depend_on_region(&self, label: &str) -> bool {
@@ -266,7 +222,7 @@ impl Inputs {
         };
         self.selectors
             .iter()
-            .any(|selector| selector.matchers.iter().all(allows))
+            .any(|selector| selector.iter().all(allows))
     }
 
     /// Removes from `coverage` the regions that the rule's input series cannot come from. They may

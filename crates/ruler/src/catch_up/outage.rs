@@ -1,106 +1,121 @@
-//! The cause and period of an outage. Times are in ms.
+//! An outage, and the times that follow from it. Times are in ms.
 
 use model::time::format_rfc3339;
 
-const MINUTE: i64 = 60_000;
-/// Senders back off exponentially, so they return within a few times the length of an outage.
-const WAIT_PER_OUTAGE: i64 = 10;
-/// The length that an outage with an uncertain start is assumed to have at least. The resulting
-/// wait is twice the longest backoff of vmagent.
-const UNCERTAIN_LENGTH: i64 = 12_000;
-/// The shortest and the longest wait for a region.
-const REGION_WAIT: (i64, i64) = (2 * MINUTE, 30 * MINUTE);
+/// The longest time after a gap for which nothing resolves, and after a wait for which a group waits
+/// for the groups that it reads.
+pub(super) const LONGEST_HOLD: i64 = 5 * 60_000;
+/// The time that a scraper needs to find its targets.
+const DISCOVERY_TIME: i64 = 5_000;
 
 /// The reason why samples are missing.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutageCause {
     /// The cluster was stopped, had no quorum or could not write to its disks.
     Storage,
     /// No node scraped the targets.
     Scraping,
-    /// No node evaluated the rule group.
+    /// No node evaluated rules.
     Rules,
     /// The cluster was restored from a backup, and the tenant's samples have not arrived yet.
     Restore,
-    /// The named region was unreachable, or had an outage of its own.
-    Region(String),
 }
 
-/// A period whose samples may be missing.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A period whose samples may be missing, as it affects one tenant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outage {
     /// What failed.
     pub cause: OutageCause,
-    /// The last time known to be before the outage, or [`Outage::UNKNOWN_START`].
+    /// The last time known to be before the outage, or 0 if none is known.
     pub start: i64,
-    /// The first time known to be within the outage, or [`Outage::UNKNOWN_START`].
-    pub confirmed_at: i64,
     /// The time of the recovery, or `None` while the outage lasts.
     pub end: Option<i64>,
+    /// The time until which rules wait for senders. It advances while their backlog arrives.
+    pub waits_until: i64,
+    /// The time beyond which nothing is postponed or held because of the outage.
+    pub deadline: i64,
+    /// The interval of the scrapes that the outage may have interrupted. No backlog replaces those.
+    pub scrape_interval: Option<i64>,
+}
+
+/// How far a tenant has recovered from all outages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RecoveryPhase {
+    /// Rules can rely on the tenant's samples.
+    Complete,
+    /// Recent ranges cover a gap, so nothing resolves.
+    Gap,
+    /// The outage lasts, or its backlog or the first scrape is awaited.
+    Waiting,
+}
+
+/// Formats a time for the operator.
+pub(crate) fn format_time(time: i64) -> String {
+    format_rfc3339(time - time.rem_euclid(1000))
 }
 
 impl Outage {
-    /// The start of an outage that began before any running node did.
-    pub const UNKNOWN_START: i64 = i64::MIN;
-
-    pub(crate) fn region(&self) -> Option<&str> {
-        match &self.cause {
-            OutageCause::Region(name) => Some(name),
-            _ => None,
+    /// Returns an outage after which nothing is awaited.
+    pub fn new(cause: OutageCause, start: i64, end: Option<i64>) -> Self {
+        Self {
+            cause,
+            start,
+            end,
+            waits_until: end.unwrap_or(i64::MAX),
+            deadline: i64::MAX,
+            scrape_interval: None,
         }
     }
 
-    /// Whether both describe the same outage, possibly as seen at different times.
-    pub(crate) fn overlaps(&self, other: &Self) -> bool {
-        self.cause == other.cause
-            && other.end.is_none_or(|end| self.start <= end)
-            && self.end.is_none_or(|end| other.start <= end)
+    /// Shortens a `wait` after a very short outage of `length`. A sender's backoff doubles, so it
+    /// retries within about that length.
+    pub fn shorten_wait(wait: i64, length: i64) -> i64 {
+        wait.min(3 * length)
     }
 
-    /// Returns the end of the outage if that is before `time`.
-    pub(super) fn end_before(&self, time: i64) -> Option<i64> {
-        self.end.filter(|end| *end < time)
-    }
-
-    /// Returns the time after which a sample proves, at `time`, that its sender gets through.
-    pub(super) fn samples_expected_since(&self, time: i64) -> Option<i64> {
-        let spares_senders = matches!(self.cause, OutageCause::Scraping | OutageCause::Restore);
-        let during = (spares_senders && self.confirmed_at < time).then_some(self.confirmed_at);
-        self.end_before(time).or(during)
-    }
-
-    /// Returns the time until which rules wait for senders. `timeout` applies to local outages.
-    pub(super) fn deadline(&self, timeout: i64) -> i64 {
+    /// Returns the time by which all targets have been scraped again.
+    pub fn first_scrape_end(&self) -> i64 {
         let Some(end) = self.end else {
             return i64::MAX;
         };
-        let length = (end - self.confirmed_at).max((end - self.start).min(UNCERTAIN_LENGTH));
-        end.saturating_add(match self.cause {
-            OutageCause::Region(_) => (2 * (end - self.start)).clamp(REGION_WAIT.0, REGION_WAIT.1),
-            OutageCause::Restore => timeout,
-            _ => timeout.min(WAIT_PER_OUTAGE * length),
-        })
+        let scrape = self.scrape_interval.map_or(0, |it| it + DISCOVERY_TIME);
+        (end + Self::shorten_wait(scrape, end - self.start)).min(self.deadline)
     }
 
-    /// Returns the time until which global rules wait for senders after an outage of this cluster.
-    pub(crate) fn deadline_for_own_region(&self, timeout: i64) -> i64 {
-        self.end.map_or(i64::MAX, |end| {
-            let wait = WAIT_PER_OUTAGE * (end - self.start);
-            end.saturating_add(wait.max(REGION_WAIT.0).min(timeout))
-        })
+    /// Returns the time from which the tenant's samples count as complete.
+    pub fn complete_at(&self) -> i64 {
+        self.waits_until.max(self.first_scrape_end())
+    }
+
+    /// Returns the time until which nothing resolves in a group that is evaluated every `interval`.
+    pub(super) fn gap_hold_end(&self, interval: i64) -> Option<i64> {
+        let (end, intervals) = (self.end?, 2 * self.scrape_interval?.max(interval));
+        Some((end + LONGEST_HOLD.min(end - self.start + intervals)).min(self.deadline))
+    }
+
+    /// Returns the phase of the recovery from this outage at `now`.
+    pub fn phase(&self, now: i64) -> RecoveryPhase {
+        if now < self.complete_at() {
+            RecoveryPhase::Waiting
+        } else if Some(now) <= self.gap_hold_end(0) {
+            RecoveryPhase::Gap
+        } else {
+            RecoveryPhase::Complete
+        }
     }
 
     /// Describes the outage for the operator, as the start of a sentence.
     pub(super) fn describe(&self) -> String {
-        let what = match &self.cause {
-            OutageCause::Storage => "Isobar could not store samples".to_owned(),
-            OutageCause::Scraping => "No node scraped targets".to_owned(),
-            OutageCause::Rules => "No node evaluated this group".to_owned(),
-            OutageCause::Restore => "This restored cluster had no samples".to_owned(),
-            OutageCause::Region(name) => format!("Region {name} was unavailable"),
+        let what = match self.cause {
+            OutageCause::Storage => "Isobar could not store samples",
+            OutageCause::Scraping => "No node scraped targets",
+            OutageCause::Rules => "No node evaluated rules",
+            OutageCause::Restore => "This restored cluster had no samples",
         };
-        let format = |time: i64| format_rfc3339(time - time.rem_euclid(1000));
-        let end = self.end.map_or_else(|| "now".to_owned(), format);
-        format!("{what} from {} until {end}", format(self.start))
+        let end = self.end.map_or_else(|| "now".to_owned(), format_time);
+        match self.start {
+            0 => format!("{what} until {end}"),
+            start => format!("{what} from {} until {end}", format_time(start)),
+        }
     }
 }

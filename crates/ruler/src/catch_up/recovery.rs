@@ -1,305 +1,232 @@
-//! A rule group's waits for the outages of this cluster. Times are in ms.
-//!
-//! The rules of a group share them, so that a selector is checked once, and a rule is never
-//! released before a recording rule of the group that it reads.
+//! Decides whether an evaluation runs, waits or is skipped. Times are in ms.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use model::scope::REGION_LABEL;
-
 use super::fill::Gap;
-use super::{Hold, Inputs, Outage, OutageCause, Wait};
-use crate::group::RunningGroup;
+use super::outage::{LONGEST_HOLD, format_time};
+use super::{Inputs, Outage, OutageCause};
+use crate::group::{RunningGroup, Shared};
 use crate::rule::Rule;
+use crate::{RecoveryPhase, RuleScope};
 
-/// The length of an outage that stops the watchdog. Elections and restarts are shorter.
-const WATCHDOG_TOLERANCE: i64 = 15_000;
 /// The time for which evaluations may have failed before their outage was detected.
 const DETECTION_TIME: i64 = 30_000;
-/// How long senders that have missed the deadline are reported. They may be gone for good.
-const REPORT_DURATION: i64 = 3_600_000;
 
 /// The state of a group from the start of an outage until its gap is filled.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    pub(super) waits: Vec<Wait>,
-    /// The time until which outages have been looked for; `None` for a new group.
-    pub(super) checked_at: Option<i64>,
-    /// The time of the last evaluation in which no rule failed.
-    pub(super) succeeded_at: Option<i64>,
+    /// The recent outages, as of the last plan.
+    pub(crate) outages: Vec<Outage>,
+    /// The time before this node took the group over in which no node evaluated rules.
+    pub(crate) time_without_rules: Option<Outage>,
     pub(super) gap: Option<Gap>,
-    /// Whether a missing sender has returned since the filling of the gap began.
-    pub(super) must_fill_again: bool,
-    /// Whether the last evaluation no longer waited for any sender.
-    pub(super) has_caught_up: bool,
-    /// The senders that have missed their deadline, and the time until which that is reported.
-    pub(super) missing_senders: (BTreeSet<String>, i64),
+    /// The last time at which an evaluation had to wait.
+    pub(crate) waited_until: i64,
+    /// Until it has caught up, the group waits for the groups that it reads, but not beyond this.
+    pub(super) ordered_until: Option<i64>,
     /// Whether the coordination store may have records of this state.
     pub(super) has_records: bool,
 }
 
+/// What becomes of an evaluation that is due.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Plan {
+    Run,
+    /// The evaluation is postponed, for this reason.
+    Wait(String),
+    /// This evaluation and the others up to `until` lack their samples.
+    Skip {
+        until: i64,
+        reason: String,
+    },
+}
+
 impl Recovery {
-    pub(crate) fn outages(&self) -> Vec<Outage> {
-        self.waits.iter().map(|wait| wait.outage.clone()).collect()
-    }
+    /// How often a group that waits looks for a change.
+    pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+}
 
-    /// Whether recorded series lack samples that are still to be filled.
-    pub(crate) fn has_gap(&self) -> bool {
-        self.gap.is_some()
-    }
-
-    /// Sets the deadlines. Senders cannot catch up during another outage, so that extends the wait.
-    pub(super) fn update_deadlines(&mut self, timeout: i64) {
-        let mut outages = self.outages();
-        outages.retain(|outage| outage.cause != OutageCause::Rules);
-        outages.sort_by_key(|outage| outage.start);
-        for wait in &mut self.waits {
-            wait.deadline = wait.outage.deadline(timeout);
-            for other in &outages {
-                if other.start <= wait.deadline {
-                    wait.deadline = wait.deadline.max(other.deadline(timeout));
-                }
-            }
-        }
+impl Shared {
+    /// Returns the outages that can still affect the samples of `tenant` at `time`.
+    pub(crate) async fn recent_outages(&self, tenant: &model::TenantId, time: i64) -> Vec<Outage> {
+        let since = time.saturating_sub(self.settings.catch_up_timeout) - LONGEST_HOLD;
+        self.coordination.outages_since(tenant, since).await
     }
 }
 
 impl RunningGroup {
     pub(crate) fn inputs_of(&self, rule: &Rule) -> Inputs {
-        let recording_rules = self.shared.recording_rules.read();
-        let mut inputs = recording_rules.find_inputs(&self.group, rule);
-        inputs.may_read_rare_series =
-            rule.is_alerting() && inputs.ranges.last() > Some(&self.shared.settings.lookback);
-        inputs
+        (self.shared.recording_rules.read()).find_inputs(&self.group, rule)
     }
 
-    /// Returns the inputs that `rule` waits for after an outage of this cluster.
-    fn awaited_inputs_of(&self, rule: &Rule) -> Inputs {
-        if self.is_watchdog(rule) {
-            return Inputs::default();
-        }
-        let mut inputs = self.inputs_of(rule);
-        if rule.is_global {
-            // These would report the senders of other regions.
-            (inputs.selectors)
-                .retain(|selector| selector.matchers.iter().all(|it| it.name() != REGION_LABEL));
-        }
-        inputs
+    /// Whether the group waits as a whole. An aggregation revises its outputs when inputs arrive,
+    /// and a global rule waits only if it reads the region.
+    fn can_be_postponed(&self) -> bool {
+        self.group.aggregation.is_none() && self.group.scope == RuleScope::Local
     }
 
-    /// Whether `rule` reports that alerting works, and so must not outlast that.
-    pub(crate) fn is_watchdog(&self, rule: &Rule) -> bool {
-        rule.is_alerting() && (self.shared.settings.watchdog_names).contains(&rule.name.as_str())
-    }
-
-    /// Whether `rule` is a watchdog that must not fire at `time`.
-    pub(crate) fn is_stopped_watchdog(&self, rule: &Rule, time: i64) -> bool {
-        let stops_it = |Wait { outage, .. }: &Wait| {
-            let is_long = time - outage.confirmed_at >= WATCHDOG_TOLERANCE;
-            outage.end.is_none() && (is_long || outage.cause == OutageCause::Restore)
-        };
-        self.is_watchdog(rule) && self.recovery.lock().waits.iter().any(stops_it)
-    }
-
-    /// Starts to wait for the outages since the last call. Must precede the claim of `eval_time`,
-    /// because the next owner looks for outages only from the last claim on.
-    pub(crate) async fn detect_outages(&self, eval_time: i64, is_takeover: bool) {
-        if self.group.aggregation.is_some() {
-            // An aggregation revises its outputs when inputs arrive.
-            return;
-        }
-        let timeout = self.shared.settings.catch_up_timeout;
-        let now = self.shared.clock.now_ms();
-        let checked_at = self.recovery.lock().checked_at;
-        let since = checked_at.unwrap_or(now.saturating_sub(timeout));
-        let coordination = &self.shared.coordination;
-        let mut outages = coordination
-            .outages_since(self.group.queried_tenant(), since)
+    /// Decides what becomes of the evaluation at `time`.
+    pub(crate) async fn plan_evaluation(&self, time: i64) -> Plan {
+        let tenant = self.group.queried_tenant();
+        let mut outages = self
+            .shared
+            .recent_outages(tenant, time - self.group.query_offset)
             .await;
-
-        // The time before a cluster was created is no outage.
-        outages.retain(|it| {
-            checked_at.is_some() || it.start != Outage::UNKNOWN_START || it.end.is_none()
-        });
-        let was_unattended = checked_at.is_some_and(|at| eval_time - at > self.group.interval);
-        if is_takeover && was_unattended {
-            outages.push(Outage {
-                cause: OutageCause::Rules,
-                start: since,
-                confirmed_at: since,
-                end: Some(eval_time - 1),
-            });
-        }
-        for outage in &mut outages {
-            let end = outage.end.unwrap_or(now);
-            let first_missed = end.min(since + self.group.interval);
-            if outage.start == Outage::UNKNOWN_START {
-                let stopped_at = self
-                    .read_last_stop()
-                    .filter(|at| (since..end).contains(at) && outage.cause == OutageCause::Storage);
-                outage.start = stopped_at.unwrap_or(since);
-                outage.confirmed_at = stopped_at.unwrap_or(first_missed);
-            } else if outage.confirmed_at == Outage::UNKNOWN_START {
-                outage.confirmed_at = first_missed.max(outage.start);
-            }
-        }
-
-        self.record_outages(outages, now);
-        self.store_recovery().await;
-    }
-
-    fn record_outages(&self, outages: Vec<Outage>, now: i64) {
-        let timeout = self.shared.settings.catch_up_timeout;
+        let now = self.shared.clock.now_ms();
         let mut recovery = self.recovery.lock();
-        for Wait { outage, .. } in &mut recovery.waits {
-            // An outage that an earlier owner saw may have ended unobserved.
-            if !outages.iter().any(|reported| reported.overlaps(outage)) {
-                outage.end.get_or_insert(now);
-            }
-        }
-        for outage in outages {
-            if !recovery
-                .waits
-                .iter()
-                .any(|wait| wait.outage.overlaps(&outage))
-            {
-                tracing::info!(group = %self.group.name, "{}; rules wait for the missing samples", outage.describe());
-                recovery.has_caught_up = false;
-                if recovery.checked_at.is_some() {
-                    let after = recovery.succeeded_at.unwrap_or(outage.start);
-                    let after = after.clamp(outage.start - DETECTION_TIME, outage.start);
-                    self.extend_gap(&mut recovery, after, now);
-                }
-            }
-            Wait::record_outage(&mut recovery.waits, outage, timeout);
-        }
-        recovery.update_deadlines(timeout);
-        recovery.checked_at = Some(now);
-    }
-
-    /// Returns the hold of each rule at the evaluation `time`, and ends the waits
-    /// that are no longer needed.
-    pub(crate) async fn compute_holds(&self, time: i64) -> Vec<Option<Hold>> {
-        let rules = &self.group.rules;
-        let mut holds = vec![None; rules.len()];
-        let waits = self.recovery.lock().waits.clone();
-        if waits.is_empty() {
-            self.recovery.lock().has_caught_up = true;
-            return holds;
-        }
-
-        let timeout = self.shared.settings.catch_up_timeout;
-        let inputs = Vec::from_iter(rules.iter().map(|rule| self.awaited_inputs_of(rule)));
-        let mut missing = (BTreeSet::new(), 0);
-        let mut has_caught_up = true;
-        let mut remaining = Vec::new();
-        for mut wait in waits {
-            wait.check_backlogs(self, &inputs, time).await;
-            let is_in_effect = time - self.group.query_offset > wait.outage.start;
-            let mut is_needed = wait.outage.end_before(time).is_none();
-            let is_reported = wait.reports_missing_senders(timeout)
-                && (wait.deadline..wait.deadline.saturating_add(REPORT_DURATION)).contains(&time);
-            if is_reported && wait.has_target_caught_up_since(time) {
-                let mut recovery = self.recovery.lock();
-                self.extend_gap(&mut recovery, wait.outage.start - DETECTION_TIME, time);
-                recovery.must_fill_again = true;
-            }
-
-            for ((rule, inputs), hold) in rules.iter().zip(&inputs).zip(&mut holds) {
-                let found = [
-                    wait.hold(rule, inputs, time),
-                    self.hold_for_fill(&wait, rule, inputs, time),
-                ];
-                is_needed |= found.iter().any(Option::is_some);
-                if is_in_effect && !wait.is_negligible(inputs, self.shared.settings.lookback) {
-                    *hold =
-                        Hold::combine(hold.take().into_iter().chain(found.into_iter().flatten()));
-                }
-                has_caught_up &= rule.is_alerting()
-                    || wait.hold_for_senders(rule, inputs, time).is_none()
-                        && !wait.may_get_new_series(inputs, time);
-                if is_reported {
-                    // The groups that the rule reads must first notice that the sender is back.
-                    has_caught_up &= !wait.has_target_caught_up_since(time - inputs.delay);
-                    let senders = wait.missing_senders(inputs);
-                    is_needed |= !senders.is_empty();
-                    missing.0.extend(senders);
-                    missing.1 = missing.1.max(wait.deadline + REPORT_DURATION);
-                }
-            }
-            if is_needed || self.has_unfilled_gap(&wait.outage) {
-                remaining.push(wait);
-            }
-        }
-
-        let mut recovery = self.recovery.lock();
-        if holds
+        recovery
+            .time_without_rules
+            .take_if(|it| it.waits_until + LONGEST_HOLD < time);
+        outages.extend(recovery.time_without_rules);
+        recovery.outages.clone_from(&outages);
+        for outage in outages
             .iter()
-            .flatten()
-            .any(|hold| !hold.recordings.is_empty())
+            .filter(|it| it.end.is_some() && self.can_be_postponed())
         {
-            self.extend_gap(&mut recovery, time - 1, time);
+            if time - self.group.interval <= outage.complete_at() {
+                let until = Some(outage.complete_at() + LONGEST_HOLD);
+                recovery.ordered_until = recovery.ordered_until.max(until);
+            }
         }
-        (recovery.waits, recovery.has_caught_up) = (remaining, has_caught_up);
-        recovery.missing_senders = missing;
-        holds
+        drop(recovery);
+
+        let plan = (outages.iter().find_map(|it| self.plan_skip(it, time, now)))
+            .or_else(|| self.plan_wait_for_senders(&outages, now))
+            .or_else(|| self.plan_wait_for_writers(&outages, time, now));
+        if matches!(plan, Some(Plan::Wait(_))) {
+            self.recovery.lock().waited_until = now;
+        }
+        plan.unwrap_or(Plan::Run)
     }
 
-    /// Uses the first half of the interval for the checks that did not fit before the evaluation
-    /// at `time`. A large group would otherwise not finish them before the timeout.
-    pub(crate) async fn continue_backlog_checks(&self, time: i64) {
-        let mut waits = self.recovery.lock().waits.clone();
-        if waits.is_empty() {
-            return;
-        }
-        let clock = &self.shared.clock;
-        let rest = (time + self.group.interval / 2 - clock.now_ms()).max(0);
-        let deadline = clock.monotonic_time() + Duration::from_millis(rest.unsigned_abs());
-        let inputs = Vec::from_iter(self.group.rules.iter().map(|it| self.awaited_inputs_of(it)));
-        for wait in waits.iter_mut().filter(|wait| time < wait.deadline) {
-            wait.check_backlogs_until(self, &inputs, time, deadline)
-                .await;
-        }
-        self.recovery.lock().waits = waits;
+    fn plan_skip(&self, outage: &Outage, time: i64, now: i64) -> Option<Plan> {
+        let until = match (outage.cause, outage.end) {
+            _ if time <= outage.start => return None,
+            (OutageCause::Scraping | OutageCause::Restore, _) => return None,
+            (OutageCause::Storage, Some(_)) if self.can_be_postponed() => {
+                let offset = outage
+                    .scrape_interval
+                    .map_or(0, |_| self.group.query_offset.max(0));
+                outage.first_scrape_end() + offset
+            }
+            (_, Some(end)) => end,
+            // Only its end shows whether the cluster had the outage, or only this node.
+            (_, None) if self.can_be_postponed() => return None,
+            (_, None) => now - self.group.interval,
+        };
+        let reason = format!(
+            "{}; rules resume at {}.",
+            outage.describe(),
+            format_time(until)
+        );
+        let until = until.min(now);
+        (time <= until).then_some(Plan::Skip { until, reason })
     }
 
-    /// Holds a rule that reads a range of recorded series until their gap is filled.
-    fn hold_for_fill(&self, wait: &Wait, rule: &Rule, inputs: &Inputs, time: i64) -> Option<Hold> {
-        let end = wait.outage.end.filter(|_| inputs.reads_recorded_range)?;
-        let has_gap = |group: &u128| self.read_gap_of(*group).is_some_and(|gap| gap.after < end);
-        let is_held = time - inputs.delay < wait.deadline && inputs.writers.keys().any(has_gap);
-        is_held.then(|| {
-            wait.hold_outputs(
-                rule,
-                inputs,
-                None,
-                "; recording rules have not filled the gap yet",
-            )
+    fn plan_wait_for_senders(&self, outages: &[Outage], now: i64) -> Option<Plan> {
+        // Without scrapers, the samples of senders still arrive.
+        let blocks = |it: &&Outage| it.end.is_some() || it.cause == OutageCause::Storage;
+        let outage = outages
+            .iter()
+            .filter(blocks)
+            .max_by_key(|it| it.waits_until)?;
+        let detail = match outage.end {
+            _ if now >= outage.waits_until || !self.can_be_postponed() => return None,
+            None => "rules wait for the recovery".to_owned(),
+            Some(_) => format!(
+                "rules wait for senders until {}, or until {} at most while a backlog is arriving",
+                format_time(outage.waits_until),
+                format_time(outage.deadline)
+            ),
+        };
+        Some(Plan::Wait(format!("{}; {detail}.", outage.describe())))
+    }
+
+    fn plan_wait_for_writers(&self, outages: &[Outage], time: i64, now: i64) -> Option<Plan> {
+        // No gap can be filled while scrapers are out, and alerts on received samples must work.
+        let is_over = outages.iter().all(|it| it.end.is_some());
+        let until = self.recovery.lock().ordered_until.filter(|_| is_over)?;
+        let complete_at = outages
+            .iter()
+            .map(|it| it.waits_until)
+            .max()
+            .unwrap_or(time);
+        let is_ready = |rule: &Rule| {
+            self.are_inputs_recorded(&self.inputs_of(rule), time, Gap::FILLED, complete_at)
+        };
+        // Storage drops a staleness marker that is written after the samples that follow it.
+        let is_filled = (self.recovery.lock().gap).is_none_or(|it| it.filled_depth == Gap::FILLED);
+        if now < until && !(is_filled && self.group.rules.iter().all(is_ready)) {
+            return Some(Plan::Wait(format!(
+                "After an outage, this group waits until recording rules have filled the gap, until {} at most.",
+                format_time(until)
+            )));
+        }
+        if now >= until || now < time + self.group.interval {
+            self.recovery.lock().ordered_until = None;
+        }
+        None
+    }
+
+    /// Whether the samples for `time` may not have arrived yet.
+    pub(crate) async fn is_in_ingestion_outage(&self, time: i64) -> bool {
+        let outages = self
+            .shared
+            .recent_outages(self.group.queried_tenant(), time)
+            .await;
+        let now = self.shared.clock.now_ms();
+        outages.iter().any(|it| {
+            it.cause == OutageCause::Storage
+                && it.start < time
+                && (it.end.is_none_or(|end| time <= end)
+                    || self.can_be_postponed() && now < it.waits_until)
         })
     }
 
-    fn has_unfilled_gap(&self, outage: &Outage) -> bool {
-        let gap = self.recovery.lock().gap;
-        gap.is_some_and(|gap| outage.end.is_none_or(|end| gap.after < end))
+    /// Whether the group has yet to recover from one of the outages in its last plan.
+    pub(crate) fn is_recovering(&self) -> bool {
+        let (recovery, now) = (self.recovery.lock(), self.shared.clock.now_ms());
+        recovery.gap.is_some()
+            || recovery.ordered_until.is_some()
+            || (recovery.outages.iter()).any(|it| it.phase(now) != RecoveryPhase::Complete)
     }
 
-    /// Completes an evaluation: reports and stores what it held, and starts to fill the gap.
-    pub(crate) async fn finish_recovery_step(&self, time: i64) {
-        let count = |is_counted: fn(&crate::RuleState) -> bool| {
-            self.rules
-                .iter()
-                .filter(|rule| is_counted(&rule.lock().0))
-                .count()
-        };
-        let awaits_regions = count(|state| !state.outages.is_empty()) > 0;
-        self.recovery.lock().has_caught_up &= !awaits_regions;
-        if self.rules.iter().all(|rule| rule.lock().1.error.is_empty()) {
-            self.recovery.lock().succeeded_at = Some(time);
-        }
-        let held = count(|state| !state.held.is_empty());
-        (self.shared.metrics.held_rules.get_or_create(&self.label)).set(held as i64);
+    /// Notes that the evaluations from `first` to `last` have no result because of an outage.
+    pub(crate) async fn fill_later(&self, first: i64, last: i64) {
+        self.extend_gap(first - self.group.interval - DETECTION_TIME, last);
+        // The groups that read this one must learn of the gap before it claims an evaluation.
         self.store_recovery().await;
-        self.evaluation_finished.notify_one();
+    }
+
+    /// Shows `reason` on all rules that wait.
+    pub(crate) fn show_wait(&self, reason: &str) {
+        for (rule, state) in self.group.rules.iter().zip(&self.rules) {
+            if !self.is_watchdog(rule) {
+                reason.clone_into(&mut state.lock().0.held);
+            }
+        }
+        self.count_held_rules();
+    }
+
+    fn count_held_rules(&self) {
+        let held = self.rules.iter().filter(|it| !it.lock().0.held.is_empty());
+        (self.shared.metrics.held_rules.get_or_create(&self.label)).set(held.count() as i64);
+    }
+
+    /// Completes the evaluation at `time`: reports and stores what it held.
+    pub(crate) async fn finish_recovery_step(&self, time: i64) {
+        self.count_held_rules();
+        let mut rules = self.group.rules.iter().zip(&self.rules);
+        if rules.any(|(rule, state)| !rule.is_alerting() && !state.lock().1.error.is_empty()) {
+            // The outage may have ended before the next evaluation is due, which then skips nothing.
+            let outages = self.shared.recent_outages(&self.group.tenant, time).await;
+            let has_caused_it = |it: &Outage| {
+                it.cause == OutageCause::Storage && it.end.is_none_or(|end| end > time)
+            };
+            if outages.iter().any(has_caused_it) {
+                self.extend_gap(time - 1, time);
+            }
+        }
+        self.store_recovery().await;
     }
 }

@@ -5,7 +5,15 @@ use std::collections::BTreeSet;
 use promql::ast::{AggregateOp, Binary, BinaryOp};
 use promql::{Expr, ExprKind};
 
-use super::warm_up::ACCUMULATING;
+/// The PromQL functions whose result grows with the part of the window that has samples.
+const ACCUMULATING: [&str; 6] = [
+    "rate",
+    "increase",
+    "changes",
+    "resets",
+    "count_over_time",
+    "sum_over_time",
+];
 
 /// Returns whether each sample of the result depends only on series with the same value of `label`.
 pub(crate) fn keeps_label_separate(expr: &Expr, label: &str) -> bool {
@@ -72,7 +80,6 @@ fn bias(expr: &Expr) -> Option<Bias> {
                 "abs" | "irate" | "present_over_time" => only(Bias::Exact, input),
                 "max_over_time" | "histogram_count" => only(Bias::TooLow, input),
                 "min_over_time" => only(Bias::TooHigh, input),
-                "delta" => None,
                 name if ACCUMULATING.contains(&name) => {
                     only(Bias::Exact, input).and(Some(Bias::TooLow))
                 }

@@ -10,10 +10,8 @@ use model::seam::BoxFuture;
 use parking_lot::Mutex;
 
 use super::Coverage;
-use crate::catch_up::{Hold, Inputs, OutageCause};
-use crate::evaluation::{
-    AlertState, Outcome, RuleState, VALID_PERIODS, global_rule_outcome_after_failed_query,
-};
+use crate::catch_up::{Hold, Inputs, OutageCause, RecoveryPhase};
+use crate::evaluation::{AlertState, Outcome, RuleState, global_rule_outcome_after_failed_query};
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::Sample;
@@ -56,7 +54,7 @@ impl RunningGroup {
             }
             Err(failure) => Err(failure.message),
         };
-        let mut outcome = match outcome {
+        let outcome = match outcome {
             Ok((mut outcome, coverage)) => {
                 outcome.state.coverage = coverage;
                 outcome
@@ -65,19 +63,6 @@ impl RunningGroup {
                 self.outcome_for_failed_global_rule_evaluation(rule, previous_state, due, error)
             }
         };
-
-        // Extend the end time of firing alerts, so that a slow rule query does not make them expire
-        // on arrival at the Alertmanager.
-        let period = self.group.interval.max(shared.settings.resend_delay);
-        for alert in outcome
-            .alerts_to_send
-            .iter_mut()
-            .filter(|alert| alert.ends_at > alert.evaluated_at)
-        {
-            alert.ends_at = alert
-                .ends_at
-                .max(shared.clock.now_ms() + (VALID_PERIODS - 1) * period);
-        }
 
         let took = shared.clock.monotonic_time().saturating_sub(started);
         shared.metrics.duration.observe(took.as_secs_f64());
@@ -100,8 +85,6 @@ impl RunningGroup {
         let time = due.eval_time - self.group.query_offset;
         let is_strict = self.group.scope == RuleScope::Global;
         let sources = self.inputs_of(rule);
-        self.check_region_backlogs(&sources, state, due.eval_time)
-            .await;
 
         let last_read = time - self.group.interval;
         let attempts = AtomicUsize::new(0);
@@ -141,71 +124,63 @@ impl RunningGroup {
             ));
         }
 
-        self.record_region_outages_between_evaluations(state, &sources, &coverage);
-        if !self.recovery.lock().has_gap() {
+        self.record_outages_of_own_region(state, &sources, &mut coverage);
+        record_region_outages_between_evaluations(state, &coverage);
+        if state.outages.is_empty() && !self.is_recovering() {
             state.outages.ended.clear();
         }
-        let timeout = self.shared.settings.catch_up_timeout;
-        (state.outages).apply_timeout(coverage.own_region.as_deref(), timeout);
-        let hold = (state.outages).update_hold(rule, &sources, &coverage.regions, due.eval_time);
+        let hold = (state.outages).update_hold(rule, &sources, &coverage, due.eval_time);
         // The regions that an alert depends on decide whether it resolves.
         let hold = hold.map(|hold| match is_strict {
             true => hold.without_resolutions(),
             false => Hold::of_nothing(hold.reason),
         });
-        if let Some(start) = state.outages.earliest_start().filter(|_| is_strict) {
-            self.extend_gap(&mut self.recovery.lock(), start, due.eval_time);
+        if let Some(start) = state
+            .outages
+            .earliest_start()
+            .filter(|_| is_strict && hold.is_some())
+        {
+            self.extend_gap(start, due.eval_time);
         }
 
         let lagging = state.outages.regions();
         coverage.degraded.retain(|region| !lagging.contains(region));
         coverage.gaps.retain(|region| !lagging.contains(region));
+        if sources.depth > 0 {
+            // Recorded samples that are marked as lacking these regions may already have their data.
+            (coverage.with_data).extend(lagging.difference(&coverage.unavailable).cloned());
+        }
         coverage.missing.extend(lagging);
         Ok((samples, coverage, hold))
     }
 
-    /// Records the region outages since the rule's last evaluation that none of the rule's queries
-    /// encountered.
-    fn record_region_outages_between_evaluations(
+    /// Records what this cluster knows of itself. Queries cannot detect that it fails to scrape or
+    /// to store.
+    fn record_outages_of_own_region(
         &self,
         state: &mut RuleState,
         sources: &Inputs,
-        coverage: &Coverage,
+        coverage: &mut Coverage,
     ) {
-        let evidence = state
-            .alerts
-            .values()
-            .filter_map(|alert| alert.evidence.as_ref());
-        let mut read_regions: BTreeSet<&String> =
-            evidence.flat_map(|evidence| &evidence.regions).collect();
-        read_regions.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
-
-        // A region whose outage goes on has stopped returning data.
-        let awaited = state.outages.regions();
-        read_regions.extend(&awaited);
-
-        // Queries cannot detect that this cluster fails to scrape or to store.
-        let mut own_outages = self.recovery.lock().outages();
-        own_outages.retain(|outage| outage.cause != OutageCause::Rules);
-        for outage in own_outages {
-            let end = outage.end.unwrap_or_else(|| self.shared.clock.now_ms());
-            if end > state.last_eval_time || state.coverage.regions.is_empty() {
-                let own = coverage.own_region.as_ref();
-                state.outages.record_outage(
-                    own.filter(|own| sources.may_depend_on_region(own)),
-                    &(outage.start..end),
-                );
-            }
-        }
-
-        for (region, time) in &coverage.past_outages {
-            if time.end > state.last_eval_time
-                && state.last_eval_time > 0
-                && read_regions.contains(region)
+        let Some(own) =
+            (coverage.own_region.as_ref()).filter(|it| sources.may_depend_on_region(it))
+        else {
+            return;
+        };
+        let (now, mut phase) = (self.shared.clock.now_ms(), RecoveryPhase::Complete);
+        let outages = self.recovery.lock().outages.clone();
+        for outage in outages.iter().filter(|it| it.cause != OutageCause::Rules) {
+            phase = phase.max(outage.phase(now));
+            if outage.phase(now) != RecoveryPhase::Complete
+                || outage.complete_at() > state.last_eval_time
             {
-                state.outages.record_outage([region], time);
+                state
+                    .outages
+                    .record_outage([own], &(outage.start..outage.complete_at().min(now)));
             }
         }
+        coverage.past_outages.remove(own);
+        coverage.recoveries.insert(own.clone(), (now, phase));
     }
 
     /// Returns the outcome of a failed evaluation, in which the alerts keep their state.
@@ -242,6 +217,31 @@ impl RunningGroup {
             self.eval_time_with_resend_delay(due, None),
             error,
         )
+    }
+}
+
+/// Records the region outages since the rule's last evaluation that none of the rule's queries
+/// encountered.
+fn record_region_outages_between_evaluations(state: &mut RuleState, coverage: &Coverage) {
+    let evidence = state
+        .alerts
+        .values()
+        .filter_map(|alert| alert.evidence.as_ref());
+    let mut read_regions: BTreeSet<&String> =
+        evidence.flat_map(|evidence| &evidence.regions).collect();
+    read_regions.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
+
+    // A region whose outage goes on has stopped returning data.
+    let awaited = state.outages.regions();
+    read_regions.extend(&awaited);
+
+    for (region, time) in &coverage.past_outages {
+        if time.end > state.last_eval_time
+            && state.last_eval_time > 0
+            && read_regions.contains(region)
+        {
+            state.outages.record_outage([region], time);
+        }
     }
 }
 

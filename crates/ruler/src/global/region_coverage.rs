@@ -27,6 +27,8 @@ pub struct Coverage {
     /// The time range in ms of the last observed outage of each region, whether or not a rule
     /// queried the region during it.
     pub past_outages: BTreeMap<String, Range<i64>>,
+    /// For each region that reports its recovery: the time of its last report in ms, and the phase.
+    pub recoveries: BTreeMap<String, (i64, crate::RecoveryPhase)>,
     /// The regions that returned data for the rule's query.
     pub with_data: BTreeSet<String>,
     /// The regions whose query failed.

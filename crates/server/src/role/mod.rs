@@ -3,7 +3,6 @@
 
 mod agent;
 mod alerting;
-mod availability;
 mod build_info;
 mod flag_options;
 mod frontend;

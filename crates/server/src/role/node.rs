@@ -226,8 +226,7 @@ async fn serve_until_exit(
     let metrics = parts.metrics.clone();
     let readiness = Arc::clone(&parts.readiness);
     let stop = parts.stop.clone();
-    let state = api_state::build_api_state(node, parts);
-    rules.register_forward_handler(api::ForwardedRequestHandler::new(state.clone()));
+    let state = node.start_api(parts);
 
     let drained = CancellationToken::new();
     let server = start::spawn_http_server(listeners, state, metrics, flags, web, &drained);
@@ -299,6 +298,13 @@ async fn serve_until_exit(
 }
 
 impl RunningNode {
+    /// Returns the state of the API, and lets other nodes forward requests to it.
+    fn start_api(self: &Arc<Self>, parts: api_state::ApiComponents) -> api::ApiState {
+        let state = api_state::build_api_state(self, parts);
+        (self.rules).register_forward_handler(api::ForwardedRequestHandler::new(state.clone()));
+        state
+    }
+
     /// Waits until the node has caught up, applies its configuration, and marks it as ready.
     async fn become_ready(&self, horizon_known: tokio::sync::oneshot::Receiver<()>) -> Result<()> {
         tokio::select! {

@@ -126,17 +126,9 @@ impl RestoreGuard {
     pub(super) fn outage_of(&self, tenant: &TenantId) -> Option<Outage> {
         (self.restore_mode() == Some(RestoreMode::Hold)).then(|| {
             let start = self.backup_start.or_else(|| self.read_backup_start());
-            let start = start.unwrap_or(Outage::UNKNOWN_START);
-            Outage {
-                cause: OutageCause::Restore,
-                start,
-                // Shards that were exported later have samples after the start.
-                confirmed_at: Outage::UNKNOWN_START,
-                end: find_last_resumption(
-                    &self.hold.read().resumed_at,
-                    &tenant.members().collect(),
-                ),
-            }
+            let end =
+                find_last_resumption(&self.hold.read().resumed_at, &tenant.members().collect());
+            Outage::new(OutageCause::Restore, start.unwrap_or(0), end)
         })
     }
 

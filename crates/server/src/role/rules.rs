@@ -8,7 +8,6 @@ mod built_in_alerts;
 pub(super) mod coordination;
 mod file_aliases;
 pub(super) mod queries;
-mod region_outages;
 #[cfg(test)]
 mod scale_test;
 mod stored;
@@ -35,7 +34,6 @@ use tokio::sync::watch;
 use self::coordination::RuleCoordination;
 use self::stored::StoredRuleGroups;
 use super::alerting::{self, Alerting, GlobalGroups, external_url};
-use super::availability::Availability;
 use super::restore_guard::RestoreGuard;
 use super::roles::Roles;
 
@@ -53,7 +51,7 @@ pub(super) struct ClusterServices {
     pub(super) coordinator: Coordinator,
     /// The cluster's clock: the time on which most nodes agree.
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) availability: Arc<Availability>,
+    pub(super) outages: Arc<outages::Tracker>,
     pub(super) federation: Arc<query::Federation>,
     pub(super) restore_guard: Arc<RestoreGuard>,
     /// Replaces the HTTP clients that send notifications.
@@ -279,7 +277,7 @@ impl Rules {
         let ClusterServices {
             coordinator,
             clock,
-            availability,
+            outages,
             federation,
             restore_guard,
             notification_transport,
@@ -297,15 +295,13 @@ impl Rules {
             tenancy: flags.tenancy,
             #[cfg(feature = "seeded_bugs")]
             loses_alert_start_times: super::has_seeded_bug("forgotten-for"),
+            #[cfg(feature = "seeded_bugs")]
+            skips_postponed_evaluations: super::has_seeded_bug("skipped-postponed"),
         };
         #[cfg(feature = "seeded_bugs")]
         let settings = match super::seeded_bug_name().as_deref() {
             Some("held-watchdog") => Settings {
                 watchdog_names: &[],
-                ..settings
-            },
-            Some("early-evaluation") => Settings {
-                catch_up_timeout: 0,
                 ..settings
             },
             _ => settings,
@@ -344,10 +340,21 @@ impl Rules {
             external_url: external_url.clone(),
         };
         let coordination = Arc::new(
-            RuleCoordination::new(coordinator.clone(), availability)
+            RuleCoordination::new(coordinator.clone(), Arc::clone(&outages))
                 .map_err(|error| error.message)?,
         );
-        built_in_alerts::start_watching(&forwarder, &coordination, &clock, registry);
+        let destinations = outages::AlertDestinations {
+            alerting: alerting.alerting_api_handle(),
+            external_alertmanagers: Arc::clone(&external_alertmanagers),
+            external_url: external_url.clone(),
+        };
+        let watch = outages::start_built_in_alerts(
+            outages,
+            Box::new(alerting.clone()),
+            destinations,
+            registry,
+        );
+        tokio::spawn(alerting.stopping.clone().run_until_cancelled_owned(watch));
         let coordination_store = Arc::clone(&coordination) as _;
         let manager = ruler::Manager::new(
             settings,
@@ -517,6 +524,7 @@ impl Rules {
     /// Activates a rule and alerting configuration that `load_rule_and_alerting_config` has
     /// validated.
     pub(super) async fn apply_config(&self, prepared: PreparedRules, scraper: &scrape::Manager) {
+        (self.coordination.outages).set_scrape_interval(prepared.config.scrape_interval);
         // Configure the destinations of alerts before the rules that produce them.
         self.external_alertmanagers
             .apply_config(prepared.notifier, scraper.discovery_context());
@@ -560,7 +568,10 @@ impl Rules {
 
     /// Stops the rules, and then the notifications.
     pub(super) async fn shutdown(&self) {
-        self.running.manager.shutdown().await;
+        tokio::join!(
+            self.running.manager.shutdown(),
+            self.coordination.outages.record_periods()
+        );
         // Deregister as a rule evaluator only after the rules have stopped, so that other nodes
         // continue from the completed evaluations.
         tokio::join!(

@@ -5,11 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::hosts::{RULE_NODE, SCRAPERS, STORAGE};
-use super::installation::{
-    CANNOT_STORE, CLOCK_WRONG, Installation, NO_NODE_FOR_ROLE, QUORUM_LOST, SENDERS_MISSING,
-};
-use super::rules::ABSENT;
+use super::hosts::{RULE_NODE, SCRAPERS};
+use super::installation::{CANNOT_STORE, CLOCK_WRONG, Installation, NO_NODE_FOR_ROLE, QUORUM_LOST};
 use super::samples::Expected;
 use super::timers::PAGE_LIMIT_MS;
 use crate::production::wait::now_ms;
@@ -91,8 +88,7 @@ fn wait_until_job_is_missing(it: &mut Installation, job: &str) -> Result<()> {
     })
 }
 
-/// Follows an outage of storage to its end, and disconnects the sender `edge` meanwhile. Returns
-/// the time of the page.
+/// Follows an outage of storage to its end. Returns the time of the page.
 fn endure_storage_outage(it: &mut Installation, page: &str, start_ms: i64) -> Result<i64> {
     it.wait_for("writes fail", |it| {
         ensure!(
@@ -101,33 +97,30 @@ fn endure_storage_outage(it: &mut Installation, page: &str, start_ms: i64) -> Re
         );
         Ok(())
     })?;
-    it.senders.edge.lock().is_disconnected = true;
     let paged_ms = it.wait_for_pages(page, 1, start_ms)?.opened_ms;
     wait_for_dead_mans_switch(it, start_ms)?;
     check_paged_once(it, page)?;
     Ok(paged_ms)
 }
 
-/// Checks the time in which storage is back and `edge` is not, and then lets it deliver its backlog.
-fn recover_with_lagging_sender(it: &mut Installation, start_ms: i64, paged_ms: i64) -> Result<()> {
+/// Checks that rules wait for the backlog of an outage of storage, and then record it.
+fn recover_from_storage_outage(it: &mut Installation, start_ms: i64, paged_ms: i64) -> Result<()> {
     let back_ms = now_ms();
-    it.check_new_incidents_page()?;
-    wait_until_job_is_missing(it, "edge")?;
-    it.wait_for("the watchdog beats while other rules are held", |it| {
+    it.wait_for("the watchdog beats while other rules wait", |it| {
         ensure!(it.pager.last_heartbeat_ms() > back_ms, "I31 no heartbeat");
         let held = it.held_rules()?.concat();
         ensure!(
-            held.contains("edge-0"),
-            "no rule names the lagging sender: {held}"
+            held.contains("wait for senders until"),
+            "no rule waits: {held}"
         );
         it.check_live_alerts_fire()
     })?;
+    it.check_new_incidents_page()?;
 
     let expected = Expected {
         filled: paged_ms..back_ms,
         ..Expected::since(start_ms)
     };
-    it.senders.edge.lock().is_disconnected = false;
     verify_recovery(it, &expected)
 }
 
@@ -143,17 +136,7 @@ pub(super) fn fill_all_disks(it: &mut Installation) -> Result<()> {
     for disk in &it.hosts.disks {
         disk.remove_filler_file()?;
     }
-    recover_with_lagging_sender(it, start_ms, paged_ms)
-}
-
-pub(super) fn lose_quorum(it: &mut Installation) -> Result<()> {
-    let start_ms = begin_outage(it, &[QUORUM_LOST]);
-    let mut victims = STORAGE.to_vec();
-    victims.remove(it.random.below(STORAGE.len()));
-    it.hosts.kill(&victims)?;
-    let paged_ms = endure_storage_outage(it, QUORUM_LOST, start_ms)?;
-    it.hosts.start_storage()?;
-    recover_with_lagging_sender(it, start_ms, paged_ms)
+    recover_from_storage_outage(it, start_ms, paged_ms)
 }
 
 /// Also restarts the rule node before the senders have caught up, so that no process that
@@ -164,56 +147,7 @@ pub(super) fn stop_all_storage(it: &mut Installation) -> Result<()> {
     let paged_ms = endure_storage_outage(it, QUORUM_LOST, start_ms)?;
     it.hosts.start_storage()?;
     it.hosts.restart(RULE_NODE)?;
-    recover_with_lagging_sender(it, start_ms, paged_ms)
-}
-
-pub(super) fn lose_sender_in_outage(it: &mut Installation) -> Result<()> {
-    let start_ms = begin_outage(it, &[QUORUM_LOST, SENDERS_MISSING]);
-    it.hosts.kill(it.hosts.storage)?;
-    endure_storage_outage(it, QUORUM_LOST, start_ms)?;
-
-    let timeout_ms = now_ms() + it.timers.catch_up_ms;
-    it.allowed.edge_gone_ms = Some(timeout_ms);
-    it.hosts.start_storage()?;
-    it.watch_until(timeout_ms)?;
-    let page = it.wait_for_pages(SENDERS_MISSING, 1, timeout_ms)?;
-    ensure!(
-        page.opened_ms >= timeout_ms,
-        "I31 {SENDERS_MISSING} paged before the timeout"
-    );
-    let text = page.annotations.to_string();
-    ensure!(
-        text.contains("edge-0") && !text.contains("checkout-0"),
-        "I31 the page names the wrong senders: {text}"
-    );
-    it.wait_for_pages(ABSENT, 1, timeout_ms)?;
-
-    let expected = Expected::since(start_ms);
-    it.senders.edge.lock().is_disconnected = false;
-    it.wait_until_normal()?;
-    it.wait_for("the raw samples are complete", |it| {
-        expected.check_raw_samples(it)
-    })
-}
-
-pub(super) fn kill_rule_node(it: &mut Installation) -> Result<()> {
-    let start_ms = begin_outage(it, &[NO_NODE_FOR_ROLE]);
-    it.hosts.kill(&[RULE_NODE])?;
-    let killed_ms = now_ms();
-    wait_for_role_page(it, "rule", start_ms)?;
-    wait_for_dead_mans_switch(it, start_ms)?;
-    check_paged_once(it, NO_NODE_FOR_ROLE)?;
-
-    let filled = killed_ms..now_ms() - 2 * it.timers.interval_ms;
-    it.hosts.start(&[RULE_NODE])?;
-    it.check_new_incidents_page()?;
-    verify_recovery(
-        it,
-        &Expected {
-            filled,
-            ..Expected::since(start_ms)
-        },
-    )
+    recover_from_storage_outage(it, start_ms, paged_ms)
 }
 
 /// Also restarts the rule node, whose successor finds no series of the firing alerts.

@@ -23,7 +23,7 @@ pub(super) const QUORUM_LOST: &str = "IsobarQuorumLost";
 pub(super) const CANNOT_STORE: &str = "IsobarCannotStore";
 pub(super) const NO_NODE_FOR_ROLE: &str = "IsobarNoNodeForRole";
 pub(super) const CLOCK_WRONG: &str = "IsobarClockWrong";
-pub(super) const SENDERS_MISSING: &str = "IsobarSendersMissing";
+const SENDERS_MISSING: &str = "IsobarSendersMissing";
 const BUILT_IN: [&str; 5] = [
     QUORUM_LOST,
     CANNOT_STORE,
@@ -40,8 +40,6 @@ pub(super) struct Allowed {
     /// Whether shipped rules may page. This outlasts a failure, because they look back.
     pub(super) shipped_pages: bool,
     pub(super) missing_heartbeats: bool,
-    /// The time from which rules may treat the job `edge` as gone.
-    pub(super) edge_gone_ms: Option<i64>,
 }
 
 pub(super) struct Installation {
@@ -173,8 +171,8 @@ impl Installation {
         Ok(json_array_items(&data["alerts"]).to_vec())
     }
 
-    /// Returns the names and reasons of the held rules. It omits shipped rules that only have a gap
-    /// in their ranges, which span hours.
+    /// Returns the names and reasons of the held rules. It omits shipped rules that only keep firing,
+    /// because their groups have long intervals.
     pub(super) fn held_rules(&self) -> Result<Vec<String>> {
         let data = self
             .hosts
@@ -186,7 +184,7 @@ impl Installation {
             .filter_map(|rule| rule["name"].as_str().zip(rule["held"].as_str()))
             .filter(|(_, reason)| !reason.is_empty())
             .filter(|(name, reason)| {
-                !(name.starts_with("Isobar") && reason.contains("ranges lack"))
+                !(name.starts_with("Isobar") && reason.contains("no alert resolves"))
             })
             .map(|(name, reason)| format!("{name}: {reason}"))
             .collect())
@@ -194,22 +192,13 @@ impl Installation {
 
     fn check_incident(&self, incident: &Incident, earlier: &[Incident]) -> Result<()> {
         let (name, labels) = (incident.name(), &incident.labels);
-        let is_edge_gone = |time_ms| {
-            self.allowed
-                .edge_gone_ms
-                .is_some_and(|gone| time_ms >= gone)
-        };
         if LIVE.contains(&name) {
-            let is_right = |time_ms| labels["job"] == "edge" && is_edge_gone(time_ms);
             ensure!(
-                incident.resolved_ms.is_none_or(is_right),
+                incident.resolved_ms.is_none(),
                 "I32 resolved while it lasts: {labels}"
             );
         } else if FROM_MISSING_DATA.contains(&name) {
-            ensure!(
-                labels["job"] != "shop" && is_edge_gone(incident.opened_ms),
-                "I32 paged for missing data: {labels}"
-            );
+            anyhow::bail!("I32 paged for missing data: {labels}");
         } else if BUILT_IN.contains(&name) {
             ensure!(
                 self.allowed.built_in.contains(&name),

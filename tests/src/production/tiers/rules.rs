@@ -9,13 +9,12 @@ use super::timers::{Timers, duration};
 pub(super) const LIVE: [&str; 2] = ["Broken", "Busy"];
 /// The alerts that only missing samples can cause. None has a `for`, so one early evaluation pages.
 pub(super) const FROM_MISSING_DATA: [&str; 5] = [
-    ABSENT,
+    "JobAbsent",
     "Unmatched",
     "FewWorkers",
     "LowTraffic",
     "GlobalFewWorkers",
 ];
-pub(super) const ABSENT: &str = "JobAbsent";
 pub(super) const TARGET_DOWN: &str = "TargetDown";
 pub(super) const TENANT_ALERT: &str = "TenantFewWorkers";
 /// A recorded series, and one that is recorded from it with the same value.
@@ -42,7 +41,6 @@ pub(super) fn local_rules(jobs: &[&str], timers: Timers) -> Value {
         {"record": RECORDED[1], "expr": format!("sum by (job) ({})", RECORDED[0])},
         broken,
         page(LIVE[1], &format!("sum by (job) ({rate}) > 0")),
-        // This selects the series of the lagging sender too.
         page(TARGET_DOWN, "up{job!='isobar'} == 0"),
         page(absent, "absent(up{job='shop'}) or absent(up{job='edge'})"),
         page(unmatched, "workers{job='checkout'} unless on () workers{job='edge'}"),
@@ -61,7 +59,7 @@ pub(super) fn global_rules(jobs: &[&str]) -> Value {
     json!({"groups": [{"name": "global", "rules": [rule]}]})
 }
 
-/// Returns the second tenant's group: a low sum of a metric that the lagging sender has too.
+/// Returns the second tenant's group: a low sum of a metric that the default tenant has too.
 pub(super) fn tenant_group() -> Value {
     json!({"name": "team", "rules": [page(TENANT_ALERT, "sum(workers) < 1")]})
 }

@@ -42,8 +42,6 @@ impl Kind {
 
 #[derive(Default)]
 pub(super) struct SenderState {
-    /// Makes every attempt fail, as if the network were down.
-    pub(super) is_disconnected: bool,
     /// Makes the gauge `workers` 0 instead of 1.
     pub(super) has_no_workers: bool,
     pub(super) failed_attempts: usize,
@@ -152,12 +150,8 @@ impl Queue {
         while let Some(state) = state.upgrade() {
             // Like a load balancer, take the nodes in turn and skip those that are down.
             self.nodes.rotate_left(1);
-            let reachable = if state.lock().is_disconnected {
-                &[]
-            } else {
-                self.nodes.as_slice()
-            };
-            let response = reachable
+            let response = self
+                .nodes
                 .iter()
                 .find_map(|node| node.fetch_response(request).ok());
             if let Some(response) = response.as_ref().filter(|it| it.status < 500) {

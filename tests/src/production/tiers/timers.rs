@@ -1,7 +1,5 @@
 //! The intervals and timeouts of an installation: those of the guide, or shorter ones.
 
-use super::Equipment;
-
 /// The time within which a failure pages and the heartbeats stop, at default settings.
 pub(super) const PAGE_LIMIT_MS: i64 = 300_000;
 
@@ -14,7 +12,6 @@ pub(super) struct Timers {
     pub(super) interval_ms: i64,
     pub(super) query_offset_ms: i64,
     pub(super) lookback_ms: i64,
-    pub(super) catch_up_ms: i64,
 }
 
 impl Timers {
@@ -23,22 +20,14 @@ impl Timers {
         interval_ms: 60_000,
         query_offset_ms: 30_000,
         lookback_ms: 300_000,
-        catch_up_ms: 600_000,
     };
 
-    pub(super) fn short(equipment: &[Equipment]) -> Self {
-        Self {
-            are_short: true,
-            interval_ms: 4_000,
-            query_offset_ms: 2_000,
-            lookback_ms: 24_000,
-            catch_up_ms: if equipment.contains(&Equipment::ShortCatchUp) {
-                40_000
-            } else {
-                Self::DEFAULT.catch_up_ms
-            },
-        }
-    }
+    pub(super) const SHORT: Self = Self {
+        are_short: true,
+        interval_ms: 4_000,
+        query_offset_ms: 2_000,
+        lookback_ms: 24_000,
+    };
 
     /// Returns the time after which an evaluation has missed a series that gets no more samples.
     pub(super) fn outage_ms(self) -> i64 {
@@ -58,7 +47,6 @@ impl Timers {
         vec![
             format!("--query.lookback-delta={}", duration(self.lookback_ms)),
             format!("--rules.alert.resend-delay={}", duration(self.interval_ms)),
-            format!("--rules.catch-up-timeout={}", duration(self.catch_up_ms)),
             // A short run shares the cores with other tests.
             "--cluster.round-trip=500ms".to_owned(),
         ]

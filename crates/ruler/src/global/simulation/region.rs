@@ -17,12 +17,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::world::{EPOCH, MINUTE, REGIONS, ReceivedNotification, SECOND, World};
+use super::world::{EPOCH, Fault, MINUTE, REGIONS, ReceivedNotification, SECOND, World};
 use crate::unit::Engine as _;
 use crate::unit::tests::Promql;
 use crate::{
-    AlertSink, CoordinationStore, Coverage, Defaults, Group, LastSample, Manager, OutgoingAlert,
-    Peer, Queries,
+    AlertSink, CoordinationStore, Coverage, Defaults, Group, LastSample, Manager, Outage,
+    OutageCause, OutgoingAlert, Peer, Queries,
 };
 use crate::{
     RegionalResult, RuleScope, Sample, SeriesVisitor, Settings, TemplateEnvironment,
@@ -297,6 +297,17 @@ impl Region {
         coverage.past_outages =
             world.region_outages_seen_by_health_probes(self.index, self.peer.live_since - EPOCH);
 
+        // The region `za` does not report its wait.
+        let us_or_eu = 1 - self.index;
+        let now = world.elapsed_ms();
+        let is_reachable = world
+            .delay_until_cross_region_request_fails(self.index, us_or_eu, now)
+            .is_none();
+        if is_reachable && world.newest_delivered_sample_time_in_region(us_or_eu, now) == now {
+            let report = (world.now_ms(), crate::RecoveryPhase::Complete);
+            (coverage.recoveries).insert(REGIONS[us_or_eu].to_owned(), report);
+        }
+
         let is_named = |region: &usize| expr.contains(&format!("\"{}\"", REGIONS[*region]));
         let names_region = (0..3).any(|region| is_named(&region));
         let mut readable = Vec::new();
@@ -364,7 +375,6 @@ impl Queries for Region {
         _: TimeRange,
         _: SeriesVisitor,
     ) -> BoxFuture<'a, Result<(), Failure>> {
-        // Without staleness markers, rules wait the longest for series that have ended.
         Box::pin(async { Ok(()) })
     }
 
@@ -471,19 +481,27 @@ impl CoordinationStore for Region {
         self.changes.subscribe()
     }
 
-    fn outages_since<'a>(
-        &'a self,
-        _: &'a TenantId,
-        since: i64,
-    ) -> BoxFuture<'a, Vec<crate::Outage>> {
-        let start = crate::Outage::UNKNOWN_START;
-        let outage = crate::Outage {
-            cause: crate::OutageCause::Storage,
-            start,
-            confirmed_at: start,
-            end: Some(self.peer.live_since),
-        };
-        Box::pin(async move { Vec::from_iter((since < self.peer.live_since).then_some(outage)) })
+    fn outages_since<'a>(&'a self, _: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>> {
+        let now = self.world.elapsed_ms();
+        let outages = self
+            .world
+            .faults
+            .iter()
+            .filter_map(|(time, fault)| match *fault {
+                Fault::Down { region, backlog } if region == self.index && time.end <= now => {
+                    Some(Outage {
+                        waits_until: EPOCH + time.end + backlog,
+                        ..Outage::new(
+                            OutageCause::Storage,
+                            EPOCH + time.start,
+                            Some(EPOCH + time.end),
+                        )
+                    })
+                }
+                _ => None,
+            });
+        let outages = Vec::from_iter(outages.filter(|it| it.end > Some(since)));
+        Box::pin(async move { outages })
     }
 
     fn fetch_rule_group_statuses(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {

@@ -25,13 +25,13 @@ use statefulset::StatefulSet;
 use tokio::sync::oneshot;
 
 use super::{RunningNode, api_state, retention, rule_sink, self_scrape_metrics, statistics};
-use crate::role::availability::Availability;
 use crate::role::flag_options::{external_url_for_targets_page, query_config_from_flags};
+use crate::role::records::ReplicatedRecords;
 use crate::role::relabeling::with_tenant_relabeling;
 use crate::role::remote_write::RemoteWriteRole;
 use crate::role::restore_guard::RestoreGuard;
 use crate::role::roles::Roles;
-use crate::role::rules::{ClusterServices, Rules};
+use crate::role::rules::{ClusterServices, Rules, coordination};
 use crate::role::scraping::ScrapeCoordination;
 use crate::role::start;
 
@@ -145,29 +145,6 @@ impl PreparedNode {
         frontend.set_cost_limits(loaded.global.query_cost_limits);
         replication.set_query_fragment_runner(Arc::new(query::Leaf::new(frontend.clone())));
 
-        // The metrics registry is complete only when all components are built. No scrape starts before
-        // that.
-        let final_registry: Arc<OnceLock<Arc<Registry>>> = Arc::default();
-        let options = scrape::Options {
-            own_metrics: Some(self_scrape_metrics(&final_registry)),
-            forward: Some(remote_write.remote_write_only_sink()),
-            tenant: settings.default_tenant.clone(),
-            offset_seed: scrape::Options::seed_from_node_name(&replication.node_id().to_string()),
-            external_url: external_url_for_targets_page(&flags),
-            features: enabled.scrape,
-            state_dir: Some(flags.data_dir.join("scrape")),
-            ..scrape::Options::default()
-        };
-        let scrape_sink = restore_guard.wrap_sink_to_detect_new_samples(Arc::clone(&ingest) as _);
-        let scraper = Arc::new(scrape::Manager::new(
-            options,
-            Arc::clone(&scrape_sink),
-            Arc::clone(&clock),
-            &mut registry,
-        ));
-        let scraping = ScrapeCoordination::new(&replication);
-        scraper.enable_sharding(Arc::clone(&scraping) as _);
-
         let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
         let status_outputs = (Arc::clone(&readiness), Arc::clone(&notifications));
         let compared_roles = drift::Roles {
@@ -184,6 +161,53 @@ impl PreparedNode {
             status_outputs,
             &mut registry,
         );
+        let guard = Arc::clone(&restore_guard);
+        let dependencies = outages::Dependencies {
+            roles: config_comparison.watch_role_status(),
+            records: Box::new(ReplicatedRecords::new(
+                replication.coordinator(),
+                coordination::PREFIX,
+            )),
+            restore_outage: Box::new(move |tenant| guard.outage_of(tenant)),
+            default_tenant: settings.default_tenant.clone(),
+            timeout: flags.rules_catch_up_timeout.0,
+            readiness: Arc::clone(&readiness),
+            notifications: Arc::clone(&notifications),
+        };
+        #[cfg(feature = "seeded_bugs")]
+        let dependencies = match crate::role::has_seeded_bug("early-evaluation") {
+            true => outages::Dependencies {
+                timeout: 0,
+                ..dependencies
+            },
+            false => dependencies,
+        };
+        let outages = outages::Tracker::start(&replication, dependencies, &mut registry);
+
+        // The metrics registry is complete only when all components are built. No scrape starts before
+        // that.
+        let final_registry: Arc<OnceLock<Arc<Registry>>> = Arc::default();
+        let options = scrape::Options {
+            own_metrics: Some(self_scrape_metrics(&final_registry)),
+            forward: Some(remote_write.remote_write_only_sink()),
+            tenant: settings.default_tenant.clone(),
+            offset_seed: scrape::Options::seed_from_node_name(&replication.node_id().to_string()),
+            external_url: external_url_for_targets_page(&flags),
+            features: enabled.scrape,
+            state_dir: Some(flags.data_dir.join("scrape")),
+            ..scrape::Options::default()
+        };
+        let scrape_sink = restore_guard.wrap_sink_to_detect_new_samples(Arc::clone(&ingest) as _);
+        let scrape_sink = outages.observe_writes(scrape_sink);
+        let scraper = Arc::new(scrape::Manager::new(
+            options,
+            Arc::clone(&scrape_sink),
+            Arc::clone(&clock),
+            &mut registry,
+        ));
+        let scraping = ScrapeCoordination::new(&replication);
+        scraper.enable_sharding(Arc::clone(&scraping) as _);
+
         let regions = build_queryable_regions(
             &replication,
             frontend.config(),
@@ -195,14 +219,7 @@ impl PreparedNode {
             federation: regions.shard_reader(),
             coordinator: replication.coordinator(),
             clock: replication.cluster_wall_clock(),
-            availability: Availability::start_tracking(
-                &replication,
-                config_comparison.watch_role_status(),
-                Arc::clone(&restore_guard),
-                settings.default_tenant.clone(),
-                (Arc::clone(&readiness), Arc::clone(&notifications)),
-                &mut registry,
-            ),
+            outages: Arc::clone(&outages),
             restore_guard: Arc::clone(&restore_guard),
             notification_transport,
             may_alert: config_comparison.watch_alerting_lease_eligibility(),
@@ -295,7 +312,7 @@ impl PreparedNode {
 
         let sink = with_tenant_relabeling(sink, &frontend);
         let sink = (node.restore_guard).wrap_sink_to_detect_new_samples(sink);
-        let sink = node.limiter.with_rate_limit(sink);
+        let sink = node.limiter.with_rate_limit(outages.observe_writes(sink));
         let parts = api_state::ApiComponents::new(&node, registry, sink, settings, start_ms);
         // Setting the final registry cannot fail, because the cell is set only here.
         let _ = final_registry.set(Arc::clone(&parts.registry));

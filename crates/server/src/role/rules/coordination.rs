@@ -9,7 +9,6 @@ use replication::coordination::{Coordinator, Participant, Responder};
 use ruler::{Outage, Peer};
 use tokio::sync::watch;
 
-use crate::role::availability::Availability;
 use crate::role::records::ReplicatedRecords;
 
 /// The lease name under which nodes register to share the evaluation of rules.
@@ -22,7 +21,7 @@ const WITH_HOLDS: &[u8] = b"holds";
 /// The ruler's view of this cluster's coordination store.
 pub(super) struct RuleCoordination {
     coordinator: Coordinator,
-    pub(super) availability: Arc<Availability>,
+    pub(super) outages: Arc<outages::Tracker>,
     me: Peer,
     peers: watch::Receiver<Vec<Participant>>,
     records: ReplicatedRecords,
@@ -41,7 +40,7 @@ impl RuleCoordination {
     /// `register_as_rule_evaluator` is called. Must be called inside a Tokio runtime.
     pub(super) fn new(
         coordinator: Coordinator,
-        availability: Arc<Availability>,
+        outages: Arc<outages::Tracker>,
     ) -> Result<Self, Failure> {
         let me = participant_to_peer(&coordinator.local_lease_participant()?);
         Ok(Self {
@@ -49,7 +48,7 @@ impl RuleCoordination {
             me,
             records: ReplicatedRecords::new(coordinator.clone(), PREFIX),
             coordinator,
-            availability,
+            outages,
         })
     }
 
@@ -100,7 +99,7 @@ impl ruler::CoordinationStore for RuleCoordination {
     }
 
     fn outages_since<'a>(&'a self, tenant: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>> {
-        Box::pin(self.availability.outages_since(tenant, since))
+        Box::pin(self.outages.outages_since(tenant, since))
     }
 
     fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {

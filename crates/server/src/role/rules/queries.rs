@@ -14,7 +14,7 @@ use ruler::{
     Coverage, LastSample, RegionFilter, RegionalResult, RuleScope, Sample, to_instant_vector,
 };
 
-use super::region_outages::RegionOutages;
+use outages::RegionOutages;
 
 #[derive(Clone)]
 pub(in crate::role) struct RuleQueries {
@@ -104,13 +104,7 @@ impl RuleQueries {
             ..self.compute_regions_covered_by_query(&missing_regions, &provenance)
         };
         if self.scope != RuleScope::Local {
-            // Regions are probed per tenant. The outage that ended last stands for a union.
-            let outages = tenant
-                .members()
-                .flat_map(|member| self.outages.latest_outages(&member));
-            let mut outages = Vec::from_iter(outages);
-            outages.sort_by_key(|(_, outage)| outage.end);
-            coverage.past_outages = outages.into_iter().collect();
+            self.outages.add_findings_to(&mut coverage, tenant);
         }
 
         if !missing.is_empty() && missing.len() >= coverage.regions.len() {

@@ -19,9 +19,8 @@ use replication::node::in_memory::{Network, RequestCounts};
 use replication::{Replication, ReplicationConfig};
 use tokio::time::{Instant, sleep};
 
-use super::coordination::RuleCoordination;
-use crate::role::availability::Availability;
-use crate::role::restore_guard::RestoreGuard;
+use super::coordination::{PREFIX, RuleCoordination};
+use crate::role::records::ReplicatedRecords;
 
 const NODES: usize = 100;
 const SHARDS: u32 = 200;
@@ -149,16 +148,17 @@ async fn start_roles(
         Arc::clone(&clock),
         registry,
     ));
-    let availability = Availability::start_tracking(
-        &replication,
-        tokio::sync::watch::channel(Default::default()).1,
-        RestoreGuard::new(&replication, flags, &Default::default(), registry),
-        TenantId::anonymous(),
-        Default::default(),
-        registry,
-    );
-    let coordination =
-        Arc::new(RuleCoordination::new(replication.coordinator(), availability).unwrap());
+    let dependencies = outages::Dependencies {
+        roles: tokio::sync::watch::channel(Default::default()).1,
+        records: Box::new(ReplicatedRecords::new(replication.coordinator(), PREFIX)),
+        restore_outage: Box::new(|_| None),
+        default_tenant: TenantId::anonymous(),
+        timeout: flags.rules_catch_up_timeout.0,
+        readiness: Arc::default(),
+        notifications: Arc::default(),
+    };
+    let outages = outages::Tracker::start(&replication, dependencies, registry);
+    let coordination = Arc::new(RuleCoordination::new(replication.coordinator(), outages).unwrap());
     let recorder = Arc::new(recorder);
     let rules = Arc::new(ruler::Manager::new(
         ruler::Settings::default(),

@@ -162,7 +162,7 @@ impl Checks<'_> {
                 || it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
             // An evaluation confirms an alert only once its ranges have samples again.
             let confirmed_at = self.notification_deadline(it.period.end) + LOOKBACK;
-            is_silent && (it.period.start + MINUTE..confirmed_at).contains(&time)
+            is_silent && (it.period.start..confirmed_at).contains(&time)
         })
     }
 

@@ -110,8 +110,8 @@ impl Cluster {
             &format!("--node.name=n{index}"),
             &format!("--role={}", self.machines[index].roles),
         ]);
-        if self.machines.len() > 1 {
-            let storage = self.with_role("store");
+        let storage = self.with_role("store");
+        if storage != [index] {
             flags.cluster.bootstrap_expect = storage.len();
             flags.cluster.join = storage.iter().map(|it| format!("n{it}")).collect();
         }
@@ -148,11 +148,13 @@ impl Cluster {
             start_ms: now(),
         };
         let (process, clock) = (Process::new(), Arc::clone(&self.machines[index].clock));
-        let (running, parts, _) = process.runtime.block_on(async {
+        let (running, sink) = process.runtime.block_on(async {
             let replication = self.network.start_node(config, clock).unwrap();
             Network::set_disk_full(&replication, false);
             let built = Box::pin(prepared.build(replication, Default::default()));
-            built.await.unwrap()
+            let (running, parts, _) = built.await.unwrap();
+            let sink = running.start_api(parts).sink;
+            (running, sink)
         });
         let receivers = Arc::clone(&self.receivers);
         (running.rules.external_alertmanagers()).set_alert_hold_back_predicate(Arc::new(
@@ -170,12 +172,15 @@ impl Cluster {
             node.become_ready(horizon_known).await.unwrap();
             note(now(), format!("n{index} is ready"));
             ready.get_or_init(|| ());
-            match node.run_background_tasks().await {}
+            tokio::select! {
+                never = node.run_background_tasks() => match never {},
+                reason = node.replication.wait_until_removed() => note(now(), format!("n{index}: {reason}")),
+            }
         });
         self.machines[index].node = Some(Node {
             process,
             running,
-            sink: parts.sink,
+            sink,
             started_at: now(),
             is_ready,
             startup,
@@ -222,6 +227,10 @@ impl Cluster {
             node.process.advance(ms);
             if node.shutdown.as_ref().is_some_and(JoinHandle::is_finished) {
                 self.kill(index);
+            } else if node.shutdown.is_none() && node.startup.is_finished() {
+                // A stateless node restarts when the cluster has removed it.
+                self.kill(index);
+                self.start(index);
             }
         }
     }

@@ -235,7 +235,12 @@ impl<'a> Reference<'a> {
             if end - start > MINUTE {
                 skipped.end += first_scrape;
             }
-            if it.effect == Effect::Routine || it.effect == Effect::Scraping && !is_scraped {
+            // The buffered scrapes of nodes that were cut off may arrive in time for their evaluations.
+            let is_buffered = it.fault == Fault::ScrapersCutOff;
+            if it.effect == Effect::Routine
+                || it.effect == Effect::Scraping && !is_scraped
+                || is_buffered
+            {
                 skipped = 0..0;
             }
             if it.effect == Effect::Scraping && !is_scraped {

@@ -34,19 +34,15 @@ impl Periods {
         self.0.drain(..self.0.len().saturating_sub(MAX_PERIODS));
     }
 
-    /// Returns the times before, between and after the periods, until `now`.
-    pub(super) fn outages(&self, cause: &OutageCause, now: i64) -> Vec<Outage> {
-        let starts = self.0.iter().map(|(_, last)| *last);
-        let starts = [Outage::UNKNOWN_START].into_iter().chain(starts);
-        let ends = self.0.iter().map(|(first, _)| Some(*first));
-        let ends = ends.chain((!self.is_ongoing(now)).then_some(None));
-        let outages = starts.zip(ends).map(|(start, end)| Outage {
-            cause: cause.clone(),
-            start,
-            confirmed_at: start + TOLERATED_GAP,
-            end,
-        });
-        outages.collect()
+    /// Returns the times between and after the periods, until `now`. The time before the first one
+    /// is no outage, because the cluster may not have existed.
+    pub(super) fn outages(&self, cause: OutageCause, now: i64) -> Vec<Outage> {
+        let between = self.0.windows(2).map(|pair| (pair[0].1, Some(pair[1].0)));
+        let ongoing = (!self.is_ongoing(now)).then(|| (self.0.last().map_or(0, |it| it.1), None));
+        let outages = between.chain(ongoing);
+        outages
+            .map(|(start, end)| Outage::new(cause, start, end))
+            .collect()
     }
 }
 
@@ -57,21 +53,17 @@ mod tests {
     #[test]
     fn only_a_gap_longer_than_an_election_is_an_outage() {
         let outages = |periods: &Periods, now| {
-            let outages = periods.outages(&OutageCause::Storage, now);
+            let outages = periods.outages(OutageCause::Storage, now);
             Vec::from_iter(outages.iter().map(|outage| (outage.start, outage.end)))
         };
-        let before_start = (Outage::UNKNOWN_START, Some(1_000));
         let mut periods = Periods::default();
         periods.add([(1_000, 1_000), (1_500, 1_500), (4_000, 4_000)], 4_000);
-        assert_eq!(outages(&periods, 6_000), [before_start]);
+        assert_eq!(outages(&periods, 6_000), []);
 
         // A process that resumes after a freeze reports the outage before its next observation.
-        assert_eq!(outages(&periods, 40_000), [before_start, (4_000, None)]);
+        assert_eq!(outages(&periods, 40_000), [(4_000, None)]);
         periods.add([(40_000, 40_000)], 40_000);
-        assert_eq!(
-            outages(&periods, 41_000),
-            [before_start, (4_000, Some(40_000))]
-        );
+        assert_eq!(outages(&periods, 41_000), [(4_000, Some(40_000))]);
 
         // Another node was running meanwhile.
         periods.add([(2_000, 44_000)], 41_000);

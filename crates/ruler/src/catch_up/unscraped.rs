@@ -1,0 +1,171 @@
+//! Finds the jobs that have a gap, and holds the results that the gap could change. Times are in ms.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use model::scope::REGION_LABEL;
+use model::{Failure, Labels, Matcher};
+use promql::quote::quote_go_string;
+
+use super::inputs::{JOB_LABELS, only_metric_name};
+use super::outage::format_time;
+use super::{Hold, Inputs, Outage, OutageCause, Outputs};
+use crate::batching::ALERT_SERIES;
+use crate::evaluation::AlertState;
+use crate::group::RunningGroup;
+use crate::rule::Rule;
+
+/// Prometheus's default scrape interval. A shorter time without samples need not be a gap.
+pub(super) const SHORTEST_GAP: i64 = 60_000;
+
+/// The jobs that each query has found. The rules of a group share many selectors.
+pub(super) type JobsByQuery = BTreeMap<String, Vec<Labels>>;
+
+fn format_selector(matchers: &[Matcher]) -> String {
+    let matchers = matchers.iter().map(|matcher| {
+        let [name, value] = [matcher.name(), matcher.value()].map(quote_go_string);
+        format!("{name}{}{value}", matcher.match_op().as_str())
+    });
+    format!("{{{}}}", Vec::from_iter(matchers).join(","))
+}
+
+impl RunningGroup {
+    /// Returns the outputs of a rule that depend on a job which had samples before `period`, and
+    /// none in it.
+    pub(super) async fn find_outputs_with_gap(
+        &self,
+        inputs: &Inputs,
+        (cause, period): (OutageCause, Range<i64>),
+        known: &mut JobsByQuery,
+    ) -> Result<Option<Outputs>, Failure> {
+        let lookback = self.shared.settings.lookback;
+        let Range { start, end } = period;
+        let (from, alive_at) = match cause {
+            OutageCause::Scraping => (start, start + lookback / 4),
+            // After a crash or a backup, samples continue beyond the last known time.
+            OutageCause::Restore => (start.max(end - lookback), start + lookback / 4),
+            _ => (
+                start + (end - start - SHORTEST_GAP).clamp(0, SHORTEST_GAP),
+                start + lookback / 2,
+            ),
+        };
+        // A sender that dies later is not part of this outage.
+        let window = from..end.min(from + lookback);
+        // Nor is a job that ends with staleness markers, as only a sender can deliver those.
+        let (length, offset) = (window.end - window.start, (window.end - alive_at).max(0));
+        let by = format!("group by ({}, {REGION_LABEL})", JOB_LABELS.join(", "));
+        let is_sent =
+            |it: &&Vec<Matcher>| only_metric_name(it).is_none_or(|it| !ALERT_SERIES.contains(&it));
+
+        let mut jobs = Vec::new();
+        for selector in inputs.selectors.iter().filter(is_sent) {
+            let selector = format_selector(selector);
+            let query = format!(
+                "{by} ({selector} offset {offset}ms) unless {by} (last_over_time({selector}[{length}ms]))"
+            );
+            let key = format!("{query} @ {}", window.end);
+            if !known.contains_key(&key) {
+                let tenant = self.group.queried_tenant();
+                let run = || {
+                    self.queries
+                        .instant_query_over_regions(tenant, &query, window.end, &|_| true)
+                };
+                let found = match self.group.scope {
+                    crate::RuleScope::Local => {
+                        self.shared
+                            .run_with_eval_permit(&self.group.tenant, run)
+                            .await
+                    }
+                    _ => run().await,
+                };
+                known.insert(
+                    key.clone(),
+                    found.0?.into_iter().map(|it| it.labels).collect(),
+                );
+            }
+            jobs.extend_from_slice(&known[&key]);
+        }
+        let mut names = inputs.separate_labels.clone();
+        names.retain(|name| JOB_LABELS.contains(name));
+        Ok((!jobs.is_empty()).then(|| Outputs::of_sources(names, &jobs)))
+    }
+
+    /// Returns the hold of each rule of a local group in the evaluation at `eval_time`.
+    pub(crate) async fn compute_holds(&self, eval_time: i64) -> Vec<Option<Hold>> {
+        let time = eval_time - self.group.query_offset;
+        let mut outages = self.recovery.lock().outages.clone();
+        outages.retain(|outage| outage.start < time && self.group.aggregation.is_none());
+        let (mut holds, mut known) = (Vec::new(), JobsByQuery::new());
+        for (rule, state) in self.group.rules.iter().zip(&self.rules) {
+            let mut found = Vec::new();
+            for outage in outages
+                .iter()
+                .filter(|_| !self.is_watchdog(rule) && !rule.is_global)
+            {
+                found.extend(
+                    self.hold_unscraped_jobs(rule, outage, time, &mut known)
+                        .await,
+                );
+                let is_firing =
+                    (state.lock().0.alerts.values()).any(|it| it.state == AlertState::Firing);
+                found.extend(self.hold_resolutions(outage, time).filter(|_| is_firing));
+            }
+            if found.iter().any(|hold| !hold.recordings.is_empty()) {
+                self.extend_gap(eval_time - 1, eval_time);
+            }
+            holds.push(Hold::combine(found));
+        }
+        holds
+    }
+
+    /// Holds the results of the jobs that nobody scrapes, while other samples are still stored.
+    async fn hold_unscraped_jobs(
+        &self,
+        rule: &Rule,
+        outage: &Outage,
+        time: i64,
+        known: &mut JobsByQuery,
+    ) -> Option<Hold> {
+        let is_partial = matches!(outage.cause, OutageCause::Scraping | OutageCause::Restore);
+        if !is_partial || time > outage.first_scrape_end() {
+            return None;
+        }
+        let inputs = self.inputs_of(rule);
+        let period = outage.start..outage.end.map_or(time, |end| end.min(time));
+        let outputs = match outage.start {
+            0 => Ok(Some(Outputs::all())),
+            _ if period.is_empty() => Ok(None),
+            _ => {
+                self.find_outputs_with_gap(&inputs, (outage.cause, period), known)
+                    .await
+            }
+        };
+        let outputs = outputs.unwrap_or_else(|error| {
+            tracing::warn!(group = %self.group.name, rule = %rule.name, %error, "failed to find the jobs without samples; holding all results of the rule");
+            Some(Outputs::all())
+        })?;
+        let reason = format!(
+            "{}; the results of jobs without samples are held.",
+            outage.describe()
+        );
+        let mut hold = Hold::of_outputs(rule, &outputs, reason);
+        if inputs.separate_labels.contains(&"job") || inputs.depth > 0 {
+            // Such an alert rests only on old values, which must not complete its `for`.
+            hold.starts = vec![outputs];
+        }
+        Some(hold)
+    }
+
+    /// Keeps alerts firing while short ranges lack the samples of a gap.
+    fn hold_resolutions(&self, outage: &Outage, time: i64) -> Option<Hold> {
+        let until = outage.gap_hold_end(self.group.interval)?;
+        (outage.end < Some(time) && time <= until).then(|| Hold {
+            resolutions: vec![Outputs::all()],
+            ..Hold::of_nothing(format!(
+                "{}; no alert resolves until {}.",
+                outage.describe(),
+                format_time(until)
+            ))
+        })
+    }
+}
