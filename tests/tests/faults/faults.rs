@@ -279,7 +279,11 @@ fn f4_f10_partitions_and_wrong_clocks_while_alerts_fire_keep_i22_to_i24() -> Res
 
 #[test]
 fn f13_quorum_loss_while_alerts_fire_keeps_i23_i24() -> Result<()> {
-    let flags = vec!["--rules.alert.resend-delay=1s".to_owned()];
+    let flags = vec![
+        "--rules.alert.resend-delay=1s".to_owned(),
+        // The incidents are shorter than the wait for senders, and would rightly page nobody.
+        "--rules.catch-up-timeout=0s".to_owned(),
+    ];
     run_fault_scenario_and_print_report(
         "f13-quorum",
         Options {
