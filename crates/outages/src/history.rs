@@ -82,6 +82,15 @@ impl Tracker {
         is_recorded()
     }
 
+    /// Takes the place of evaluations, which otherwise show after a crash until when the cluster worked.
+    pub(crate) async fn record_that_period_lasts(&self) {
+        let record: Option<PeriodsRecord> = records::read(&*self.records, PERIODS_KEY, None);
+        let recorded = record.and_then(|(_, periods)| periods.last().map(|it| it.1));
+        if recorded < Some(self.clock.now_ms() - TOLERATED_GAP) {
+            self.record_periods().await;
+        }
+    }
+
     /// Records until when the cluster has worked. Call this when the node stops, so that a quick
     /// restart is known to have been quick. It fails if the other nodes have stopped already.
     pub async fn record_periods(&self) {

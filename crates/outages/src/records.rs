@@ -23,8 +23,8 @@ pub(crate) struct Backlog {
     pub(crate) since: i64,
     /// The last time at which a sender gained on the clock.
     pub(crate) gained_at: i64,
-    /// Whether rules had stopped waiting by then.
-    pub(crate) is_overdue: bool,
+    /// The time at which rules stop waiting for it.
+    pub(crate) deadline: i64,
     /// The job and instance of a series of that sender.
     pub(crate) target: String,
 }

@@ -144,9 +144,14 @@ impl Tracker {
 
         let outages = self.known_outages(&batch.tenant, now);
         let awaited = Vec::from_iter(outages.iter().filter(|it| now <= it.complete_at()));
-        let since = match awaited.iter().map(|it| it.start).min() {
-            Some(start) => start,
-            None => self.read_arriving_backlog(&batch.tenant, now)?.since,
+        let (since, deadline) = match awaited.first().zip(awaited.last()) {
+            Some((first, last)) => (
+                first.start,
+                last.deadline.min(now.saturating_add(self.timeout)),
+            ),
+            // The timeout has passed, or this node was cut off and has not seen the outage.
+            None => (self.read_arriving_backlog(&batch.tenant, now))
+                .map(|it| (it.since, it.deadline))?,
         };
         let hashed = late
             .filter(|(_, timestamp)| *timestamp > since)
@@ -165,7 +170,7 @@ impl Tracker {
             backlog: Backlog {
                 since,
                 gained_at: now,
-                is_overdue: awaited.is_empty(),
+                deadline,
                 target: describe_target(batch, series),
             },
         })
@@ -188,7 +193,8 @@ impl Tracker {
         if self.is_recovering.load(Ordering::Relaxed) && self.timeout > 0 {
             for (key, value) in self.records.list_prefix(BACKLOG_PREFIX)? {
                 let backlog: Backlog = records::decode(&key, &value)?;
-                if backlog.is_overdue && now < backlog.gained_at + BACKLOG_SILENCE {
+                if backlog.deadline < backlog.gained_at && now < backlog.gained_at + BACKLOG_SILENCE
+                {
                     by_tenant.insert(
                         key[BACKLOG_PREFIX.len()..].to_owned(),
                         [backlog.target].into(),

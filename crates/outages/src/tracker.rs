@@ -184,6 +184,9 @@ impl Tracker {
                 if current != recorded_period && self.record_new_period().await {
                     recorded_period = current;
                 }
+                if self.is_waiting(&self.default_tenant) {
+                    self.record_that_period_lasts().await;
+                }
                 self.record_senders().await;
             }
             tokio::time::sleep(OBSERVE_INTERVAL).await;
@@ -301,9 +304,7 @@ impl Tracker {
     /// Whether the rules of `tenant` cannot run yet, as far as this node knows.
     pub(crate) fn is_waiting(&self, tenant: &TenantId) -> bool {
         let now = self.clock.now_ms();
-        let is_awaited = |it: &Outage| {
-            (it.end.is_some() || it.cause == OutageCause::Storage) && now < it.complete_at()
-        };
+        let is_awaited = |it: &Outage| it.may_postpone_rules() && now < it.complete_at();
         self.is_recovering.load(Ordering::Relaxed)
             && self.known_outages(tenant, now).iter().any(is_awaited)
     }

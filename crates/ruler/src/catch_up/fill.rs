@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::inputs::Writer;
 use super::unscraped::{JobsByQuery, SHORTEST_GAP};
-use super::{Inputs, OutageCause, Outputs, Recovery};
+use super::{Inputs, Outage, OutageCause, Outputs, Recovery};
 use crate::assignment::{Progress, rule_group_progress_key};
 use crate::group::RunningGroup;
 use crate::rule::Rule;
@@ -50,8 +50,10 @@ type Unscraped = Vec<(Outputs, Range<i64>)>;
 impl RunningGroup {
     /// Adds the evaluations after `after`, up to `until`, to the gap.
     pub(crate) fn extend_gap(&self, after: i64, until: i64) {
-        if self.group.aggregation.is_none() && !self.group.rules.iter().all(Rule::is_alerting) {
-            let gap = &mut self.recovery.lock().gap;
+        let has_recordings =
+            self.group.aggregation.is_none() && !self.group.rules.iter().all(Rule::is_alerting);
+        let gap = &mut self.recovery.lock().gap;
+        if has_recordings && gap.is_none_or(|it| after < it.after || it.until < until) {
             *gap = Some(Gap {
                 after: gap.map_or(after, |it| it.after.min(after)),
                 until: gap.map_or(until, |it| it.until.max(until)),
@@ -84,10 +86,11 @@ impl RunningGroup {
     /// Does the next step of filling `gap`, if that is possible yet.
     async fn continue_filling(&self, gap: Gap) -> Result<(), Failure> {
         let tenant = self.group.queried_tenant();
-        let outages = self
+        let mut outages = self
             .shared
             .recent_outages(tenant, gap.after - self.group.query_offset)
             .await;
+        outages.retain(Outage::may_postpone_rules);
         let complete_at = outages.iter().map(|it| it.complete_at()).max().unwrap_or(0);
         let awaits_regions = self.rules.iter().any(|it| !it.lock().0.outages.is_empty());
         if self.shared.clock.now_ms() < complete_at || awaits_regions {

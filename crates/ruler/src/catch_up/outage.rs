@@ -67,6 +67,17 @@ impl Outage {
         }
     }
 
+    /// Whether the samples of senders are stored and rules run during the outage.
+    pub(super) fn spares_senders(&self) -> bool {
+        matches!(self.cause, OutageCause::Scraping | OutageCause::Restore)
+    }
+
+    /// Whether rules may have to wait for the outage. They do not for one that lasts and spares
+    /// senders, because alerts on received samples must work.
+    pub fn may_postpone_rules(&self) -> bool {
+        self.end.is_some() || !self.spares_senders()
+    }
+
     /// Shortens a `wait` after a very short outage of `length`. A sender's backoff doubles, so it
     /// retries within about that length.
     pub fn shorten_wait(wait: i64, length: i64) -> i64 {

@@ -79,6 +79,7 @@ impl RunningGroup {
             .take_if(|it| it.waits_until + LONGEST_HOLD < time);
         outages.extend(recovery.time_without_rules);
         recovery.outages.clone_from(&outages);
+        outages.retain(Outage::may_postpone_rules);
         for outage in outages
             .iter()
             .filter(|it| it.end.is_some() && self.can_be_postponed())
@@ -89,6 +90,7 @@ impl RunningGroup {
             }
         }
         drop(recovery);
+        self.fill_held_recordings_later(&outages, time);
 
         let plan = (outages.iter().find_map(|it| self.plan_skip(it, time, now)))
             .or_else(|| self.plan_wait_for_senders(&outages, now))
@@ -99,10 +101,21 @@ impl RunningGroup {
         plan.unwrap_or(Plan::Run)
     }
 
+    /// Adds an outage in which evaluations ran to the gap, once the one at `time` is past it.
+    fn fill_held_recordings_later(&self, outages: &[Outage], time: i64) {
+        let offset = self.group.query_offset;
+        for outage in outages.iter().filter(|it| it.spares_senders()) {
+            if let Some((end, last)) = outage.end.zip(self.last_eval_time())
+                && (last..time).contains(&(end + offset))
+            {
+                self.extend_gap(outage.start + offset, end + offset);
+            }
+        }
+    }
+
     fn plan_skip(&self, outage: &Outage, time: i64, now: i64) -> Option<Plan> {
         let until = match (outage.cause, outage.end) {
-            _ if time <= outage.start => return None,
-            (OutageCause::Scraping | OutageCause::Restore, _) => return None,
+            _ if time <= outage.start || outage.spares_senders() => return None,
             (OutageCause::Storage, Some(_)) if self.can_be_postponed() => {
                 let offset = outage
                     .scrape_interval
@@ -124,12 +137,7 @@ impl RunningGroup {
     }
 
     fn plan_wait_for_senders(&self, outages: &[Outage], now: i64) -> Option<Plan> {
-        // Without scrapers, the samples of senders still arrive.
-        let blocks = |it: &&Outage| it.end.is_some() || it.cause == OutageCause::Storage;
-        let outage = outages
-            .iter()
-            .filter(blocks)
-            .max_by_key(|it| it.waits_until)?;
+        let outage = outages.iter().max_by_key(|it| it.waits_until)?;
         let detail = match outage.end {
             _ if now >= outage.waits_until || !self.can_be_postponed() => return None,
             None => "rules wait for the recovery".to_owned(),
@@ -143,9 +151,7 @@ impl RunningGroup {
     }
 
     fn plan_wait_for_writers(&self, outages: &[Outage], time: i64, now: i64) -> Option<Plan> {
-        // No gap can be filled while scrapers are out, and alerts on received samples must work.
-        let is_over = outages.iter().all(|it| it.end.is_some());
-        let until = self.recovery.lock().ordered_until.filter(|_| is_over)?;
+        let until = self.recovery.lock().ordered_until?;
         let complete_at = outages
             .iter()
             .map(|it| it.waits_until)

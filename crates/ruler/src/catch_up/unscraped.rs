@@ -110,9 +110,6 @@ impl RunningGroup {
                     (state.lock().0.alerts.values()).any(|it| it.state == AlertState::Firing);
                 found.extend(self.hold_resolutions(outage, time).filter(|_| is_firing));
             }
-            if found.iter().any(|hold| !hold.recordings.is_empty()) {
-                self.extend_gap(eval_time - 1, eval_time);
-            }
             holds.push(Hold::combine(found));
         }
         holds
@@ -126,8 +123,10 @@ impl RunningGroup {
         time: i64,
         known: &mut JobsByQuery,
     ) -> Option<Hold> {
-        let is_partial = matches!(outage.cause, OutageCause::Scraping | OutageCause::Restore);
-        if !is_partial || time > outage.first_scrape_end() {
+        if !outage.spares_senders()
+            || time > outage.first_scrape_end()
+            || !rule.is_alerting() && outage.end.is_some_and(|end| end < time)
+        {
             return None;
         }
         let inputs = self.inputs_of(rule);

@@ -120,7 +120,9 @@ impl<'a> Sender<'a> {
         if transport != Transport::Otlp {
             samples.extend((previous.difference(&self.series)).map(|it| (it.clone(), stale_nan())));
         }
-        self.queue.push_back(Scrape { taken_at, samples });
+        if !samples.is_empty() {
+            self.queue.push_back(Scrape { taken_at, samples });
+        }
     }
 
     fn send_request(&mut self, node: &Node) {
