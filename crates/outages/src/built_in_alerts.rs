@@ -12,12 +12,12 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::coordination::Quorum;
-use ruler::OutgoingAlert;
 use ruler::built_in::{
     ALERT_VALIDITY_MS, CHECK_INTERVAL, Incidents, NAMES, OutageDetector, Problem, QUORUM_LOST,
     QuorumLoss, RESEND_AFTER_CHECKS, Settings,
 };
 use ruler::notifier::Alertmanagers;
+use ruler::{OutgoingAlert, RecoveryPhase};
 
 use crate::Tracker;
 
@@ -125,8 +125,11 @@ impl Watcher {
         if self.role.settings().is_none() {
             return;
         }
-        let is_waiting = !has_rules || self.tracker.is_waiting(&self.tracker.default_tenant);
-        if !is_waiting {
+        let phase = self.tracker.phase_of_rules(&self.tracker.default_tenant);
+        let is_waiting = !has_rules || phase == RecoveryPhase::Waiting;
+        // Alerts that may have expired stay unconfirmed while nothing resolves.
+        let is_valid = self.resent_at > Some(now - ALERT_VALIDITY_MS / 2);
+        if !is_waiting && (is_valid || phase == RecoveryPhase::Complete) {
             self.resent_at = Some(now);
         }
         let is_healthy = !is_waiting && self.detector.checks_without_quorum() == 0;
@@ -147,7 +150,7 @@ impl Watcher {
             tracing::error!(%error, "failed to read the alerts in this node's replica");
         }
         // An alert that may have expired must be confirmed by an evaluation first.
-        if is_waiting && is_resend_due && self.resent_at > Some(now - ALERT_VALIDITY_MS / 2) {
+        if is_waiting && is_resend_due && is_valid {
             self.resent_at = Some(now);
             if !has_quorum || alerting.holds_lease() {
                 self.resend_firing_alerts(has_rules, now).await;
@@ -288,7 +291,8 @@ impl Watcher {
         }
         let alerts = self.alerting.firing_rule_alerts().await.into_iter();
         let mut alerts = Vec::from_iter(alerts.map(|alert| renew_alert(alert, now)));
-        let is_waiting = |tenant: &TenantId| self.tracker.is_waiting(tenant);
+        let is_waiting =
+            |tenant: &TenantId| self.tracker.phase_of_rules(tenant) == RecoveryPhase::Waiting;
         alerts.retain(|alert| !has_rules || alert.owner.as_ref().is_some_and(is_waiting));
         self.external_alertmanagers
             .enqueue_alerts(&alerts, |alert| alert.expr.clone());

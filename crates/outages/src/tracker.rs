@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use replication::Replication;
-use ruler::{Outage, OutageCause};
+use ruler::{Outage, OutageCause, RecoveryPhase};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -184,7 +184,7 @@ impl Tracker {
                 if current != recorded_period && self.record_new_period().await {
                     recorded_period = current;
                 }
-                if self.is_waiting(&self.default_tenant) {
+                if self.phase_of_rules(&self.default_tenant) == RecoveryPhase::Waiting {
                     self.record_that_period_lasts().await;
                 }
                 self.record_senders().await;
@@ -258,13 +258,13 @@ impl Tracker {
             // The scrapers on other nodes have buffers.
             facts.had_senders_at = Some(i64::MAX);
         }
-        set_waits(&mut outages, &facts, self.timeout);
         for outage in outages
             .iter_mut()
             .filter(|it| is_scraped || it.cause == OutageCause::Restore)
         {
             outage.scrape_interval = Some(self.scrape_interval.load(Ordering::Relaxed));
         }
+        set_waits(&mut outages, &facts, self.timeout);
         outages
     }
 
@@ -301,11 +301,17 @@ impl Tracker {
         find()
     }
 
-    /// Whether the rules of `tenant` cannot run yet, as far as this node knows.
-    pub(crate) fn is_waiting(&self, tenant: &TenantId) -> bool {
+    /// Returns how far the rules of `tenant` have recovered, as far as this node knows.
+    pub(crate) fn phase_of_rules(&self, tenant: &TenantId) -> RecoveryPhase {
+        if !self.is_recovering.load(Ordering::Relaxed) {
+            return RecoveryPhase::Complete;
+        }
         let now = self.clock.now_ms();
-        let is_awaited = |it: &Outage| it.may_postpone_rules() && now < it.complete_at();
-        self.is_recovering.load(Ordering::Relaxed)
-            && self.known_outages(tenant, now).iter().any(is_awaited)
+        let outages = self
+            .known_outages(tenant, now)
+            .into_iter()
+            .filter(Outage::may_postpone_rules);
+        let phases = outages.map(|it| it.phase(now));
+        phases.max().unwrap_or(RecoveryPhase::Complete)
     }
 }

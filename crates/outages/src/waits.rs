@@ -25,29 +25,31 @@ pub(crate) struct TenantFacts {
 
 /// Sets the waits of `outages`, which are sorted by their start.
 pub(crate) fn set_waits(outages: &mut [Outage], facts: &TenantFacts, timeout: i64) {
-    // The previous outage, and its length together with those whose wait it interrupted.
-    let mut previous: Option<(Outage, i64)> = None;
+    // The previous outage, its length together with those whose wait it interrupted, and whether
+    // the tenant had senders.
+    let mut previous: Option<(Outage, i64, bool)> = None;
     for outage in outages {
         let Some(end) = outage.end else {
             continue;
         };
         let (mut length, mut deadline) = (end - outage.start, end.saturating_add(timeout));
-        if let Some((previous, previous_length)) =
-            previous.filter(|it| outage.start < it.0.waits_until)
+        let mut had_senders = outage.cause == OutageCause::Restore
+            || outage.start < facts.recorded_since
+            || facts.had_senders_at > Some(outage.start - 2 * SENDERS_RECORD_INTERVAL);
+        if let Some((previous, previous_length, previous_had_senders)) = previous
+            && outage.start < previous.complete_at()
         {
             // Senders could not deliver meanwhile. Yet repeated outages must not stop rules for good.
             deadline = deadline
                 .min(previous.deadline.saturating_add(length))
                 .max(end);
             length += previous_length;
+            had_senders |= previous_had_senders;
         }
         if let Some(ended_at) = facts.ended_at.filter(|at| *at >= end) {
             deadline = deadline.min(ended_at);
         }
 
-        let had_senders = outage.cause == OutageCause::Restore
-            || outage.start < facts.recorded_since
-            || facts.had_senders_at > Some(outage.start - 2 * SENDERS_RECORD_INTERVAL);
         let retry_time = if had_senders {
             Outage::shorten_wait(RETRY_TIME, length)
         } else {
@@ -58,7 +60,7 @@ pub(crate) fn set_waits(outages: &mut [Outage], facts: &TenantFacts, timeout: i6
         let arrival = backlog.map_or(end, |it| it.gained_at + BACKLOG_SILENCE);
         outage.waits_until = arrival.max(end + retry_time).min(deadline);
         outage.deadline = deadline;
-        previous = Some((*outage, length));
+        previous = Some((*outage, length, had_senders));
     }
 }
 
@@ -116,6 +118,8 @@ mod tests {
             waits(&[(100, 200), (250, 255)], &with_senders()),
             [275, 330]
         );
+        let after_a_night = [(100, 30_000), (30_020, 30_140)];
+        assert_eq!(waits(&after_a_night, &with_senders()), [30_075, 30_215]);
         let stalls = Vec::from_iter((0..12).map(|index| (100 + 60 * index, 130 + 60 * index)));
         let many = Vec::from_iter((0..40).map(|index| (100 + 60 * index, 130 + 60 * index)));
         assert_eq!(waits(&stalls, &with_senders()).last(), Some(&(790 + 75)));

@@ -73,7 +73,8 @@ impl RunningGroup {
         if alert.state != AlertState::Firing {
             return true;
         }
-        if update.evaluated_at + self.group.interval <= self.recovery.lock().waited_until {
+        let postponed_until = self.recovery.lock().postponed_until();
+        if self.can_be_postponed() && update.evaluated_at + self.group.interval <= postponed_until {
             // A later evaluation is due too, and may show that the incident is over.
             alert.last_sent_at = None;
             return false;

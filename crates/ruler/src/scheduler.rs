@@ -149,7 +149,7 @@ impl RunningGroup {
             let (live_since, is_claimant_live) = {
                 let roster = self.shared.roster.borrow();
                 (
-                    roster.oldest_node_live_since_ms(),
+                    roster.oldest_node_live_since_ms().min(clock.now_ms()),
                     roster.is_claimant_live(&progress),
                 )
             };
@@ -324,7 +324,7 @@ impl RunningGroup {
         if step > self.shared.settings.catch_up_timeout {
             tracing::warn!(group = %self.group.name, seconds = step / 1000, "the clock was set back; evaluations continue at the new time");
             self.rewind_alerts(step);
-            self.recovery.lock().waited_until = 0;
+            self.recovery.lock().forget_waits();
             (position.eval_time, position.first_future_time) = (next, next);
         } else {
             let reason = format!(
@@ -369,12 +369,10 @@ impl RunningGroup {
         for outage in recovery.outages.iter().filter(|it| it.start >= first) {
             next = next.min(group.eval_time_at_or_before(outage.start) + group.interval);
         }
-        let has_waited = (recovery.outages.iter())
-            .any(|it| it.start < first && first <= it.waits_until && it.end.is_some());
-        if next <= first
-            || first <= recovery.waited_until
-            || has_waited && group.scope == crate::RuleScope::Local
-        {
+        let is_postponed = self.can_be_postponed()
+            && first <= recovery.postponed_until()
+            && recovery.outages.iter().any(|it| it.start < first);
+        if next <= first || is_postponed {
             return false;
         }
         drop(recovery);

@@ -132,15 +132,20 @@ async fn report_recovery(
     params: &Params,
 ) -> Option<(&'static str, &'static str)> {
     const WAITING: (&str, &str) = (headers::OUTAGE, "true");
-    if state.readiness.has_outage() {
+    let is_nested = matches!(params.parse_bool_flag("nested"), Ok(true));
+    // A nested federation does not know the state of its regions.
+    let tenant = resolve_tenant_or_union(parts, state)
+        .ok()
+        .filter(|_| !is_nested);
+    // This needs no request to other nodes, which may be what the outage prevents.
+    if state.readiness.has_outage()
+        && tenant
+            .as_ref()
+            .is_none_or(|it| *it == state.settings.default_tenant)
+    {
         return Some(WAITING);
     }
-    // A nested federation does not know the state of its regions.
-    let rules = state
-        .rules
-        .as_ref()
-        .filter(|_| !matches!(params.parse_bool_flag("nested"), Ok(true)))?;
-    let tenant = resolve_tenant_or_union(parts, state).ok()?;
+    let (rules, tenant) = state.rules.as_ref().zip(tenant)?;
     Some(match rules.rules.recovery_phase(&tenant).await {
         RecoveryPhase::Waiting => WAITING,
         RecoveryPhase::Gap => (headers::RECOVERY, "gap"),

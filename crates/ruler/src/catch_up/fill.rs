@@ -15,7 +15,6 @@ use model::{
 };
 use parking_lot::Mutex;
 
-use super::inputs::Writer;
 use super::unscraped::{JobsByQuery, SHORTEST_GAP};
 use super::{Inputs, Outage, OutageCause, Outputs, Recovery};
 use crate::assignment::{Progress, rule_group_progress_key};
@@ -172,7 +171,7 @@ impl RunningGroup {
             if let Some(gap) = &mut self.recovery.lock().gap {
                 gap.filled_depth = inputs.depth;
             }
-            while !self.are_inputs_recorded(inputs, until + 1, inputs.depth, complete_at) {
+            while !self.are_inputs_recorded(inputs, until + 1 - group.query_offset, complete_at) {
                 self.store_recovery().await;
                 tokio::time::sleep(Recovery::POLL_INTERVAL).await;
             }
@@ -213,36 +212,35 @@ impl RunningGroup {
         Ok(())
     }
 
-    /// Whether the rules below `depth` that a rule reads in other groups have recorded all times before `time`. The
-    /// samples of senders were complete at `complete_at`.
-    pub(super) fn are_inputs_recorded(
-        &self,
-        inputs: &Inputs,
-        time: i64,
-        depth: usize,
-        complete_at: i64,
-    ) -> bool {
-        let is_unfilled = |gap: Gap| gap.after < time && gap.filled_depth < depth;
-        let mut others = (inputs.writers.iter()).filter(|(id, _)| **id != self.group.id_hash());
-        others.all(|(&id, &Writer { interval, is_aggregation })| {
-            let progress = match self.shared.coordination.records().get(&rule_group_progress_key(id)) {
+    /// Whether the rules that a rule reads have recorded all times before `time`. The samples of
+    /// senders were complete at `complete_at`.
+    pub(super) fn are_inputs_recorded(&self, inputs: &Inputs, time: i64, complete_at: i64) -> bool {
+        let is_unfilled = |gap: Gap| gap.after < time && gap.filled_depth < inputs.depth;
+        inputs.writers.iter().all(|(&id, writer)| {
+            if id == self.group.id_hash() {
+                return !self.recovery.lock().gap.is_some_and(is_unfilled);
+            }
+            let records = self.shared.coordination.records();
+            let progress = match records.get(&rule_group_progress_key(id)) {
                 Ok(record) => record.as_deref().and_then(Progress::decode),
                 Err(error) => {
                     tracing::error!(group = %self.group.name, %error, "failed to read the progress of a rule group; waiting for it");
                     return false;
                 }
             };
-            let Some(progress) = progress.filter(|_| self.shared.roster.borrow().rule_group_has_owner(id)) else {
+            let has_owner = self.shared.roster.borrow().rule_group_has_owner(id);
+            let Some(progress) = progress.filter(|_| has_owner) else {
                 return true;
             };
-            let done = progress.eval_time - if progress.is_done { 0 } else { interval };
-            if is_aggregation {
+            let done = progress.eval_time - if progress.is_done { 0 } else { writer.interval };
+            if writer.is_aggregation {
                 // Its next evaluation revises what it computed from incomplete samples.
-                return done >= complete_at && done + interval >= time;
+                return done >= complete_at && done + writer.interval >= time;
             }
             // A group records its gap before it claims an evaluation.
             let gap = self.read_gap_of(id);
-            gap.map_or(done, |it| it.until.max(done)) + interval >= time && !gap.is_some_and(is_unfilled)
+            let covered = gap.map_or(done, |it| it.until.max(done));
+            covered + writer.interval >= time && !gap.is_some_and(is_unfilled)
         })
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct Recovery {
     pub(crate) time_without_rules: Option<Outage>,
     pub(super) gap: Option<Gap>,
     /// The last time at which an evaluation had to wait.
-    pub(crate) waited_until: i64,
+    pub(super) waited_until: i64,
     /// Until it has caught up, the group waits for the groups that it reads, but not beyond this.
     pub(super) ordered_until: Option<i64>,
     /// Whether the coordination store may have records of this state.
@@ -44,6 +44,22 @@ pub(crate) enum Plan {
 impl Recovery {
     /// How often a group that waits looks for a change.
     pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+    /// Returns the time until which evaluations were postponed, on this node or on another.
+    pub(crate) fn postponed_until(&self) -> i64 {
+        let ended = self
+            .outages
+            .iter()
+            .filter(|it| it.end < Some(it.waits_until) && it.end.is_some());
+        ended
+            .map(|it| it.waits_until)
+            .fold(self.waited_until, i64::max)
+    }
+
+    /// Forgets the times of waits, which a clock that was set back would repeat.
+    pub(crate) fn forget_waits(&mut self) {
+        (self.waited_until, self.ordered_until) = (0, None);
+    }
 }
 
 impl Shared {
@@ -61,7 +77,7 @@ impl RunningGroup {
 
     /// Whether the group waits as a whole. An aggregation revises its outputs when inputs arrive,
     /// and a global rule waits only if it reads the region.
-    fn can_be_postponed(&self) -> bool {
+    pub(crate) fn can_be_postponed(&self) -> bool {
         self.group.aggregation.is_none() && self.group.scope == RuleScope::Local
     }
 
@@ -74,9 +90,10 @@ impl RunningGroup {
             .await;
         let now = self.shared.clock.now_ms();
         let mut recovery = self.recovery.lock();
-        recovery
-            .time_without_rules
-            .take_if(|it| it.waits_until + LONGEST_HOLD < time);
+        // It lies in the future if the clock was set back.
+        let is_outdated =
+            |it: &mut Outage| it.waits_until + LONGEST_HOLD < time || now < it.waits_until;
+        recovery.time_without_rules.take_if(is_outdated);
         outages.extend(recovery.time_without_rules);
         recovery.outages.clone_from(&outages);
         outages.retain(Outage::may_postpone_rules);
@@ -114,18 +131,21 @@ impl RunningGroup {
     }
 
     fn plan_skip(&self, outage: &Outage, time: i64, now: i64) -> Option<Plan> {
-        let until = match (outage.cause, outage.end) {
+        let offset = self.group.query_offset.max(0);
+        let until = match outage.end {
             _ if time <= outage.start || outage.spares_senders() => return None,
-            (OutageCause::Storage, Some(_)) if self.can_be_postponed() => {
-                let offset = outage
-                    .scrape_interval
-                    .map_or(0, |_| self.group.query_offset.max(0));
+            // Only its end shows whether the cluster had the outage, or only this node.
+            None if self.can_be_postponed() => return None,
+            None => now - self.group.interval,
+            // The evaluation would read the gap in the scrapes.
+            Some(_)
+                if self.can_be_postponed()
+                    && outage.scrape_interval.is_some()
+                    && time - offset > outage.start =>
+            {
                 outage.first_scrape_end() + offset
             }
-            (_, Some(end)) => end,
-            // Only its end shows whether the cluster had the outage, or only this node.
-            (_, None) if self.can_be_postponed() => return None,
-            (_, None) => now - self.group.interval,
+            Some(end) => end,
         };
         let reason = format!(
             "{}; rules resume at {}.",
@@ -158,11 +178,13 @@ impl RunningGroup {
             .max()
             .unwrap_or(time);
         let is_ready = |rule: &Rule| {
-            self.are_inputs_recorded(&self.inputs_of(rule), time, Gap::FILLED, complete_at)
+            let mut inputs = self.inputs_of(rule);
+            if inputs.is_recursive {
+                inputs.depth = Gap::FILLED;
+            }
+            self.are_inputs_recorded(&inputs, time - self.group.query_offset, complete_at)
         };
-        // Storage drops a staleness marker that is written after the samples that follow it.
-        let is_filled = (self.recovery.lock().gap).is_none_or(|it| it.filled_depth == Gap::FILLED);
-        if now < until && !(is_filled && self.group.rules.iter().all(is_ready)) {
+        if now < until && !self.group.rules.iter().all(is_ready) {
             return Some(Plan::Wait(format!(
                 "After an outage, this group waits until recording rules have filled the gap, until {} at most.",
                 format_time(until)

@@ -326,3 +326,15 @@ async fn an_alert_is_held_until_the_first_scrape_is_older_than_the_query_offset(
         it.assert_recovered();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_short_outage_skips_only_the_evaluations_that_a_query_offset_points_at_it() {
+    let rules = "groups: [{name: g, interval: 30s, query_offset: 5m, rules: [{alert: Down, expr: up == 0}]}]";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    it.down = Some("b");
+    it.run(2, &["a", "b"]).await;
+    it.begin_outage(OutageCause::Storage, 1);
+    *it.world.scrape_interval.lock() = Some(SCRAPE);
+    it.run(4, &["a", "b"]).await;
+    it.assert_alerts("Down", "");
+}

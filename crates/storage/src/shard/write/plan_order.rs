@@ -177,6 +177,8 @@ pub(in crate::shard) struct BatchOrder {
     /// buffer after the target has moved.
     may_interleave: bool,
     is_rule_output: bool,
+    /// Whether a rule has computed the batch for a past period, with the ends of its series.
+    is_rule_backfill: bool,
     /// The newest timestamp among the batch's in-order samples.
     newest: i64,
     /// For each kind of out-of-order anomaly in the write batch: the number of affected samples,
@@ -211,6 +213,7 @@ impl BatchOrder {
             window,
             may_interleave,
             is_rule_output,
+            is_rule_backfill: is_rule_output && batch.ignores_window,
             newest: NEVER,
             anomalies: BTreeMap::new(),
         }
@@ -304,7 +307,7 @@ impl BatchOrder {
         // Drop an out-of-order staleness marker only if its series has a sample shortly after it.
         // Otherwise keep it: it marks the end of the series in a past period that is being
         // backfilled.
-        if continues && is_marker {
+        if continues && is_marker && !self.is_rule_backfill {
             record(Anomaly::OutOfOrderMarker);
             return Ok(false);
         }

@@ -172,10 +172,7 @@ impl Cluster {
             node.become_ready(horizon_known).await.unwrap();
             note(now(), format!("n{index} is ready"));
             ready.get_or_init(|| ());
-            tokio::select! {
-                never = node.run_background_tasks() => match never {},
-                reason = node.replication.wait_until_removed() => note(now(), format!("n{index}: {reason}")),
-            }
+            match node.run_background_tasks().await {}
         });
         self.machines[index].node = Some(Node {
             process,
@@ -227,10 +224,6 @@ impl Cluster {
             node.process.advance(ms);
             if node.shutdown.as_ref().is_some_and(JoinHandle::is_finished) {
                 self.kill(index);
-            } else if node.shutdown.is_none() && node.startup.is_finished() {
-                // A stateless node restarts when the cluster has removed it.
-                self.kill(index);
-                self.start(index);
             }
         }
     }

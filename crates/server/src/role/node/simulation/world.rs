@@ -170,6 +170,10 @@ impl<'a> World<'a> {
         match fault {
             Fault::Suspend => machine.is_suspended = is_active,
             Fault::DisksFull => Network::set_disk_full(replication, is_active),
+            // The cluster may have removed the node meanwhile, which then restarts.
+            Fault::ScrapersCutOff if !is_active && period.end - period.start > 100 * SECOND => {
+                self.cluster.kill(index)
+            }
             Fault::ScrapersCutOff => self.cluster.network.set_isolated(replication, is_active),
             Fault::ClockBack | Fault::OneWrongClock => {
                 let error = period.start - period.end - 10 * SECOND;
