@@ -308,6 +308,10 @@ impl BatchOrder {
         // Otherwise keep it: it marks the end of the series in a past period that is being
         // backfilled.
         if continues && is_marker && !self.is_rule_backfill {
+            if self.is_rule_output {
+                // Only the second attempt of a backfill, which this causes, shows that it is one.
+                return Err(RejectReason::OutOfOrder);
+            }
             record(Anomaly::OutOfOrderMarker);
             return Ok(false);
         }

@@ -131,7 +131,7 @@ impl Cluster {
         config.memory_limit = None;
         // The objects of an earlier run may still hold the lock, which a real process would not.
         let lock = config.data_dir.join("LOCK");
-        if lock.exists() {
+        if lock.try_exists().unwrap() {
             std::fs::remove_file(lock).unwrap();
         }
 
