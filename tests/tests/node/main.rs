@@ -20,6 +20,7 @@ mod last_good_config;
 mod mixins;
 mod operator;
 mod otlp;
+mod outages;
 mod probes;
 mod profiles;
 mod prometheus_directory;

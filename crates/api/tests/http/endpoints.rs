@@ -102,9 +102,14 @@ async fn every_endpoint_responds_as_declared() {
                 // The example ID matches no active query, so cancelling it returns 404.
                 _ if endpoint.path.contains("active_queries/") => &[404],
                 // This test server evaluates no rules.
-                _ if ["/rules_preview", "/slos", "/receivers/test"]
-                    .iter()
-                    .any(|end| endpoint.path.ends_with(end)) =>
+                _ if [
+                    "/rules_preview",
+                    "/rules_end_wait",
+                    "/slos",
+                    "/receivers/test",
+                ]
+                .iter()
+                .any(|end| endpoint.path.ends_with(end)) =>
                 {
                     &[501]
                 }

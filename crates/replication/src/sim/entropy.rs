@@ -2,6 +2,7 @@
 
 use testkit::simulation::splitmix64_mix;
 
+// Outside a run, this passes the call on with `libc::syscall`.
 testkit::replace_getrandom!();
 
 /// The splitmix64 generator for the simulation's own random decisions.
