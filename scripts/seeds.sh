@@ -19,6 +19,7 @@ done
 # Without nextest, whose timeout is meant for the usual number of seeds.
 ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$((count * 10)) cargo test --locked --no-fail-fast -p replication -p ruler --lib -- \
     simulated_clusters global::simulation:: || failures+=("the simulations")
-ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$count cargo test --locked -p isobar -p workspace_hack --lib -- \
+# The optimized build takes less time than it saves.
+ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$count cargo test --locked --release -p isobar --lib -- \
     no_page_is_lost_or_false || failures+=("the simulation of pages")
 [ ${#failures[@]} = 0 ] || { printf 'failed: %s\n' "${failures[@]}" >&2; exit 1; }

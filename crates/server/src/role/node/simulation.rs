@@ -45,7 +45,7 @@ const START: i64 = 20_800 * 24 * HOUR + HOUR;
 const SIMULATION: Simulation = Simulation {
     package: "isobar",
     test: "role::node::simulation::no_page_is_lost_or_false",
-    seeds: 16,
+    seeds: 8,
     regression_seeds: &[],
     simulate,
 };

@@ -154,15 +154,17 @@ impl Checks<'_> {
         deadline
     }
 
-    /// Whether alerts may have expired at the external Alertmanager, because nothing could renew them.
-    fn may_have_expired(&self, time: i64) -> bool {
+    /// Whether an alert may have expired at the external Alertmanager, because nothing could renew
+    /// it, and no evaluation has confirmed it since.
+    fn may_have_expired(&self, alert: &Labels, time: i64) -> bool {
         self.reference.disruptions.iter().any(|it| {
+            let Range { start, end } = it.period;
             let is_silent = it.fault.stops_all_nodes()
                 || it.fault == Fault::ClockBack
                 || it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
-            // An evaluation confirms an alert only once its ranges have samples again.
-            let confirmed_at = self.notification_deadline(it.period.end) + LOOKBACK;
-            is_silent && (it.period.start..confirmed_at).contains(&time)
+            let confirmed_at = self.reference.confirmations[alert].range(end..).next();
+            let resent_by = confirmed_at.map_or(i64::MAX, |at| self.notification_deadline(*at));
+            is_silent && end - start > MINUTE && (start..resent_by).contains(&time)
         })
     }
 
@@ -179,7 +181,7 @@ impl Checks<'_> {
                 }
                 let is_missing = |time: &i64| {
                     !periods_of(open, &labels).iter().any(|it| it.contains(time))
-                        && (receiver == "pager" || !self.may_have_expired(*time))
+                        && (receiver == "pager" || !self.may_have_expired(&labels, *time))
                 };
                 if let Some(time) = seconds(required).find(is_missing) {
                     let text = format!(
@@ -240,7 +242,8 @@ impl Checks<'_> {
                 .unwrap_or_default();
             for (time, expected) in expected {
                 if !self.reference.prescribes(&labels, time)
-                    || self.notification_deadline(time) > self.scenario.end
+                    || self.notification_deadline(time + self.scenario.rules.query_offset)
+                        > self.scenario.end
                 {
                     continue;
                 }
@@ -277,7 +280,7 @@ impl Checks<'_> {
         let (disruptions, pager) = (&self.reference.disruptions, &self.history.pager);
         let is_backlog_arriving = |since: i64, time: i64| {
             (self.history.backlogs.iter())
-                .any(|it| it.start < since + RECOVERY_TIME && time < it.end)
+                .any(|(_, it)| it.start < since + RECOVERY_TIME && time < it.end)
         };
         for (labels, periods) in pager
             .iter()
@@ -312,7 +315,14 @@ impl Checks<'_> {
                 required.extend(name.map(|name| (*name, it.period.start + PAGE_LIMIT)));
             }
         }
+        if let Some(last) = disruptions.last().filter(|it| it.effect == Effect::Storing) {
+            let time = last.period.end + RECOVERY_TIME + CATCH_UP_TIMEOUT + MINUTE;
+            if is_backlog_arriving(last.period.end, time) {
+                required.push((SENDERS_MISSING, time));
+            }
+        }
         for (name, time) in required {
+            self.count(&format!("required pages of {name}"));
             self.count(BUILT_IN_PAGES);
             if !is_open(pager, name, time) {
                 self.violations

@@ -70,6 +70,8 @@ pub(super) struct Reference<'a> {
     pub(super) recorded: Samples,
     pub(super) must_fire: Periods,
     pub(super) may_fire: Periods,
+    /// The times of the evaluations that certainly find the condition of each alert true.
+    pub(super) confirmations: BTreeMap<Labels, BTreeSet<i64>>,
 }
 
 fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
@@ -89,8 +91,11 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
                 true => SENDER_WAIT + BACKLOG_SILENCE,
                 false => scenario.scrape_interval,
             };
-            for backlog in history.backlogs.iter().filter(|it| it.start < recovered_at) {
-                wait_end = wait_end.max(backlog.end.saturating_add(BACKLOG_SILENCE));
+            for (transport, backlog) in &history.backlogs {
+                // No tenant waits for another.
+                if backlog.start < recovered_at && *transport != Transport::SlowOfOtherTenant {
+                    wait_end = wait_end.max(backlog.end.saturating_add(BACKLOG_SILENCE));
+                }
             }
         }
         Disruption {
@@ -140,6 +145,7 @@ impl<'a> Reference<'a> {
             recorded: Samples::new(),
             must_fire: Periods::new(),
             may_fire: Periods::new(),
+            confirmations: BTreeMap::new(),
         };
         let mut source = MemorySource::new();
         for (labels, samples) in &history.stored {
@@ -196,7 +202,8 @@ impl<'a> Reference<'a> {
     ) {
         let is_own = |labels: &&Labels| labels.metric_name() == name;
         let mut all_series = BTreeSet::from_iter(stored.keys().filter(is_own).cloned());
-        for time in self.times_from(self.scenario.rules.first_recording_at) {
+        let rules = &self.scenario.rules;
+        for time in self.times_from(rules.first_recording_at - rules.query_offset) {
             let result = evaluate(source, expr, time);
             all_series.extend(result.keys().map(|it| it.with_label(METRIC_NAME, name)));
             for labels in &all_series {
@@ -219,9 +226,12 @@ impl<'a> Reference<'a> {
         }
     }
 
-    fn classify_evaluation(&self, is_scraped: bool, time: i64) -> Evaluation {
-        let scrape_interval = self.scenario.scrape_interval;
-        let mut evaluation = match time < FIRST_CHECK {
+    fn classify_evaluation(&self, alert: &Labels, time: i64) -> Evaluation {
+        let job = alert.get("job");
+        let is_scraped =
+            job.and_then(|job| self.scenario.transport_of(job)) == Some(Transport::Scrape);
+        let offset = self.scenario.rules.query_offset;
+        let mut evaluation = match time - offset < FIRST_CHECK {
             true => Evaluation::Uncertain,
             false => Evaluation::Certain,
         };
@@ -229,9 +239,16 @@ impl<'a> Reference<'a> {
             let Range { start, end } = it.period;
             let has_gap =
                 self.scenario.scrapes() && matches!(it.effect, Effect::Storing | Effect::Scraping);
-            let first_scrape = if has_gap { scrape_interval } else { 0 };
+            // The time from the recovery until an evaluation reads a new scrape.
+            let first_scrape = match has_gap {
+                true => self.scenario.scrape_interval + offset,
+                false => 0,
+            };
             let mut uncertain = start - 3 * SECOND..end + RECOVERY_TIME + first_scrape + 5 * SECOND;
             let mut skipped = start + DETECTION_TIME..end;
+            if it.effect == Effect::Scraping {
+                skipped.start += offset;
+            }
             if end - start > MINUTE {
                 skipped.end += first_scrape;
             }
@@ -245,7 +262,9 @@ impl<'a> Reference<'a> {
             }
             if it.effect == Effect::Scraping && !is_scraped {
                 // A received job is known to be unaffected from its next sample on.
-                uncertain.end = uncertain.end.min(start + DETECTION_TIME + 35 * SECOND);
+                uncertain.end = uncertain
+                    .end
+                    .min(start + offset + DETECTION_TIME + 35 * SECOND);
             }
             if let Some(next) = self.disruptions.get(index + 1)
                 && next.period.start < it.wait_end
@@ -264,6 +283,7 @@ impl<'a> Reference<'a> {
 
     /// Whether an alert cannot resolve at `time`, because of a gap in the scrapes.
     fn is_held(&self, time: i64, fired_at: i64, bound: Bound) -> bool {
+        let time = time - self.scenario.rules.query_offset;
         let intervals = 2 * self
             .scenario
             .scrape_interval
@@ -316,10 +336,10 @@ impl<'a> Reference<'a> {
     }
 
     fn alert(&mut self, rule: &AlertingRule, source: &MemorySource) {
-        let expr = parse(&rule.expr);
+        let (expr, offset) = (parse(&rule.expr), self.scenario.rules.query_offset);
         let mut true_at = BTreeMap::<Labels, BTreeSet<i64>>::new();
         for time in self.times_from(self.scenario.rules.first_alerting_at) {
-            for labels in evaluate(source, &expr, time).into_keys() {
+            for labels in evaluate(source, &expr, time - offset).into_keys() {
                 let labels = labels.with_label("alertname", rule.name);
                 true_at.entry(labels).or_default().insert(time);
             }
@@ -334,11 +354,13 @@ impl<'a> Reference<'a> {
                 .entry(labels.with_label("alertname", rule.name))
                 .or_default();
             let first = self.times_from(self.scenario.rules.first_alerting_at);
-            times.extend(first.take_while(|time| *time < FIRST_CHECK));
+            times.extend(first.take_while(|time| time - offset < FIRST_CHECK));
         }
-        for (labels, true_at) in true_at {
+        for (labels, mut true_at) in true_at {
             let [must, may] =
                 [Bound::Must, Bound::May].map(|it| self.follow_alert(rule, &labels, &true_at, it));
+            true_at.retain(|time| self.classify_evaluation(&labels, *time) == Evaluation::Certain);
+            self.confirmations.insert(labels.clone(), true_at);
             self.must_fire.insert(labels.clone(), must);
             self.may_fire.insert(labels, may);
         }
@@ -353,13 +375,10 @@ impl<'a> Reference<'a> {
         bound: Bound,
     ) -> Vec<Range<i64>> {
         let interval = self.scenario.rules.interval;
-        let transport = labels
-            .get("job")
-            .and_then(|job| self.scenario.transport_of(job));
         let mut periods = Vec::<Range<i64>>::new();
         let (mut pending_for, mut false_since) = (None, None);
         for time in self.times_from(self.scenario.rules.first_alerting_at) {
-            let evaluation = self.classify_evaluation(transport == Some(Transport::Scrape), time);
+            let evaluation = self.classify_evaluation(labels, time);
             let recent = [time, time - interval].map(|time| true_at.contains(&time));
             // `None` leaves the alert as it is.
             let condition = match (evaluation, bound) {

@@ -24,6 +24,7 @@ pub(super) struct AlertingRule {
 /// A group of recording rules, and a group of alerting rules that reads their output.
 pub(super) struct RuleGroups {
     pub(super) interval: i64,
+    pub(super) query_offset: i64,
     /// The name and the expression of each recording rule.
     pub(super) records: Vec<(&'static str, String)>,
     pub(super) alerts: Vec<AlertingRule>,
@@ -54,7 +55,7 @@ fn is_stored_before(time: i64, evaluation: i64) -> bool {
 }
 
 impl RuleGroups {
-    pub(super) fn new(interval: i64, jobs: &[(&str, Transport)]) -> Self {
+    pub(super) fn new(interval: i64, query_offset: i64, jobs: &[(&str, Transport)]) -> Self {
         let rule = |name, expr: &str, for_duration, keep_firing_for| AlertingRule {
             name,
             expr: expr.to_owned(),
@@ -93,6 +94,7 @@ impl RuleGroups {
         let recording_group = names.find(is_apart).unwrap();
         Self {
             interval,
+            query_offset,
             records: vec![
                 ("job:errors:ratio", error_ratio("2m")),
                 (
@@ -146,7 +148,7 @@ pub(super) fn write_config_files(scenario: &Scenario) {
     let jobs = Vec::from_iter(scenario.scrapes().then(|| json!({"job_name": "shop"})));
     let config = json!({
         "global": {"scrape_interval": ms(scenario.scrape_interval),
-            "evaluation_interval": ms(rules.interval)},
+            "evaluation_interval": ms(rules.interval), "rule_query_offset": ms(rules.query_offset)},
         "scrape_configs": jobs,
         "rule_files": ["rules.yml"],
         "alerting": {"alertmanagers": [{"static_configs": [{"targets": ["external.invalid:9093"]}]}]},

@@ -11,15 +11,10 @@ use super::services::{Service, Transport};
 use super::{HOUR, MINUTE, SECOND, START};
 
 const ALL_ROLES: &str = "store,scrape,rule,alert";
-/// The roles of the nodes in each installation. Single nodes are the most common.
+/// The roles of the nodes in each installation. Single nodes are the most common. The largest
+/// come early, so that the seeds of a short run end at about the same time.
 const TOPOLOGIES: [&[&str]; 8] = [
     &[ALL_ROLES],
-    &[ALL_ROLES],
-    &[ALL_ROLES],
-    &[ALL_ROLES],
-    &["store,rule,alert", "scrape"],
-    &["store,alert", "scrape", "rule,alert"],
-    &[ALL_ROLES; 3],
     &[
         "store,alert",
         "store,alert",
@@ -28,6 +23,12 @@ const TOPOLOGIES: [&[&str]; 8] = [
         "scrape",
         "rule,alert",
     ],
+    &[ALL_ROLES; 3],
+    &["store,alert", "scrape", "rule,alert"],
+    &["store,rule,alert", "scrape"],
+    &[ALL_ROLES],
+    &[ALL_ROLES],
+    &[ALL_ROLES],
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -127,11 +128,17 @@ impl Scenario {
                 ("cloud", Transport::AlwaysLate),
                 ("history", Transport::Backfill),
             ]);
-            transports.extend(random.chance_one_in(8).then_some(("slow", Transport::Slow)));
+            let slow = [
+                ("slow", Transport::Slow),
+                ("team", Transport::SlowOfOtherTenant),
+            ];
+            transports.extend(slow.get(random.below(8)));
         }
-        let is_slow = transports.iter().any(|(_, it)| *it == Transport::Slow);
+        let is_slow = transports.iter().any(|(_, it)| it.is_slow());
         let end = faults.last().unwrap().1.end + if is_slow { 14 } else { 9 } * MINUTE;
-        let rules = RuleGroups::new(evaluation_interval, &transports);
+        // The guide to a production installation sets an offset.
+        let query_offset = [0, 0, 30 * SECOND][random.below(3)];
+        let rules = RuleGroups::new(evaluation_interval, query_offset, &transports);
         let periods = Vec::from_iter(faults.iter().map(|(_, period)| period.clone()));
         let services = transports.into_iter().map(|(job, transport)| {
             Service::generate(job, transport, scrape_interval, &rules, &periods, random)
@@ -162,11 +169,12 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "nodes {:?}; jobs {:?}; scrapes every {} s; evaluations every {} s",
+            "nodes {:?}; jobs {:?}; scrapes every {} s; evaluations every {} s, with an offset of {} s",
             self.topology,
             Vec::from_iter(self.services.iter().map(|it| it.job)),
             self.scrape_interval / SECOND,
             self.rules.interval / SECOND,
+            self.rules.query_offset / SECOND,
         )
     }
 }

@@ -24,7 +24,7 @@ struct Scrape {
 }
 
 pub(super) struct Sender<'a> {
-    service: &'a Service,
+    pub(super) service: &'a Service,
     random: Random,
     counters: Counters,
     next_sample_at: i64,
@@ -129,7 +129,10 @@ impl<'a> Sender<'a> {
         let transport = self.service.transport;
         let per_second = self.pace * SECOND as f64 / self.service.interval as f64;
         let count = (per_second.ceil() as usize).min(self.queue.len());
-        let mut batch = WriteBatch::new(TenantId::anonymous());
+        let mut batch = WriteBatch::new(match transport {
+            Transport::SlowOfOtherTenant => TenantId::new("team").unwrap(),
+            _ => TenantId::anonymous(),
+        });
         for Scrape { taken_at, samples } in self.queue.iter().take(count) {
             let timestamp = match transport {
                 Transport::AlwaysLate => taken_at - 3 * MINUTE,
@@ -182,7 +185,7 @@ impl<'a> Sender<'a> {
         }
         let backlog = (self.queue.len() as i64 * self.service.interval) as f64;
         self.pace = match self.service.transport {
-            Transport::Slow => 1.0 + (backlog / (12 * MINUTE) as f64).max(0.6),
+            it if it.is_slow() => 1.0 + (backlog / (13 * MINUTE) as f64).max(0.4),
             Transport::Scrape => 1000.0,
             // The backlog takes up to three minutes.
             _ => 3.0 + backlog / self.random.in_range(SECOND..3 * MINUTE) as f64,

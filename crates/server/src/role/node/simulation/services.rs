@@ -23,12 +23,18 @@ pub(super) enum Transport {
     Backfill,
     /// A sender that barely gains on the clock.
     Slow,
+    /// The same in a tenant without rules.
+    SlowOfOtherTenant,
 }
 
 impl Transport {
     /// Whether no sample is lost, whatever happens to Isobar.
     pub(super) fn is_lossless(self) -> bool {
         matches!(self, Self::Prometheus | Self::Vmagent)
+    }
+
+    pub(super) fn is_slow(self) -> bool {
+        matches!(self, Self::Slow | Self::SlowOfOtherTenant)
     }
 }
 

@@ -17,6 +17,7 @@ use super::cluster::{Cluster, now};
 use super::pager::{Periods, Receivers};
 use super::scenario::{Fault, Scenario};
 use super::senders::Sender;
+use super::services::Transport;
 use super::{MINUTE, SECOND, START, note, rules};
 use crate::role::rules::queries::RuleQueries;
 
@@ -29,7 +30,7 @@ pub(super) struct History {
     pub(super) pager: Periods,
     pub(super) external: Periods,
     /// The periods in which a sender had a backlog.
-    pub(super) backlogs: Vec<Range<i64>>,
+    pub(super) backlogs: Vec<(Transport, Range<i64>)>,
 }
 
 pub(super) struct World<'a> {
@@ -67,11 +68,14 @@ impl<'a> World<'a> {
         self.run_until(self.scenario.end);
 
         let stored = self.read_stored_samples()?;
+        let backlogs = self.senders.iter().flat_map(|sender| {
+            (sender.backlogs.iter()).map(|period| (sender.service.transport, period.clone()))
+        });
         let history = History {
             stored,
             pager: self.receivers.pager.lock().clone(),
             external: self.receivers.external.lock().clone(),
-            backlogs: (self.senders.iter().flat_map(|it| it.backlogs.clone())).collect(),
+            backlogs: backlogs.collect(),
         };
         for node in self
             .cluster
