@@ -177,7 +177,8 @@ pub struct ServeFlags {
     /// Minimum duration between an alert and its restored `for` state after a restart.
     #[arg(long = "rules.alert.for-grace-period", value_name = "DURATION", default_value = "10m", value_parser = parse_duration_flag)]
     pub rules_grace_period: Millis,
-    /// Maximum time for which rules wait for senders after an outage of this cluster.
+    /// Maximum time for which rules wait for senders after an outage of this cluster, or for a
+    /// clock that was set back. 0s disables all waits after an outage.
     #[arg(long = "rules.catch-up-timeout", value_name = "DURATION", default_value = "10m", value_parser = parse_duration_flag)]
     pub rules_catch_up_timeout: Millis,
     /// Minimum time to wait before resending an alert.

@@ -41,6 +41,7 @@ pub(crate) struct Metrics {
     pub(crate) duration: Histogram,
     pub(crate) retries: Counter,
     pub(crate) renewed: Counter,
+    pub(crate) withheld: Counter,
     pub(crate) filled: Counter,
     pub(crate) unfilled: Counter,
     pub(crate) backfill_failures: Counter,
@@ -69,6 +70,7 @@ impl Metrics {
             duration: Histogram::new([0.01, 0.1, 1.0, 10.0]),
             retries: Counter::default(),
             renewed: Counter::default(),
+            withheld: Counter::default(),
             filled: Counter::default(),
             unfilled: Counter::default(),
             backfill_failures: Counter::default(),
@@ -183,6 +185,11 @@ impl Metrics {
             "isobar_rule_alerts_renewed",
             "Firing alerts that were resent unchanged because their rule could not be evaluated",
             metrics.renewed.clone(),
+        );
+        registry.register(
+            "isobar_rule_alerts_withheld",
+            "Updates of firing alerts that were not sent after an outage, because a later evaluation has to confirm them",
+            metrics.withheld.clone(),
         );
         registry.register(
             "isobar_rule_held_rules",

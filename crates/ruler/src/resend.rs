@@ -76,7 +76,7 @@ impl RunningGroup {
         let postponed_until = self.recovery.lock().postponed_until();
         if self.can_be_postponed() && update.evaluated_at + self.group.interval <= postponed_until {
             // A later evaluation is due too, and may show that the incident is over.
-            alert.last_sent_at = None;
+            self.withhold(alert, update);
             return false;
         }
         let is_confirmed = !alert.is_held
@@ -97,12 +97,20 @@ impl RunningGroup {
         {
             None => alert.valid_until = Some(update.ends_at),
             Some(until) => {
-                (update.may_have_expired, alert.last_sent_at) = (true, None);
+                update.may_have_expired = true;
+                self.withhold(alert, update);
                 if alert.evidence.is_none() {
                     update.evaluated_at = update.evaluated_at.min(until);
                 }
             }
         }
+    }
+
+    /// Leaves it to the next evaluation to send `alert`.
+    fn withhold(&self, alert: &mut Alert, update: &OutgoingAlert) {
+        alert.last_sent_at = None;
+        self.shared.metrics.withheld.inc();
+        tracing::debug!(group = %self.group.name, alert = ?update.labels, "the alert waits for an evaluation to confirm it");
     }
 
     /// Returns the firing alerts that are overdue for a resend, and marks them as sent.

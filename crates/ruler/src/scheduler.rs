@@ -41,6 +41,8 @@ struct Position {
     skipped: i64,
     /// The last evaluation time for which only the watchdog was evaluated.
     watchdog_time: Option<i64>,
+    /// The last evaluation whose wait was logged.
+    last_postponed: Option<i64>,
 }
 
 /// The outcome of a node's attempt to claim one evaluation of a rule group for itself in the
@@ -130,6 +132,7 @@ impl RunningGroup {
                 max_lag: MAX_CATCH_UP_EVALS - 1,
                 skipped: 0,
                 watchdog_time: None,
+                last_postponed: None,
             };
             let Some(progress) = stored_progress else {
                 return Some(start_at(first_future_time));
@@ -295,7 +298,7 @@ impl RunningGroup {
                         continue;
                     }
                     Plan::Wait(reason) => {
-                        self.keep_alerts_alive(position, &reason).await;
+                        self.postpone_evaluation(position, &reason).await;
                         #[cfg(feature = "seeded_bugs")]
                         if self.shared.settings.skips_postponed_evaluations {
                             position.eval_time = group.eval_time_at_or_before(clock.now_ms());
@@ -331,8 +334,15 @@ impl RunningGroup {
                 "The clock was set back; rules resume at {}.",
                 format_time(position.eval_time)
             );
-            self.keep_alerts_alive(position, &reason).await;
+            self.postpone_evaluation(position, &reason).await;
         }
+    }
+
+    async fn postpone_evaluation(&self, position: &mut Position, reason: &str) {
+        if position.last_postponed.replace(position.eval_time) != Some(position.eval_time) {
+            tracing::info!(group = %self.group.name, "{reason}");
+        }
+        self.keep_alerts_alive(position, reason).await;
     }
 
     /// Takes the place of evaluations while they wait for `reason`.
@@ -342,20 +352,21 @@ impl RunningGroup {
             .group
             .eval_time_at_or_before(self.shared.clock.now_ms());
         position.first_future_time = time + self.group.interval;
-        let previous = position.watchdog_time.replace(time);
-        if previous == Some(time) {
+        if position.watchdog_time.replace(time) == Some(time) {
             return;
-        }
-        if previous != Some(time - self.group.interval) {
-            tracing::info!(group = %self.group.name, "{reason}");
         }
         // A node that is cut off sees an outage too, while another evaluates the group.
         let progress = self.read_evaluation_progress();
         let write = self.compare_and_set_evaluation_progress(progress, progress);
-        let has_quorum = tokio::time::timeout(PROGRESS_WRITE_TIMEOUT, write).await;
-        if matches!(has_quorum, Ok(Ok(true))) && self.is_owned_locally() {
-            self.evaluate_watchdogs(time).await;
-            self.resend_overdue_alerts().await;
+        match tokio::time::timeout(PROGRESS_WRITE_TIMEOUT, write).await {
+            Ok(Ok(true)) if self.is_owned_locally() => {
+                self.evaluate_watchdogs(time).await;
+                self.resend_overdue_alerts().await;
+            }
+            // The evaluation is counted as missed once it is skipped.
+            outcome => {
+                tracing::debug!(group = %self.group.name, ?outcome, "no quorum confirms that this node owns the group");
+            }
         }
     }
 

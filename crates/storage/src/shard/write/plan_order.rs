@@ -309,7 +309,7 @@ impl BatchOrder {
         // backfilled.
         if continues && is_marker && !self.is_rule_backfill {
             if self.is_rule_output {
-                // Only the second attempt of a backfill, which this causes, shows that it is one.
+                // Rules expect this, as in Prometheus. A backfill is resent with its exemption.
                 return Err(RejectReason::OutOfOrder);
             }
             record(Anomaly::OutOfOrderMarker);
