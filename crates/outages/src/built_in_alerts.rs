@@ -3,6 +3,7 @@
 //! needs a lease or a write.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use alert::{Alert, Alerting, Expiry};
@@ -19,7 +20,7 @@ use ruler::built_in::{
 use ruler::notifier::Alertmanagers;
 use ruler::{OutgoingAlert, RecoveryPhase};
 
-use crate::Tracker;
+use crate::{Tracker, renewals};
 
 /// The number of checks without a quorum after which the node serves alerts and silences from its
 /// own replica of the meta group.
@@ -47,6 +48,8 @@ pub struct AlertDestinations {
     pub external_alertmanagers: Arc<Alertmanagers>,
     /// The base URL of the links in alerts.
     pub external_url: String,
+    /// The file in which the node notes its renewals of alerts.
+    pub renewals_file: PathBuf,
 }
 
 struct Watcher {
@@ -61,8 +64,9 @@ struct Watcher {
     /// Whether `incidents` has the alerts that this node sent before its restart.
     has_resumed: bool,
     checks: u32,
-    /// The last time at which firing alerts are known to have been resent, by rules or by this node.
-    resent_at: Option<i64>,
+    /// The time until which external Alertmanagers are known to have the firing alerts.
+    valid_until: Option<i64>,
+    renewals_file: PathBuf,
 }
 
 /// Returns a task that watches the cluster and sends the built-in alerts.
@@ -83,7 +87,8 @@ pub fn start_built_in_alerts(
         incidents: Incidents::default(),
         has_resumed: false,
         checks: 0,
-        resent_at: None,
+        valid_until: renewals::read_valid_until(&destinations.renewals_file),
+        renewals_file: destinations.renewals_file,
     };
     let help = "Whether this node sees the failure that a built-in alert reports";
     registry.register("isobar_built_in_alert_firing", help, watcher.firing.clone());
@@ -128,9 +133,9 @@ impl Watcher {
         let phase = self.tracker.phase_of_rules(&self.tracker.default_tenant);
         let is_waiting = !has_rules || phase == RecoveryPhase::Waiting;
         // Alerts that may have expired stay unconfirmed while nothing resolves.
-        let is_valid = self.resent_at > Some(now - ALERT_VALIDITY_MS / 2);
+        let is_valid = self.valid_until > Some(now);
         if !is_waiting && (is_valid || phase == RecoveryPhase::Complete) {
-            self.resent_at = Some(now);
+            self.valid_until = Some(now + ALERT_VALIDITY_MS / 2);
         }
         let is_healthy = !is_waiting && self.detector.checks_without_quorum() == 0;
         self.checks = if is_healthy {
@@ -151,7 +156,7 @@ impl Watcher {
         }
         // An alert that may have expired must be confirmed by an evaluation first.
         if is_waiting && is_resend_due && is_valid {
-            self.resent_at = Some(now);
+            self.valid_until = Some(now + ALERT_VALIDITY_MS);
             if !has_quorum || alerting.holds_lease() {
                 self.resend_firing_alerts(has_rules, now).await;
             }
@@ -296,6 +301,9 @@ impl Watcher {
         alerts.retain(|alert| !has_rules || alert.owner.as_ref().is_some_and(is_waiting));
         self.external_alertmanagers
             .enqueue_alerts(&alerts, |alert| alert.expr.clone());
+        if !has_rules {
+            renewals::write_valid_until(self.renewals_file.clone(), now + ALERT_VALIDITY_MS);
+        }
     }
 }
 

@@ -13,12 +13,14 @@
 //! | `records` | what nodes share through the coordination store |
 //! | `regions` | probes other regions |
 //! | `built_in_alerts` | pages for the failures that no rule could report |
+//! | `renewals` | lets the renewals of firing alerts outlast a restart |
 
 mod built_in_alerts;
 mod history;
 mod periods;
 mod records;
 mod regions;
+mod renewals;
 mod scraping;
 mod senders;
 mod tracker;

@@ -251,8 +251,7 @@ pub fn evaluate_rule(
             }
 
             let samples = alert_series_samples(rule, &state);
-            let alerts_to_send =
-                take_alerts_to_send(rule, &mut state.alerts, timing, group.interval);
+            let alerts_to_send = take_alerts_to_send(group, rule, &mut state.alerts, timing);
             (state, samples, alerts_to_send)
         }
     };
@@ -303,7 +302,7 @@ pub(crate) fn global_rule_outcome_after_failed_query(
         .values_mut()
         .filter(|alert| alert.state != AlertState::Inactive)
         .for_each(Alert::mark_alert_state_unconfirmed);
-    let alerts_to_send = take_alerts_to_send(rule, &mut state.alerts, timing, group.interval);
+    let alerts_to_send = take_alerts_to_send(group, rule, &mut state.alerts, timing);
     let timestamp = timing.eval_time - group.query_offset;
     Outcome {
         state,
@@ -545,10 +544,10 @@ fn alert_series_samples(rule: &Rule, state: &RuleState) -> Vec<(Labels, SampleVa
 
 /// Returns the alerts that are due to be sent, and marks them as sent.
 fn take_alerts_to_send(
+    group: &Group,
     rule: &Rule,
     alerts: &mut BTreeMap<Labels, Alert>,
     timing: EvaluationTime<'_>,
-    interval: i64,
 ) -> Vec<OutgoingAlert> {
     let EvaluationTime {
         eval_time,
@@ -560,14 +559,10 @@ fn take_alerts_to_send(
         .iter_mut()
         .filter(|(_, alert)| alert.state != AlertState::Pending)
     {
-        let is_newly_resolved = alert
-            .resolved_at
-            .is_some_and(|at| alert.last_sent_at.is_none_or(|sent| at > sent));
-        if !is_newly_resolved
-            && alert
-                .last_sent_at
-                .is_some_and(|sent| sent + resend_delay >= eval_time)
-        {
+        let due_since = (alert.resolved_at)
+            .unwrap_or_else(|| group.last_resend_time(rule, alert, resend_delay, eval_time));
+        let is_sent = |at: i64| due_since <= at && eval_time <= at + resend_delay;
+        if alert.last_sent_at.is_some_and(is_sent) {
             continue;
         }
 
@@ -578,7 +573,7 @@ fn take_alerts_to_send(
             starts_at: alert.fired_at.unwrap_or(alert.active_at),
             ends_at: alert
                 .resolved_at
-                .unwrap_or(eval_time + VALID_PERIODS * interval.max(resend_delay)),
+                .unwrap_or(eval_time + VALID_PERIODS * group.interval.max(resend_delay)),
             expr: rule.expr.clone(),
             evaluated_at: eval_time,
             owner: None,

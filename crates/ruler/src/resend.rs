@@ -13,10 +13,27 @@ use crate::catch_up::OutageCause;
 use crate::evaluation::{Alert, AlertState, OutgoingAlert, VALID_PERIODS};
 use crate::global::Evidence;
 use crate::group::RunningGroup;
+use crate::rule::{Group, Rule};
 
 /// A timer that fires later than this means that the process was frozen, so its view of the group's
 /// ownership may be stale.
 const FREEZE_THRESHOLD: Duration = Duration::from_secs(2);
+
+impl Group {
+    /// Returns the last time up to `time` at which a firing alert is due to be resent. These are the
+    /// times of Prometheus, but a takeover does not shift them. So the group's next owner knows
+    /// until when Alertmanagers have the alert.
+    pub(crate) fn last_resend_time(
+        &self,
+        rule: &Rule,
+        alert: &Alert,
+        resend_delay: i64,
+        time: i64,
+    ) -> i64 {
+        let period = (resend_delay / self.interval + 1) * self.interval;
+        time - (time - self.firing_start_time(rule, alert.active_at)).rem_euclid(period)
+    }
+}
 
 impl RunningGroup {
     /// Returns the time between two sends of a firing alert, in ms. It is up to twice as long.
@@ -47,22 +64,25 @@ impl RunningGroup {
         }
     }
 
-    /// Assumes that the firing alerts of the group's previous owner were resent as long as the
-    /// cluster worked, if not by the owner then by the holder of the alerting lease.
+    /// Assumes that the firing alerts of the group's previous owner were resent at their times, and
+    /// after its last evaluation by the holder of the alerting lease, as long as the cluster worked.
     pub(crate) fn estimate_validity_of_restored_alerts(&self, last_eval_time: i64) {
         let outages = self.recovery.lock().outages.clone();
         let later = outages.iter().filter(|it| {
             it.cause == OutageCause::Storage && it.end.is_none_or(|end| end > last_eval_time)
         });
         let resent_until = later.map(|it| it.start.max(last_eval_time)).min();
-        let valid_until =
-            resent_until.unwrap_or(self.shared.clock.now_ms()) + 2 * self.resend_period();
-        for state in &self.rules {
+        let resent_until = resent_until.unwrap_or(self.shared.clock.now_ms());
+        let (period, resend_delay) = (self.resend_period(), self.shared.settings.resend_delay);
+        for (rule, state) in self.group.rules.iter().zip(&self.rules) {
             let alerts = &mut state.lock().0.alerts;
             for alert in alerts
                 .values_mut()
                 .filter(|it| it.state == AlertState::Firing)
             {
+                let sent_at =
+                    (self.group).last_resend_time(rule, alert, resend_delay, last_eval_time);
+                let valid_until = (sent_at + VALID_PERIODS * period).max(resent_until + 2 * period);
                 alert.valid_until.get_or_insert(valid_until);
             }
         }
