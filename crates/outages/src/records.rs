@@ -3,7 +3,8 @@
 //! | key | value |
 //! |---|---|
 //! | `periods` | the time since which this is recorded, and the periods in which the cluster stored samples |
-//! | `senders/TENANT` | a recent time at which a sender wrote to the tenant |
+//! | `senders/TENANT` | a recent time at which the tenant received remote write |
+//! | `other-senders/TENANT` | the same for the other protocols |
 //! | `backlog/TENANT` | a [`Backlog`] |
 
 use model::seam::KeyValueStore;
@@ -29,8 +30,20 @@ pub(crate) struct Backlog {
     pub(crate) target: String,
 }
 
-pub(crate) fn senders_key(tenant: &TenantId) -> String {
-    format!("senders/{tenant}")
+/// Whether a sender is known to deliver what it could not during an outage.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum SenderKind {
+    /// The protocol requires retries.
+    RemoteWrite,
+    /// The sender may drop its samples, as OpenTelemetry's SDKs do.
+    Other,
+}
+
+pub(crate) fn senders_key(tenant: &TenantId, kind: SenderKind) -> String {
+    match kind {
+        SenderKind::RemoteWrite => format!("senders/{tenant}"),
+        SenderKind::Other => format!("other-senders/{tenant}"),
+    }
 }
 
 pub(crate) fn backlog_key(tenant: &TenantId) -> String {

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::history::HANDLER_NAME;
 use crate::periods::Periods;
-use crate::records::{self, backlog_key, senders_key};
+use crate::records::{self, SenderKind, backlog_key, senders_key};
 use crate::scraping::ScrapingHistory;
 use crate::senders::Senders;
 use crate::waits::{BACKLOG_SILENCE, TenantFacts, set_waits};
@@ -235,8 +235,11 @@ impl Tracker {
 
     pub(crate) fn read_tenant_facts(&self, tenant: &TenantId) -> TenantFacts {
         let records = &*self.records;
+        let [remote_write_at, other_at] = [SenderKind::RemoteWrite, SenderKind::Other]
+            .map(|kind| records::read(records, &senders_key(tenant, kind), Some(i64::MAX)));
         TenantFacts {
-            had_senders_at: records::read(records, &senders_key(tenant), Some(i64::MAX)),
+            had_senders_at: remote_write_at.max(other_at),
+            had_other_senders_at: other_at,
             backlog: records::read(records, &backlog_key(tenant), None),
             ended_at: records::read(records, &ruler::wait_end_key(tenant), None),
             ..TenantFacts::default()
@@ -258,10 +261,9 @@ impl Tracker {
             // The scrapers on other nodes have buffers.
             facts.had_senders_at = Some(i64::MAX);
         }
-        for outage in outages
-            .iter_mut()
-            .filter(|it| is_scraped || it.cause == OutageCause::Restore)
-        {
+        let may_have_gap =
+            |it: &&mut Outage| is_scraped || facts.may_have_had(facts.had_other_senders_at, it);
+        for outage in outages.iter_mut().filter(may_have_gap) {
             outage.scrape_interval = Some(self.scrape_interval.load(Ordering::Relaxed));
         }
         set_waits(&mut outages, &facts, self.timeout);

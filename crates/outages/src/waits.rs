@@ -16,11 +16,22 @@ pub(crate) const SENDERS_RECORD_INTERVAL: i64 = 3_600_000;
 pub(crate) struct TenantFacts {
     /// The last recorded time at which the tenant had a sender.
     pub(crate) had_senders_at: Option<i64>,
+    /// The same for the senders that may drop samples.
+    pub(crate) had_other_senders_at: Option<i64>,
     /// Before this time, an earlier version ran, which recorded no senders.
     pub(crate) recorded_since: i64,
     pub(crate) backlog: Option<Backlog>,
     /// The last time at which an operator ended the wait.
     pub(crate) ended_at: Option<i64>,
+}
+
+impl TenantFacts {
+    /// Whether the tenant may have had senders before `outage`, if the last was seen at `seen_at`.
+    pub(crate) fn may_have_had(&self, seen_at: Option<i64>, outage: &Outage) -> bool {
+        outage.cause == OutageCause::Restore
+            || outage.start < self.recorded_since
+            || seen_at > Some(outage.start - 2 * SENDERS_RECORD_INTERVAL)
+    }
 }
 
 /// Sets the waits of `outages`, which are sorted by their start.
@@ -33,9 +44,7 @@ pub(crate) fn set_waits(outages: &mut [Outage], facts: &TenantFacts, timeout: i6
             continue;
         };
         let (mut length, mut deadline) = (end - outage.start, end.saturating_add(timeout));
-        let mut had_senders = outage.cause == OutageCause::Restore
-            || outage.start < facts.recorded_since
-            || facts.had_senders_at > Some(outage.start - 2 * SENDERS_RECORD_INTERVAL);
+        let mut had_senders = facts.may_have_had(facts.had_senders_at, outage);
         if let Some((previous, previous_length, previous_had_senders)) = previous
             && outage.start < previous.complete_at()
         {
@@ -45,9 +54,6 @@ pub(crate) fn set_waits(outages: &mut [Outage], facts: &TenantFacts, timeout: i6
                 .max(end);
             length += previous_length;
             had_senders |= previous_had_senders;
-        }
-        if let Some(ended_at) = facts.ended_at.filter(|at| *at >= end) {
-            deadline = deadline.min(ended_at);
         }
 
         let retry_time = if had_senders {
@@ -60,8 +66,20 @@ pub(crate) fn set_waits(outages: &mut [Outage], facts: &TenantFacts, timeout: i6
         let arrival = backlog.map_or(end, |it| it.gained_at + BACKLOG_SILENCE);
         outage.waits_until = arrival.max(end + retry_time).min(deadline);
         outage.deadline = deadline;
+        outage.end_wait(facts.ended_at);
         previous = Some((*outage, length, had_senders));
     }
+}
+
+/// Returns the outages whose backlog is awaited at `now`, with those whose wait they interrupted.
+pub(crate) fn find_awaited(outages: &[Outage], now: i64) -> &[Outage] {
+    let (mut first, mut time) = (outages.len(), now);
+    for (index, outage) in outages.iter().enumerate().rev() {
+        if time <= outage.complete_at() {
+            (first, time) = (index, outage.start);
+        }
+    }
+    &outages[first..]
 }
 
 #[cfg(test)]
@@ -110,6 +128,16 @@ mod tests {
         assert_eq!(waits(&periods, &facts(5000, None)), [275, 1200]);
         assert_eq!(waits(&periods, &facts(700, Some(620))), [275, 620]);
         assert_eq!(waits(&periods, &facts(700, Some(550))), [275, 730]);
+    }
+
+    #[test]
+    fn the_backlog_of_an_interrupted_wait_is_awaited_after_the_next_outage() {
+        let mut outages = [(100, 200), (1000, 1100), (1150, 2000)].map(|(start, end)| {
+            Outage::new(OutageCause::Storage, start * SECOND, Some(end * SECOND))
+        });
+        set_waits(&mut outages, &with_senders(), 600 * SECOND);
+        assert_eq!(find_awaited(&outages, 2010 * SECOND), &outages[1..]);
+        assert_eq!(find_awaited(&outages, 2080 * SECOND), []);
     }
 
     #[test]

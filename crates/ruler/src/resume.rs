@@ -32,10 +32,7 @@ impl RunningGroup {
     /// Rebuilds the state of the rules after the evaluation at `last_eval_time`, which another node
     /// or an earlier run of this node performed.
     pub(crate) async fn restore_rule_group_state(&self, last_eval_time: i64) {
-        let outages = self
-            .shared
-            .recent_outages(self.group.queried_tenant(), last_eval_time)
-            .await;
+        let outages = self.recent_outages(last_eval_time).await;
         self.recovery.lock().outages = outages;
         self.rebuild_rule_states(last_eval_time).await;
         self.estimate_validity_of_restored_alerts(last_eval_time);

@@ -84,10 +84,8 @@ impl RunningGroup {
 
     /// Does the next step of filling `gap`, if that is possible yet.
     async fn continue_filling(&self, gap: Gap) -> Result<(), Failure> {
-        let tenant = self.group.queried_tenant();
         let mut outages = self
-            .shared
-            .recent_outages(tenant, gap.after - self.group.query_offset)
+            .recent_outages(gap.after - self.group.query_offset)
             .await;
         outages.retain(Outage::may_postpone_rules);
         let complete_at = outages.iter().map(|it| it.complete_at()).max().unwrap_or(0);
@@ -171,7 +169,7 @@ impl RunningGroup {
             if let Some(gap) = &mut self.recovery.lock().gap {
                 gap.filled_depth = inputs.depth;
             }
-            while !self.are_inputs_recorded(inputs, until + 1 - group.query_offset, complete_at) {
+            while !self.are_inputs_recorded(inputs, until + 1, complete_at) {
                 self.store_recovery().await;
                 tokio::time::sleep(Recovery::POLL_INTERVAL).await;
             }
@@ -212,11 +210,17 @@ impl RunningGroup {
         Ok(())
     }
 
-    /// Whether the rules that a rule reads have recorded all times before `time`. The samples of
-    /// senders were complete at `complete_at`.
-    pub(super) fn are_inputs_recorded(&self, inputs: &Inputs, time: i64, complete_at: i64) -> bool {
-        let is_unfilled = |gap: Gap| gap.after < time && gap.filled_depth < inputs.depth;
+    /// Whether the rules that a rule reads have recorded what its evaluation at `eval_time` would
+    /// find without an outage. The samples of senders were complete at `complete_at`.
+    pub(super) fn are_inputs_recorded(
+        &self,
+        inputs: &Inputs,
+        eval_time: i64,
+        complete_at: i64,
+    ) -> bool {
         inputs.writers.iter().all(|(&id, writer)| {
+            let time = eval_time - (self.group.query_offset - writer.query_offset).max(0);
+            let is_unfilled = |gap: Gap| gap.after < time && gap.filled_depth < inputs.depth;
             if id == self.group.id_hash() {
                 return !self.recovery.lock().gap.is_some_and(is_unfilled);
             }

@@ -47,6 +47,7 @@ pub(crate) struct Inputs {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Writer {
     pub(super) interval: i64,
+    pub(super) query_offset: i64,
     pub(super) is_aggregation: bool,
 }
 
@@ -157,6 +158,7 @@ impl RecordingRules {
             let (writer, written) = self.get(id);
             let schedule = Writer {
                 interval: writer.interval,
+                query_offset: writer.query_offset,
                 is_aggregation: writer.aggregation.is_some(),
             };
             inputs.writers.insert(writer.id_hash(), schedule);

@@ -34,7 +34,7 @@ pub struct Outage {
     pub waits_until: i64,
     /// The time beyond which nothing is postponed or held because of the outage.
     pub deadline: i64,
-    /// The interval of the scrapes that the outage may have interrupted. No backlog replaces those.
+    /// The scrape interval, if the outage may have left a gap that no backlog fills.
     pub scrape_interval: Option<i64>,
 }
 
@@ -82,6 +82,14 @@ impl Outage {
     /// retries within about that length.
     pub fn shorten_wait(wait: i64, length: i64) -> i64 {
         wait.min(3 * length)
+    }
+
+    /// Applies an operator's request at `time` to end the wait, unless the outage lasted longer.
+    pub fn end_wait(&mut self, time: Option<i64>) {
+        if let Some(time) = time.filter(|time| self.end.is_some_and(|end| end <= *time)) {
+            self.deadline = self.deadline.min(time);
+            self.waits_until = self.waits_until.min(time);
+        }
     }
 
     /// Returns the time by which all targets have been scraped again.

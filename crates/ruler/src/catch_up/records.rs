@@ -72,6 +72,13 @@ impl RunningGroup {
         value.inspect_err(|error| tracing::error!(key, %error, "failed to read the state of a rule group's recovery")).ok()
     }
 
+    /// Returns the last time at which an operator ended the wait of the group's tenant.
+    pub(super) fn read_wait_end(&self) -> Option<i64> {
+        self.read_record(&wait_end_key(&self.group.tenant), |bytes| {
+            serde_json::from_slice(bytes)
+        })
+    }
+
     /// Returns the gap that a group has yet to fill.
     pub(super) fn read_gap_of(&self, group: u128) -> Option<Gap> {
         let key = |name: &str| key_prefix(group) + name;

@@ -1,5 +1,6 @@
 //! Decides whether an evaluation runs, waits or is skipped. Times are in ms.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::fill::Gap;
@@ -47,10 +48,7 @@ impl Recovery {
 
     /// Returns the time until which evaluations were postponed, on this node or on another.
     pub(crate) fn postponed_until(&self) -> i64 {
-        let ended = self
-            .outages
-            .iter()
-            .filter(|it| it.end < Some(it.waits_until) && it.end.is_some());
+        let ended = self.outages.iter().filter(|it| it.end.is_some());
         ended
             .map(|it| it.waits_until)
             .fold(self.waited_until, i64::max)
@@ -71,6 +69,20 @@ impl Shared {
 }
 
 impl RunningGroup {
+    /// Returns the outages that can still affect what the group reads at `time`.
+    pub(crate) async fn recent_outages(&self, time: i64) -> Vec<Outage> {
+        let mut outages = (self
+            .shared
+            .recent_outages(self.group.queried_tenant(), time))
+        .await;
+        if !outages.is_empty() {
+            // The group may read other tenants than its own.
+            let ended_at = self.read_wait_end();
+            outages.iter_mut().for_each(|it| it.end_wait(ended_at));
+        }
+        outages
+    }
+
     pub(crate) fn inputs_of(&self, rule: &Rule) -> Inputs {
         (self.shared.recording_rules.read()).find_inputs(&self.group, rule)
     }
@@ -83,26 +95,24 @@ impl RunningGroup {
 
     /// Decides what becomes of the evaluation at `time`.
     pub(crate) async fn plan_evaluation(&self, time: i64) -> Plan {
-        let tenant = self.group.queried_tenant();
-        let mut outages = self
-            .shared
-            .recent_outages(tenant, time - self.group.query_offset)
-            .await;
+        let mut outages = self.recent_outages(time - self.group.query_offset).await;
         let now = self.shared.clock.now_ms();
         let mut recovery = self.recovery.lock();
         // It lies in the future if the clock was set back.
         let is_outdated =
             |it: &mut Outage| it.waits_until + LONGEST_HOLD < time || now < it.waits_until;
         recovery.time_without_rules.take_if(is_outdated);
-        outages.extend(recovery.time_without_rules);
+        let without_rules = recovery.time_without_rules;
+        outages.extend(without_rules.map(|it| self.end_at_gap(it, &outages)));
         recovery.outages.clone_from(&outages);
         outages.retain(Outage::may_postpone_rules);
         for outage in outages
             .iter()
             .filter(|it| it.end.is_some() && self.can_be_postponed())
         {
-            if time - self.group.interval <= outage.complete_at() {
-                let until = Some(outage.complete_at() + LONGEST_HOLD);
+            let last_affected = outage.complete_at() + self.group.query_offset.max(0);
+            if time - self.group.interval <= last_affected {
+                let until = Some(last_affected + LONGEST_HOLD);
                 recovery.ordered_until = recovery.ordered_until.max(until);
             }
         }
@@ -130,25 +140,44 @@ impl RunningGroup {
         }
     }
 
-    fn plan_skip(&self, outage: &Outage, time: i64, now: i64) -> Option<Plan> {
+    /// Returns the times of the evaluations that would read the gap of an outage of storage.
+    fn evaluations_in_gap(&self, outage: &Outage) -> Option<RangeInclusive<i64>> {
         let offset = self.group.query_offset.max(0);
-        let until = match outage.end {
+        let has_gap = outage.cause == OutageCause::Storage && outage.scrape_interval.is_some();
+        // Where the next evaluation is far off, one that precedes the first scrape is better than none.
+        let end = match outage.end? {
+            end if self.group.interval > LONGEST_HOLD => end,
+            _ => outage.first_scrape_end(),
+        };
+        (has_gap && self.can_be_postponed()).then(|| outage.start + offset + 1..=end + offset)
+    }
+
+    /// Leaves the rest of the time `without_rules` to the outage of storage that it reaches into.
+    fn end_at_gap(&self, without_rules: Outage, outages: &[Outage]) -> Outage {
+        let Outage {
+            cause, start, end, ..
+        } = without_rules;
+        let gap = outages.iter().find(|it| {
+            let last = self.evaluations_in_gap(it).map(|times| *times.end());
+            Some(it.start) < end && end <= last
+        });
+        gap.map_or(without_rules, |it| {
+            Outage::new(cause, start, Some(it.start.max(start)))
+        })
+    }
+
+    fn plan_skip(&self, outage: &Outage, time: i64, now: i64) -> Option<Plan> {
+        let until = match (outage.end, self.evaluations_in_gap(outage)) {
             _ if time <= outage.start || outage.spares_senders() => return None,
             // Only its end shows whether the cluster had the outage, or only this node.
-            None if self.can_be_postponed() => return None,
-            None => now - self.group.interval,
-            // The evaluation would read the gap in the scrapes.
-            Some(_)
-                if self.can_be_postponed()
-                    && outage.scrape_interval.is_some()
-                    && time - offset > outage.start =>
-            {
-                outage.first_scrape_end() + offset
-            }
-            Some(end) => end,
+            (None, _) if self.can_be_postponed() => return None,
+            (None, _) => now - self.group.interval,
+            (_, Some(times)) if time < *times.start() => return None,
+            (_, Some(times)) => *times.end(),
+            (Some(end), None) => end,
         };
         let reason = format!(
-            "{}; rules resume at {}.",
+            "{}; evaluations are skipped until {}.",
             outage.describe(),
             format_time(until)
         );
@@ -182,7 +211,7 @@ impl RunningGroup {
             if inputs.is_recursive {
                 inputs.depth = Gap::FILLED;
             }
-            self.are_inputs_recorded(&inputs, time - self.group.query_offset, complete_at)
+            self.are_inputs_recorded(&inputs, time, complete_at)
         };
         if now < until && !self.group.rules.iter().all(is_ready) {
             return Some(Plan::Wait(format!(
@@ -198,10 +227,7 @@ impl RunningGroup {
 
     /// Whether the samples for `time` may not have arrived yet.
     pub(crate) async fn is_in_ingestion_outage(&self, time: i64) -> bool {
-        let outages = self
-            .shared
-            .recent_outages(self.group.queried_tenant(), time)
-            .await;
+        let outages = self.recent_outages(time).await;
         let now = self.shared.clock.now_ms();
         outages.iter().any(|it| {
             it.cause == OutageCause::Storage
@@ -221,7 +247,8 @@ impl RunningGroup {
 
     /// Notes that the evaluations from `first` to `last` have no result because of an outage.
     pub(crate) async fn fill_later(&self, first: i64, last: i64) {
-        self.extend_gap(first - self.group.interval - DETECTION_TIME, last);
+        let outage_start = first - self.group.query_offset.max(0) - self.group.interval;
+        self.extend_gap(outage_start - DETECTION_TIME, last);
         // The groups that read this one must learn of the gap before it claims an evaluation.
         self.store_recovery().await;
     }

@@ -338,3 +338,37 @@ async fn a_short_outage_skips_only_the_evaluations_that_a_query_offset_points_at
     it.run(4, &["a", "b"]).await;
     it.assert_alerts("Down", "");
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_incident_that_a_query_offset_has_not_reached_before_a_stop_is_evaluated() {
+    let rules = "groups: [{name: g, interval: 30s, query_offset: 5m, rules: [{alert: Down, expr: up == 0}]}]";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    let start = it.now();
+    it.down = Some("b");
+    it.run(2, &["a", "b"]).await;
+    it.down = None;
+    it.run(1, &["a", "b"]).await;
+    it.begin_outage(OutageCause::Storage, 10);
+    *it.world.scrape_interval.lock() = Some(SCRAPE);
+    it.restart(10).await;
+    it.run(1, &["a", "b"]).await;
+    assert_eq!(it.recorded("ALERTS", &(start..it.now())), [1.0; 4]);
+    assert_eq!(it.sent(true), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rare_evaluation_is_not_skipped_for_the_first_scrape() {
+    let rules = "groups: [{name: g, interval: 10m, rules: [{alert: Down, expr: up == 0}]}]";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    let group = &it.node.running_groups_for_tests()[0].group;
+    let due = group.eval_time_at_or_before(it.now()) + 10 * MINUTE;
+    *it.world.outage.lock() = due - MINUTE..due - 1000;
+    *it.world.scrape_interval.lock() = Some(SCRAPE);
+    it.down = Some("b");
+    it.deliver("b", due - MINUTE);
+    sleep(Duration::from_millis(
+        (due + 5000 - it.now()).unsigned_abs(),
+    ))
+    .await;
+    it.assert_alerts("Down", "");
+}

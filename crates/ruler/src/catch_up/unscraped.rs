@@ -163,7 +163,7 @@ impl RunningGroup {
             ..Hold::of_nothing(format!(
                 "{}; no alert resolves until {}.",
                 outage.describe(),
-                format_time(until)
+                format_time(until + self.group.query_offset)
             ))
         })
     }

@@ -22,10 +22,10 @@ test("only the wait after an outage that has ended can be ended", async () => {
   const time = "2026-03-02T03:14:15Z";
   const reasons = [
     [true, `${OUTAGE}; rules wait for senders until ${time}, or until ${time} at most while a backlog is arriving.`],
-    [true, `${OUTAGE}; rules resume at ${time}.`],
+    [true, `${OUTAGE}; evaluations are skipped until ${time}.`],
     [true, `${OUTAGE}; no alert resolves until ${time}.`],
     [true, `This restored cluster had no samples until ${time}; no alert resolves until ${time}.`],
-    [false, `Isobar could not store samples from ${time} until now; rules resume at ${time}.`],
+    [false, `Isobar could not store samples from ${time} until now; evaluations are skipped until ${time}.`],
     [false, `No node scraped targets from ${time} until now; the results of jobs without samples are held.`],
     [false, `The clock was set back; rules resume at ${time}.`],
   ];

@@ -23,6 +23,8 @@ const SENDERS_MISSING: &str = "IsobarSendersMissing";
 /// The time within which the failure of a tier pages, and the watchdog stops.
 const PAGE_LIMIT: i64 = 5 * MINUTE;
 const LOOKBACK: i64 = 5 * MINUTE;
+/// The time after which an alert that is not resent expires.
+const VALIDITY: i64 = 4 * MINUTE;
 
 struct Checks<'a> {
     scenario: &'a Scenario,
@@ -42,6 +44,7 @@ pub(super) fn check_history(scenario: &Scenario, history: &History) -> Result<Ev
         violations: Vec::new(),
     };
     checks.note_reference();
+    checks.note_alert_states();
     for (receiver, open) in [
         ("pager", &history.pager),
         ("external Alertmanager", &history.external),
@@ -131,6 +134,23 @@ impl Checks<'_> {
         }
     }
 
+    /// Notes the evaluations at which Isobar's alerts have changed their state.
+    fn note_alert_states(&self) {
+        for (labels, samples) in &self.history.stored {
+            let Some(state) = labels.get("alertstate") else {
+                continue;
+            };
+            let mut was_stale = true;
+            for (time, value) in samples {
+                if std::mem::replace(&mut was_stale, is_stale(*value)) != is_stale(*value) {
+                    let verb = if was_stale { "is no longer" } else { "is" };
+                    let event = format!("    {} {verb} {state} in ALERTS", format_alert(labels));
+                    note(time + self.scenario.rules.query_offset, event);
+                }
+            }
+        }
+    }
+
     /// The time that an evaluation's result takes to reach the pager.
     fn delivery_time(&self) -> i64 {
         GROUP_INTERVAL + 5 * SECOND
@@ -157,14 +177,25 @@ impl Checks<'_> {
     /// Whether an alert may have expired at the external Alertmanager, because nothing could renew
     /// it, and no evaluation has confirmed it since.
     fn may_have_expired(&self, alert: &Labels, time: i64) -> bool {
-        self.reference.disruptions.iter().any(|it| {
+        let (disruptions, open) = (&self.reference.disruptions, &self.history.external);
+        disruptions.iter().any(|it| {
             let Range { start, end } = it.period;
             let is_silent = it.fault.stops_all_nodes()
                 || it.fault == Fault::ClockBack
                 || it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
+            let recovered_at = end + RECOVERY_TIME;
+            let has_expired = !periods_of(open, alert)
+                .iter()
+                .any(|it| it.contains(&recovered_at));
+            // Isobar does not record the renewals that take the place of evaluations.
+            let is_validity_unknown = (disruptions.iter())
+                .any(|earlier| (earlier.period.end..earlier.wait_end + VALIDITY).contains(&start));
             let confirmed_at = self.reference.confirmations[alert].range(end..).next();
             let resent_by = confirmed_at.map_or(i64::MAX, |at| self.notification_deadline(*at));
-            is_silent && end - start > MINUTE && (start..resent_by).contains(&time)
+            is_silent
+                && end - start > MINUTE
+                && (has_expired || is_validity_unknown)
+                && (start..resent_by).contains(&time)
         })
     }
 
@@ -290,8 +321,7 @@ impl Checks<'_> {
                 let name = alert_name(labels);
                 let is_caused = disruptions.iter().any(|it| match name {
                     SENDERS_MISSING => {
-                        let timeout = it.period.end + CATCH_UP_TIMEOUT;
-                        period.start >= timeout && is_backlog_arriving(it.period.end, timeout)
+                        period.start >= it.timeout && is_backlog_arriving(it.period.end, it.timeout)
                     }
                     _ => {
                         built_in_alerts_of(it.fault).contains(&name)

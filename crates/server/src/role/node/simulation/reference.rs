@@ -45,8 +45,12 @@ pub(super) struct Disruption {
     pub(super) fault: Fault,
     pub(super) effect: Effect,
     pub(super) period: Range<i64>,
+    /// Whether samples are missing that no backlog replaces.
+    leaves_gap: bool,
     /// The latest time at which rules may stop waiting.
     pub(super) wait_end: i64,
+    /// The earliest time at which a backlog is overdue.
+    pub(super) timeout: i64,
 }
 
 /// Whether an evaluation takes place.
@@ -79,14 +83,17 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
     let disruption = |(fault, period): &(Fault, Range<i64>)| {
         let effect = match fault {
             Fault::RollingRestart | Fault::CrashOne | Fault::OneWrongClock => Effect::Routine,
-            Fault::ScrapersDie | Fault::ScrapersCutOff if !scenario.scrapes() => Effect::Routine,
+            Fault::ScrapersDie | Fault::ScrapersCutOff if !scenario.has(Transport::Scrape) => {
+                Effect::Routine
+            }
             Fault::ScrapersDie | Fault::ScrapersCutOff => Effect::Scraping,
             Fault::RuleNodeDies => Effect::Evaluating,
             _ => Effect::Storing,
         };
         let recovered_at = period.end + RECOVERY_TIME;
         let mut wait_end = recovered_at;
-        if matches!(effect, Effect::Storing | Effect::Scraping) {
+        let interrupts_samples = matches!(effect, Effect::Storing | Effect::Scraping);
+        if interrupts_samples {
             wait_end += match has_senders {
                 true => SENDER_WAIT + BACKLOG_SILENCE,
                 false => scenario.scrape_interval,
@@ -102,7 +109,10 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
             fault: *fault,
             effect,
             period: period.clone(),
+            leaves_gap: interrupts_samples
+                && (scenario.has(Transport::Scrape) || scenario.has(Transport::Otlp)),
             wait_end,
+            timeout: period.end + CATCH_UP_TIMEOUT,
         }
     };
     let mut disruptions = Vec::from_iter(scenario.faults.iter().map(disruption));
@@ -115,6 +125,12 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
             }
         }
         disruptions[index].wait_end = disruptions[index].wait_end.min(deadline);
+        if let [it, next, ..] = &mut disruptions[index..]
+            && next.period.start < it.timeout
+        {
+            let length = next.period.end - next.period.start - DETECTION_TIME;
+            next.timeout = next.timeout.min(it.timeout + length);
+        }
     }
     disruptions
 }
@@ -236,19 +252,14 @@ impl<'a> Reference<'a> {
             false => Evaluation::Certain,
         };
         for (index, it) in self.disruptions.iter().enumerate() {
-            let Range { start, end } = it.period;
-            let has_gap =
-                self.scenario.scrapes() && matches!(it.effect, Effect::Storing | Effect::Scraping);
-            // The time from the recovery until an evaluation reads a new scrape.
-            let first_scrape = match has_gap {
-                true => self.scenario.scrape_interval + offset,
-                false => 0,
+            // What counts for a gap is the time that an evaluation reads.
+            let (offset, first_scrape) = match it.leaves_gap {
+                true => (offset, self.scenario.scrape_interval),
+                false => (0, 0),
             };
+            let (start, end) = (it.period.start + offset, it.period.end + offset);
             let mut uncertain = start - 3 * SECOND..end + RECOVERY_TIME + first_scrape + 5 * SECOND;
             let mut skipped = start + DETECTION_TIME..end;
-            if it.effect == Effect::Scraping {
-                skipped.start += offset;
-            }
             if end - start > MINUTE {
                 skipped.end += first_scrape;
             }
@@ -262,15 +273,13 @@ impl<'a> Reference<'a> {
             }
             if it.effect == Effect::Scraping && !is_scraped {
                 // A received job is known to be unaffected from its next sample on.
-                uncertain.end = uncertain
-                    .end
-                    .min(start + offset + DETECTION_TIME + 35 * SECOND);
+                uncertain.end = uncertain.end.min(start + DETECTION_TIME + 35 * SECOND);
             }
             if let Some(next) = self.disruptions.get(index + 1)
                 && next.period.start < it.wait_end
             {
                 // The evaluations that were postponed may be lost with their node.
-                uncertain.end = uncertain.end.max(next.period.start);
+                uncertain = uncertain.start - offset..uncertain.end.max(next.period.start);
             }
             if skipped.contains(&time) {
                 return Evaluation::Skipped;
@@ -303,8 +312,6 @@ impl<'a> Reference<'a> {
                     end + RECOVERY_TIME,
                 ),
             };
-            let has_gap =
-                self.scenario.scrapes() && matches!(it.effect, Effect::Storing | Effect::Scraping);
             let from = it.period.end
                 + if bound == Bound::Must {
                     RECOVERY_TIME
@@ -313,7 +320,7 @@ impl<'a> Reference<'a> {
                 };
             // An alert that has paged nobody yet is not held.
             let has_paged = bound == Bound::May || fired_at < it.period.start - DETECTION_TIME;
-            has_gap
+            it.leaves_gap
                 && has_paged
                 && length > 0
                 && (from..end + LONGEST_HOLD.min(length + intervals)).contains(&time)

@@ -145,7 +145,11 @@ pub(super) fn write_config_files(scenario: &Scenario) {
         "receivers": [{"name": "pager", "webhook_configs": [{"url": "http://pager.invalid/"}]}],
     });
     // The job has no targets, because the model of the scraper writes its samples.
-    let jobs = Vec::from_iter(scenario.scrapes().then(|| json!({"job_name": "shop"})));
+    let jobs = Vec::from_iter(
+        scenario
+            .has(Transport::Scrape)
+            .then(|| json!({"job_name": "shop"})),
+    );
     let config = json!({
         "global": {"scrape_interval": ms(scenario.scrape_interval),
             "evaluation_interval": ms(rules.interval), "rule_query_offset": ms(rules.query_offset)},

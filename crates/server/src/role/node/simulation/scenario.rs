@@ -123,11 +123,12 @@ impl Scenario {
             transports.extend([
                 ("edge", Transport::Prometheus),
                 ("cart", Transport::Vmagent),
-                ("mail", Transport::Otlp),
-                ("batch", Transport::Otlp),
                 ("cloud", Transport::AlwaysLate),
                 ("history", Transport::Backfill),
             ]);
+            if !random.chance_one_in(3) {
+                transports.extend([("mail", Transport::Otlp), ("batch", Transport::Otlp)]);
+            }
             let slow = [
                 ("slow", Transport::Slow),
                 ("team", Transport::SlowOfOtherTenant),
@@ -137,7 +138,7 @@ impl Scenario {
         let is_slow = transports.iter().any(|(_, it)| it.is_slow());
         let end = faults.last().unwrap().1.end + if is_slow { 14 } else { 9 } * MINUTE;
         // The guide to a production installation sets an offset.
-        let query_offset = [0, 0, 30 * SECOND][random.below(3)];
+        let query_offset = [0, 0, 30 * SECOND, 2 * MINUTE][random.below(4)];
         let rules = RuleGroups::new(evaluation_interval, query_offset, &transports);
         let periods = Vec::from_iter(faults.iter().map(|(_, period)| period.clone()));
         let services = transports.into_iter().map(|(job, transport)| {
@@ -160,8 +161,8 @@ impl Scenario {
         service.map(|it| it.transport)
     }
 
-    pub(super) fn scrapes(&self) -> bool {
-        (self.services.iter()).any(|it| it.transport == Transport::Scrape)
+    pub(super) fn has(&self, transport: Transport) -> bool {
+        self.services.iter().any(|it| it.transport == transport)
     }
 }
 

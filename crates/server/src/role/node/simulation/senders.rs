@@ -133,6 +133,7 @@ impl<'a> Sender<'a> {
             Transport::SlowOfOtherTenant => TenantId::new("team").unwrap(),
             _ => TenantId::anonymous(),
         });
+        batch.is_remote_write = !matches!(transport, Transport::Scrape | Transport::Otlp);
         for Scrape { taken_at, samples } in self.queue.iter().take(count) {
             let timestamp = match transport {
                 Transport::AlwaysLate => taken_at - 3 * MINUTE,

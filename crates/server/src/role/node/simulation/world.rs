@@ -155,6 +155,12 @@ impl<'a> World<'a> {
             for index in &victims {
                 self.set_fault_of_machine(*index, fault, period, is_active);
             }
+            if fault == Fault::QuorumLost && now() + 3 * MINUTE < period.end {
+                // The operator tries a restart of the survivor.
+                self.run_until(now() + 90 * SECOND);
+                self.cluster.kill(chosen);
+                self.cluster.start(chosen);
+            }
             self.run_until(period.end);
         }
     }
