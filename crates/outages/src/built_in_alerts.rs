@@ -20,7 +20,8 @@ use ruler::built_in::{
 use ruler::notifier::Alertmanagers;
 use ruler::{OutgoingAlert, RecoveryPhase};
 
-use crate::{Tracker, renewals};
+use crate::Tracker;
+use crate::renewals::Renewal;
 
 /// The number of checks without a quorum after which the node serves alerts and silences from its
 /// own replica of the meta group.
@@ -67,6 +68,9 @@ struct Watcher {
     /// The time until which external Alertmanagers are known to have the firing alerts.
     valid_until: Option<i64>,
     renewals_file: PathBuf,
+    has_renewals_file: bool,
+    /// The alerts that this node renewed before its restart, until it has a quorum again.
+    inherited_alerts: Option<Vec<Alert>>,
 }
 
 /// Returns a task that watches the cluster and sends the built-in alerts.
@@ -76,6 +80,7 @@ pub fn start_built_in_alerts(
     destinations: AlertDestinations,
     registry: &mut Registry,
 ) -> impl Future<Output = ()> + Send + use<> {
+    let renewal = Renewal::read(&destinations.renewals_file);
     let watcher = Watcher {
         tracker,
         role,
@@ -87,7 +92,9 @@ pub fn start_built_in_alerts(
         incidents: Incidents::default(),
         has_resumed: false,
         checks: 0,
-        valid_until: renewals::read_valid_until(&destinations.renewals_file),
+        valid_until: renewal.as_ref().map(|it| it.valid_until),
+        has_renewals_file: renewal.is_some(),
+        inherited_alerts: renewal.map(|it| it.alerts),
         renewals_file: destinations.renewals_file,
     };
     let help = "Whether this node sees the failure that a built-in alert reports";
@@ -123,9 +130,13 @@ impl Watcher {
         if quorum.has_meta_quorum && alerting.is_serving_reads_from_replica() {
             alerting.load_read_only_alerting_state(None).await;
         }
+        self.inherited_alerts.take_if(|_| has_quorum);
         let has_rules = has_quorum && !self.unassigned_roles().contains(&"rule");
         if has_rules {
             alerting.record_quorum_seen();
+            if std::mem::take(&mut self.has_renewals_file) {
+                Renewal::delete(self.renewals_file.clone());
+            }
         }
         if self.role.settings().is_none() {
             return;
@@ -284,7 +295,7 @@ impl Watcher {
 
     /// Resends the firing alerts of rules to the external Alertmanagers, because the nodes that sent
     /// them may be gone. If the cluster `has_rules`, only those of tenants that still wait are resent.
-    async fn resend_firing_alerts(&self, has_rules: bool, now: i64) {
+    async fn resend_firing_alerts(&mut self, has_rules: bool, now: i64) {
         if !self.role.is_enabled()
             || self
                 .external_alertmanagers
@@ -294,15 +305,23 @@ impl Watcher {
         {
             return;
         }
-        let alerts = self.alerting.firing_rule_alerts().await.into_iter();
-        let mut alerts = Vec::from_iter(alerts.map(|alert| renew_alert(alert, now)));
+        let firing = match &self.inherited_alerts {
+            Some(alerts) => alerts.clone(),
+            None => self.alerting.firing_rule_alerts().await,
+        };
+        let mut alerts = Vec::from_iter(firing.iter().map(|it| renew_alert(it.clone(), now)));
         let is_waiting =
             |tenant: &TenantId| self.tracker.phase_of_rules(tenant) == RecoveryPhase::Waiting;
         alerts.retain(|alert| !has_rules || alert.owner.as_ref().is_some_and(is_waiting));
         self.external_alertmanagers
             .enqueue_alerts(&alerts, |alert| alert.expr.clone());
         if !has_rules {
-            renewals::write_valid_until(self.renewals_file.clone(), now + ALERT_VALIDITY_MS);
+            let renewal = Renewal {
+                valid_until: now + ALERT_VALIDITY_MS,
+                alerts: firing,
+            };
+            renewal.write(self.renewals_file.clone());
+            self.has_renewals_file = true;
         }
     }
 }

@@ -175,6 +175,11 @@ impl RunningGroup {
                     }),
                 };
                 self.extend_validity(alert, &mut outgoing, false);
+                if evaluated_at > now && !outgoing.may_have_expired {
+                    // The clock was set back, perhaps to behind that of the Alertmanager.
+                    outgoing.ends_at += self.shared.settings.catch_up_timeout;
+                    alert.valid_until = Some(outgoing.ends_at);
+                }
                 overdue.push(self.add_tenant_and_external_labels(outgoing, &template_env));
             }
         }

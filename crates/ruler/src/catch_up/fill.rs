@@ -181,8 +181,12 @@ impl RunningGroup {
                 if period.end - period.start > SHORTEST_GAP
                     && period.end > after - group.query_offset
                 {
-                    let outputs =
-                        self.find_outputs_with_gap(inputs, (cause, period.clone()), &mut known);
+                    let outputs = self.find_outputs_with_gap(
+                        inputs,
+                        (cause, period.clone()),
+                        None,
+                        &mut known,
+                    );
                     unscraped.extend(
                         outputs
                             .await

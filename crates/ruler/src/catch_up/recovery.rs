@@ -11,7 +11,7 @@ use crate::rule::Rule;
 use crate::{RecoveryPhase, RuleScope};
 
 /// The time for which evaluations may have failed before their outage was detected.
-const DETECTION_TIME: i64 = 30_000;
+pub(super) const DETECTION_TIME: i64 = 30_000;
 
 /// The state of a group from the start of an outage until its gap is filled.
 #[derive(Debug, Default)]

@@ -372,3 +372,14 @@ async fn a_rare_evaluation_is_not_skipped_for_the_first_scrape() {
     .await;
     it.assert_alerts("Down", "");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_returns_while_scrapers_are_out_is_no_longer_held() {
+    let rules = "groups: [{name: g, interval: 30s, rules: [{alert: Down, expr: up == 0}]}]";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    it.begin_outage(OutageCause::Scraping, 60);
+    it.run(10, &[]).await;
+    (it.down, it.delivered) = (Some("b"), [("b", it.now())].into());
+    it.run(2, &["b"]).await;
+    it.assert_alerts("Down", "");
+}

@@ -9,6 +9,7 @@ use promql::quote::quote_go_string;
 
 use super::inputs::{JOB_LABELS, only_metric_name};
 use super::outage::format_time;
+use super::recovery::DETECTION_TIME;
 use super::{Hold, Inputs, Outage, OutageCause, Outputs};
 use crate::batching::ALERT_SERIES;
 use crate::evaluation::AlertState;
@@ -31,11 +32,12 @@ fn format_selector(matchers: &[Matcher]) -> String {
 
 impl RunningGroup {
     /// Returns the outputs of a rule that depend on a job which had samples before `period`, and
-    /// none in it.
+    /// none in it. A job that has samples at `resumed_at` has no gap.
     pub(super) async fn find_outputs_with_gap(
         &self,
         inputs: &Inputs,
         (cause, period): (OutageCause, Range<i64>),
+        resumed_at: Option<i64>,
         known: &mut JobsByQuery,
     ) -> Result<Option<Outputs>, Failure> {
         let lookback = self.shared.settings.lookback;
@@ -60,9 +62,12 @@ impl RunningGroup {
         let mut jobs = Vec::new();
         for selector in inputs.selectors.iter().filter(is_sent) {
             let selector = format_selector(selector);
-            let query = format!(
+            let mut query = format!(
                 "{by} ({selector} offset {offset}ms) unless {by} (last_over_time({selector}[{length}ms]))"
             );
+            if let Some(time) = resumed_at.filter(|time| *time >= start + lookback) {
+                query += &format!(" unless {by} ({selector} offset {}ms)", window.end - time);
+            }
             let key = format!("{query} @ {}", window.end);
             if !known.contains_key(&key) {
                 let tenant = self.group.queried_tenant();
@@ -135,7 +140,10 @@ impl RunningGroup {
             0 => Ok(Some(Outputs::all())),
             _ if period.is_empty() => Ok(None),
             _ => {
-                self.find_outputs_with_gap(&inputs, (outage.cause, period), known)
+                // Later samples may be the first scrapes, before the recovery is detected.
+                let is_ongoing = outage.cause == OutageCause::Scraping && outage.end.is_none();
+                let resumed_at = is_ongoing.then_some(time - DETECTION_TIME);
+                self.find_outputs_with_gap(&inputs, (outage.cause, period), resumed_at, known)
                     .await
             }
         };
