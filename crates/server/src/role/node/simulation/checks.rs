@@ -6,7 +6,9 @@ use model::{Labels, is_stale};
 use testkit::simulation::EventCounts;
 
 use super::pager::{Periods, format_alert};
-use super::reference::{CATCH_UP_TIMEOUT, Effect, FIRST_CHECK, RECOVERY_TIME, Reference};
+use super::reference::{
+    CATCH_UP_TIMEOUT, Disruption, Effect, FIRST_CHECK, RECOVERY_TIME, Reference,
+};
 use super::rules::{GROUP_INTERVAL, WATCHDOG};
 use super::scenario::{Fault, Scenario};
 use super::world::History;
@@ -178,23 +180,31 @@ impl Checks<'_> {
     /// it, and no evaluation has confirmed it since.
     fn may_have_expired(&self, alert: &Labels, time: i64) -> bool {
         let (disruptions, open) = (&self.reference.disruptions, &self.history.external);
-        disruptions.iter().any(|it| {
-            let Range { start, end } = it.period;
-            let is_silent = it.fault.stops_all_nodes()
+        let is_silent = |it: &Disruption| {
+            let has_no_notifier = it.fault.stops_all_nodes()
                 || it.fault == Fault::ClockBack
                 || it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
+            has_no_notifier && it.period.end - it.period.start > MINUTE
+        };
+        disruptions.iter().any(|it| {
+            let Range { start, end } = it.period;
+            let is_interrupted = |earlier: &&Disruption| {
+                (earlier.period.end..earlier.wait_end + VALIDITY).contains(&start)
+            };
+            let mut interrupted = disruptions.iter().filter(is_interrupted);
+            // Isobar records only roughly the renewals that take the place of evaluations.
+            let interrupts_recovery = interrupted.clone().next().is_some();
+            // Nor do nodes without a quorum know which alerts were confirmed in it.
+            let lacks_renewals =
+                is_silent(it) || it.fault == Fault::QuorumLost && interrupted.any(is_silent);
             let recovered_at = end + RECOVERY_TIME;
             let has_expired = !periods_of(open, alert)
                 .iter()
                 .any(|it| it.contains(&recovered_at));
-            // Isobar does not record the renewals that take the place of evaluations.
-            let is_validity_unknown = (disruptions.iter())
-                .any(|earlier| (earlier.period.end..earlier.wait_end + VALIDITY).contains(&start));
             let confirmed_at = self.reference.confirmations[alert].range(end..).next();
             let resent_by = confirmed_at.map_or(i64::MAX, |at| self.notification_deadline(*at));
-            is_silent
-                && end - start > MINUTE
-                && (has_expired || is_validity_unknown)
+            lacks_renewals
+                && (has_expired || interrupts_recovery)
                 && (start..resent_by).contains(&time)
         })
     }
@@ -347,7 +357,12 @@ impl Checks<'_> {
         }
         if let Some(last) = disruptions.last().filter(|it| it.effect == Effect::Storing) {
             let time = last.period.end + RECOVERY_TIME + CATCH_UP_TIMEOUT + MINUTE;
-            if is_backlog_arriving(last.period.end, time) {
+            // A backlog that was overdue before the outage counts as a backfill after it.
+            let since = (disruptions.iter().find(|it| last.period.start < it.timeout))
+                .map_or(last.period.start, |it| it.period.start);
+            let is_overdue =
+                |it: &Range<i64>| (since..last.period.end).contains(&it.start) && time < it.end;
+            if self.history.backlogs.iter().any(|(_, it)| is_overdue(it)) {
                 required.push((SENDERS_MISSING, time));
             }
         }

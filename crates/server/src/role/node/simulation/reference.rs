@@ -45,6 +45,8 @@ pub(super) struct Disruption {
     pub(super) fault: Fault,
     pub(super) effect: Effect,
     pub(super) period: Range<i64>,
+    /// The start of the first of the disruptions that each interrupted the wait of the one before.
+    since: i64,
     /// Whether samples are missing that no backlog replaces.
     leaves_gap: bool,
     /// The latest time at which rules may stop waiting.
@@ -74,7 +76,7 @@ pub(super) struct Reference<'a> {
     pub(super) recorded: Samples,
     pub(super) must_fire: Periods,
     pub(super) may_fire: Periods,
-    /// The times of the evaluations that certainly find the condition of each alert true.
+    /// The times of the punctual evaluations that certainly find the condition of each alert true.
     pub(super) confirmations: BTreeMap<Labels, BTreeSet<i64>>,
 }
 
@@ -105,12 +107,18 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
                 }
             }
         }
+        let leaves_gap = interrupts_samples
+            && (scenario.has(Transport::Scrape) || scenario.has(Transport::Otlp));
+        if leaves_gap {
+            let first_scrape = scenario.scrape_interval + 5 * SECOND;
+            wait_end = wait_end.max(recovered_at + first_scrape + scenario.rules.query_offset);
+        }
         Disruption {
             fault: *fault,
             effect,
             period: period.clone(),
-            leaves_gap: interrupts_samples
-                && (scenario.has(Transport::Scrape) || scenario.has(Transport::Otlp)),
+            since: period.start,
+            leaves_gap,
             wait_end,
             timeout: period.end + CATCH_UP_TIMEOUT,
         }
@@ -130,6 +138,11 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
         {
             let length = next.period.end - next.period.start - DETECTION_TIME;
             next.timeout = next.timeout.min(it.timeout + length);
+        }
+        if let [it, next, ..] = &mut disruptions[index..]
+            && next.period.start < it.wait_end
+        {
+            next.since = it.since;
         }
     }
     disruptions
@@ -182,27 +195,30 @@ impl<'a> Reference<'a> {
         (first..self.scenario.end).step_by(self.scenario.rules.interval as usize)
     }
 
+    fn transport_of(&self, labels: &Labels) -> Option<Transport> {
+        self.scenario.transport_of(labels.get("job")?)
+    }
+
     /// Whether the recorded sample of `series` at `time` is prescribed.
     pub(super) fn prescribes(&self, series: &Labels, time: i64) -> bool {
-        let transport = series
-            .get("job")
-            .and_then(|job| self.scenario.transport_of(job));
+        let transport = self.transport_of(series);
         let is_free = |it: &Disruption| {
             let Range { start, end } = it.period;
             let is_near =
                 |edge: i64| (edge - DETECTION_TIME..edge + DETECTION_TIME).contains(&time);
             let is_during = (start - DETECTION_TIME..end + RECOVERY_TIME).contains(&time);
+            // Only the last six hours of the evaluations that did not run are filled.
+            let unfilled = it.since - DETECTION_TIME - self.scenario.rules.query_offset
+                ..it.wait_end - 6 * HOUR + 2 * CATCH_UP_TIMEOUT;
             match it.effect {
                 // A sender that backs off after a failover is late, and nothing waits for it.
                 Effect::Routine => is_during,
                 Effect::Evaluating => false,
+                _ if unfilled.contains(&time) => true,
                 _ if is_near(start) => true,
                 // An outage too short to be noticed is like a failover.
                 _ if end - start < DETECTION_TIME => is_during,
-                _ if transport.is_some_and(Transport::is_lossless) => {
-                    is_during && time < it.wait_end - 6 * HOUR + 2 * CATCH_UP_TIMEOUT
-                }
-                _ => is_during,
+                _ => is_during && !transport.is_some_and(Transport::is_lossless),
             }
         };
         time > FIRST_CHECK && !self.disruptions.iter().any(is_free)
@@ -243,9 +259,7 @@ impl<'a> Reference<'a> {
     }
 
     fn classify_evaluation(&self, alert: &Labels, time: i64) -> Evaluation {
-        let job = alert.get("job");
-        let is_scraped =
-            job.and_then(|job| self.scenario.transport_of(job)) == Some(Transport::Scrape);
+        let is_scraped = self.transport_of(alert) == Some(Transport::Scrape);
         let offset = self.scenario.rules.query_offset;
         let mut evaluation = match time - offset < FIRST_CHECK {
             true => Evaluation::Uncertain,
@@ -260,7 +274,7 @@ impl<'a> Reference<'a> {
             let (start, end) = (it.period.start + offset, it.period.end + offset);
             let mut uncertain = start - 3 * SECOND..end + RECOVERY_TIME + first_scrape + 5 * SECOND;
             let mut skipped = start + DETECTION_TIME..end;
-            if end - start > MINUTE {
+            if end - start > MINUTE && it.effect != Effect::Scraping {
                 skipped.end += first_scrape;
             }
             // The buffered scrapes of nodes that were cut off may arrive in time for their evaluations.
@@ -291,33 +305,29 @@ impl<'a> Reference<'a> {
     }
 
     /// Whether an alert cannot resolve at `time`, because of a gap in the scrapes.
-    fn is_held(&self, time: i64, fired_at: i64, bound: Bound) -> bool {
+    fn is_held(&self, alert: &Labels, time: i64, fired_at: i64, bound: Bound) -> bool {
+        let is_otlp = self.transport_of(alert) == Some(Transport::Otlp);
         let time = time - self.scenario.rules.query_offset;
         let intervals = 2 * self
             .scenario
             .scrape_interval
             .max(self.scenario.rules.interval);
-        let mut previous_wait = 0..0;
         self.disruptions.iter().any(|it| {
-            let Range { mut start, end } = it.period;
-            // A crash leaves no record of its time. The last evaluation stands in for it.
-            if previous_wait.contains(&start) && bound == Bound::May {
-                start = previous_wait.start;
-            }
-            previous_wait = start..it.wait_end;
+            let Range { start, end } = it.period;
             let (length, end) = match bound {
                 Bound::Must => (end - start - DETECTION_TIME, end),
+                // A crash leaves no record of its time. The last evaluation stands in for it.
                 Bound::May => (
-                    end - start + 2 * RECOVERY_TIME + self.scenario.rules.interval,
+                    end - it.since + 2 * RECOVERY_TIME + self.scenario.rules.interval,
                     end + RECOVERY_TIME,
                 ),
             };
-            let from = it.period.end
-                + if bound == Bound::Must {
-                    RECOVERY_TIME
-                } else {
-                    0
-                };
+            let from = match bound {
+                Bound::Must => it.period.end + RECOVERY_TIME,
+                // Series that end without staleness markers look like those of the scrapers.
+                Bound::May if it.effect == Effect::Scraping && is_otlp => it.period.start,
+                Bound::May => it.period.end,
+            };
             // An alert that has paged nobody yet is not held.
             let has_paged = bound == Bound::May || fired_at < it.period.start - DETECTION_TIME;
             it.leaves_gap
@@ -329,16 +339,9 @@ impl<'a> Reference<'a> {
 
     /// Whether pending alerts may have started again at `time`, as after a long stop of Prometheus.
     fn may_forget_pending_alerts(&self, time: i64) -> bool {
-        let mut since = 0..0;
         self.disruptions.iter().any(|it| {
-            let start = if since.contains(&it.period.start) {
-                since.start
-            } else {
-                it.period.start
-            };
-            since = start..it.wait_end;
-            it.period.end - start > 4 * MINUTE
-                && (start..it.period.end + RECOVERY_TIME).contains(&time)
+            it.period.end - it.since > 4 * MINUTE
+                && (it.since..it.period.end + RECOVERY_TIME).contains(&time)
         })
     }
 
@@ -366,7 +369,11 @@ impl<'a> Reference<'a> {
         for (labels, mut true_at) in true_at {
             let [must, may] =
                 [Bound::Must, Bound::May].map(|it| self.follow_alert(rule, &labels, &true_at, it));
-            true_at.retain(|time| self.classify_evaluation(&labels, *time) == Evaluation::Certain);
+            true_at.retain(|time| {
+                let is_postponed = |it: &Disruption| (it.period.start..it.wait_end).contains(time);
+                self.classify_evaluation(&labels, *time) == Evaluation::Certain
+                    && !self.disruptions.iter().any(is_postponed)
+            });
             self.confirmations.insert(labels.clone(), true_at);
             self.must_fire.insert(labels.clone(), must);
             self.may_fire.insert(labels, may);
@@ -409,7 +416,7 @@ impl<'a> Reference<'a> {
                     }
                 }
                 (Some(false), None) => pending_for = None,
-                (Some(false), Some(period)) if self.is_held(time, period.start, bound) => {}
+                (Some(false), Some(period)) if self.is_held(labels, time, period.start, bound) => {}
                 (Some(false), Some(period)) => {
                     if time - *false_since.get_or_insert(time) >= rule.keep_firing_for {
                         period.end = time;
