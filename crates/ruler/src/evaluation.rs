@@ -266,18 +266,18 @@ pub fn evaluate_rule(
             .is_some_and(|hold| hold.blocks_recording(labels))
     };
     samples.retain(|(labels, _)| !is_held(labels));
-    let stale_series = if rule.is_alerting() && !state.restored {
-        // The stored series still have the `for` state.
-        Vec::new()
-    } else {
-        let current: BTreeSet<&Labels> = samples.iter().map(|(labels, _)| labels).collect();
-        state
-            .series
-            .iter()
-            .filter(|labels| !current.contains(labels) && !is_held(labels))
-            .cloned()
-            .collect()
+    // The series of an alert that has not resolved may have a `for` state that is yet to be restored.
+    let awaits_restore = |series: &Labels| {
+        let is_resolved = |alert: &Alert| alert.state == AlertState::Inactive;
+        rule.is_alerting()
+            && !state.restored
+            && !(state.alerts.get(&alert_labels_of_series(series))).is_some_and(is_resolved)
     };
+    let current: BTreeSet<&Labels> = samples.iter().map(|(labels, _)| labels).collect();
+    let stale_series = (state.series.iter())
+        .filter(|labels| !current.contains(labels) && !is_held(labels) && !awaits_restore(labels))
+        .cloned()
+        .collect();
     Step::Done(Outcome {
         state,
         samples,
@@ -507,6 +507,13 @@ fn update_alert_states(
         }
         true
     });
+}
+
+/// Returns the labels of the alert that an `ALERTS` or `ALERTS_FOR_STATE` series describes.
+pub(crate) fn alert_labels_of_series(series: &Labels) -> Labels {
+    series
+        .without_label(METRIC_NAME)
+        .without_label("alertstate")
 }
 
 /// Returns the `ALERTS` and `ALERTS_FOR_STATE` samples of the active alerts.

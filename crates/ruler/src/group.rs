@@ -716,11 +716,10 @@ impl RunningGroup {
         }
     }
 
-    /// Restores the `for` state of alerts from what `ALERTS_FOR_STATE` held before the evaluation
-    /// at `first_eval_time`, for the rules that are not restored yet. `now` is the time of the last
-    /// evaluation.
-    pub(crate) async fn restore_pending_alerts(&self, first_eval_time: i64, now: i64) {
-        let until = first_eval_time - self.group.query_offset - 1;
+    /// Restores the `for` state of alerts from `ALERTS_FOR_STATE`, for the rules that are not
+    /// restored yet. `now` is the time of the last evaluation.
+    pub(crate) async fn restore_pending_alerts(&self, now: i64) {
+        let until = now - self.group.query_offset;
         let settings = &self.shared.settings;
         for (rule, rule_state) in self.group.rules.iter().zip(&self.rules) {
             if rule_state.lock().0.restored {

@@ -56,7 +56,8 @@ pub fn restore_pending_alert_start_times(
         if is_stale(*seconds) || !seconds.is_finite() {
             continue;
         }
-        let Some(alert) = state.alerts.get_mut(&labels.without_label(METRIC_NAME)) else {
+        let alert = state.alerts.get_mut(&labels.without_label(METRIC_NAME));
+        let Some(alert) = alert.filter(|it| it.state == AlertState::Pending) else {
             continue;
         };
 

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, TimeRange, is_stale};
 
 use crate::catch_up::{Hold, Outage};
-use crate::evaluation::{Alert, AlertState, Outcome, RuleState};
+use crate::evaluation::{Alert, AlertState, Outcome, RuleState, alert_labels_of_series};
 use crate::group::{DueEvaluation, EvaluationReport, RunningGroup};
 use crate::restore::{GroupState, LastSample};
 use crate::rule::{Group, Rule};
@@ -397,12 +397,7 @@ pub(crate) fn rule_state_from_alert_series(
     let mut firing: BTreeMap<Labels, i64> = BTreeMap::new();
     for (labels, at, value) in alert_samples {
         if labels.get("alertstate") == Some(AlertState::Firing.as_str()) && !is_stale(*value) {
-            firing.insert(
-                labels
-                    .without_label(METRIC_NAME)
-                    .without_label("alertstate"),
-                *at,
-            );
+            firing.insert(alert_labels_of_series(labels), *at);
         }
     }
 
@@ -459,9 +454,7 @@ fn merge_stored_and_reevaluated_rule_state(
     });
 
     let is_foreign = |series: &Labels| {
-        let alert = series
-            .without_label(METRIC_NAME)
-            .without_label("alertstate");
+        let alert = alert_labels_of_series(series);
         reevaluated.alerts.contains_key(&alert) && !state.alerts.contains_key(&alert)
     };
     let series = outcome.samples.into_iter().map(|(labels, _)| labels);

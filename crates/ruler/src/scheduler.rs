@@ -197,7 +197,7 @@ impl RunningGroup {
 
     async fn run_evaluation_loop(&self, mut position: Position) {
         let (clock, interval) = (&self.shared.clock, self.group.interval);
-        let (mut first_eval_time, mut completed) = (None, 0u64);
+        let mut completed = 0u64;
         let mut global_rules = self.init_global_rule_schedule();
 
         while self.wait_until_runnable(&mut position).await {
@@ -238,10 +238,8 @@ impl RunningGroup {
                     completed += 1;
                     // Restore pending alerts only after the second evaluation: they may depend on
                     // series that recording rules have only just begun to write.
-                    let first_eval_time = *first_eval_time.get_or_insert(eval_time);
                     if completed == 2 {
-                        self.restore_pending_alerts(first_eval_time, eval_time)
-                            .await;
+                        self.restore_pending_alerts(eval_time).await;
                     }
                 }
             }
