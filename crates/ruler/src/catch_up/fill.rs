@@ -51,6 +51,8 @@ impl RunningGroup {
     pub(crate) fn extend_gap(&self, after: i64, until: i64) {
         let has_recordings =
             self.group.aggregation.is_none() && !self.group.rules.iter().all(Rule::is_alerting);
+        // Readers take the end of the gap for the last evaluation that it covers.
+        let until = self.group.eval_time_at_or_before(until);
         let gap = &mut self.recovery.lock().gap;
         if has_recordings && gap.is_none_or(|it| after < it.after || it.until < until) {
             *gap = Some(Gap {

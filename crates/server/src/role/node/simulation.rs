@@ -46,7 +46,7 @@ const SIMULATION: Simulation = Simulation {
     package: "isobar",
     test: "role::node::simulation::no_page_is_lost_or_false",
     seeds: 8,
-    regression_seeds: &[],
+    regression_seeds: &[300],
     simulate,
 };
 
