@@ -44,14 +44,21 @@ pub(crate) fn set_waits(outages: &mut [Outage], facts: &TenantFacts, timeout: i6
             continue;
         };
         let (mut length, mut deadline) = (end - outage.start, end.saturating_add(timeout));
+        outage.holds_until = deadline;
         let mut had_senders = facts.may_have_had(facts.had_senders_at, outage);
         if let Some((previous, previous_length, previous_had_senders)) = previous
             && outage.start < previous.complete_at()
         {
-            // Senders could not deliver meanwhile. Yet repeated outages must not stop rules for good.
-            deadline = deadline
-                .min(previous.deadline.saturating_add(length))
-                .max(end);
+            // Senders could not deliver meanwhile, and back off again. Yet outages in quick succession
+            // must not stop rules for good.
+            let is_in_quick_succession = previous.end > Some(outage.start - RETRY_TIME);
+            let earliest = end
+                + if is_in_quick_succession {
+                    0
+                } else {
+                    RETRY_TIME
+                };
+            deadline = deadline.min(previous.deadline.saturating_add(length).max(earliest));
             length += previous_length;
             had_senders |= previous_had_senders;
         }
@@ -138,6 +145,20 @@ mod tests {
         set_waits(&mut outages, &with_senders(), 600 * SECOND);
         assert_eq!(find_awaited(&outages, 2010 * SECOND), &outages[1..]);
         assert_eq!(find_awaited(&outages, 2080 * SECOND), []);
+    }
+
+    #[test]
+    fn senders_can_retry_after_an_outage_that_begins_just_before_the_timeout() {
+        let backlog = Backlog {
+            gained_at: 5000 * SECOND,
+            ..Backlog::default()
+        };
+        let facts = TenantFacts {
+            backlog: Some(backlog),
+            ..with_senders()
+        };
+        let periods = [(100, 200), (798, 900), (970, 980)];
+        assert_eq!(waits(&periods, &facts), [800, 975, 985]);
     }
 
     #[test]

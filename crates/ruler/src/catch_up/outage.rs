@@ -32,8 +32,10 @@ pub struct Outage {
     pub end: Option<i64>,
     /// The time until which rules wait for senders. It advances while their backlog arrives.
     pub waits_until: i64,
-    /// The time beyond which nothing is postponed or held because of the outage.
+    /// The time beyond which no evaluation is postponed or skipped because of the outage.
     pub deadline: i64,
+    /// The time beyond which no resolution is held because of the outage.
+    pub holds_until: i64,
     /// The scrape interval, if the outage may have left a gap that no backlog fills.
     pub scrape_interval: Option<i64>,
 }
@@ -63,6 +65,7 @@ impl Outage {
             end,
             waits_until: end.unwrap_or(i64::MAX),
             deadline: i64::MAX,
+            holds_until: i64::MAX,
             scrape_interval: None,
         }
     }
@@ -88,6 +91,7 @@ impl Outage {
     pub fn end_wait(&mut self, time: Option<i64>) {
         if let Some(time) = time.filter(|time| self.end.is_some_and(|end| end <= *time)) {
             self.deadline = self.deadline.min(time);
+            self.holds_until = self.holds_until.min(time);
             self.waits_until = self.waits_until.min(time);
         }
     }
@@ -109,7 +113,7 @@ impl Outage {
     /// Returns the time until which nothing resolves in a group that is evaluated every `interval`.
     pub(super) fn gap_hold_end(&self, interval: i64) -> Option<i64> {
         let (end, intervals) = (self.end?, 2 * self.scrape_interval?.max(interval));
-        Some((end + LONGEST_HOLD.min(end - self.start + intervals)).min(self.deadline))
+        Some((end + LONGEST_HOLD.min(end - self.start + intervals)).min(self.holds_until))
     }
 
     /// Returns the phase of the recovery from this outage at `now`.
