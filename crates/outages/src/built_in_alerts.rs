@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use alert::{Alert, Alerting, Expiry};
 use model::seam::BoxFuture;
@@ -13,15 +14,15 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::coordination::Quorum;
+use ruler::OutgoingAlert;
 use ruler::built_in::{
     ALERT_VALIDITY_MS, CHECK_INTERVAL, Incidents, NAMES, OutageDetector, Problem, QUORUM_LOST,
     QuorumLoss, RESEND_AFTER_CHECKS, Settings,
 };
 use ruler::notifier::Alertmanagers;
-use ruler::{OutgoingAlert, RecoveryPhase};
 
 use crate::Tracker;
-use crate::renewals::Renewal;
+use crate::renewals::Renewals;
 
 /// The number of checks without a quorum after which the node serves alerts and silences from its
 /// own replica of the meta group.
@@ -51,6 +52,8 @@ pub struct AlertDestinations {
     pub external_url: String,
     /// The file in which the node notes its renewals of alerts.
     pub renewals_file: PathBuf,
+    /// The shortest time for which an alert is still valid when its rule resends it, in ms.
+    pub resend_delay: i64,
 }
 
 struct Watcher {
@@ -65,12 +68,8 @@ struct Watcher {
     /// Whether `incidents` has the alerts that this node sent before its restart.
     has_resumed: bool,
     checks: u32,
-    /// The time until which external Alertmanagers are known to have the firing alerts.
-    valid_until: Option<i64>,
-    renewals_file: PathBuf,
-    has_renewals_file: bool,
-    /// The alerts that this node renewed before its restart, until it has a quorum again.
-    inherited_alerts: Option<Vec<Alert>>,
+    renewals: Renewals,
+    resend_delay: i64,
 }
 
 /// Returns a task that watches the cluster and sends the built-in alerts.
@@ -80,7 +79,6 @@ pub fn start_built_in_alerts(
     destinations: AlertDestinations,
     registry: &mut Registry,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let renewal = Renewal::read(&destinations.renewals_file);
     let watcher = Watcher {
         tracker,
         role,
@@ -92,10 +90,8 @@ pub fn start_built_in_alerts(
         incidents: Incidents::default(),
         has_resumed: false,
         checks: 0,
-        valid_until: renewal.as_ref().map(|it| it.valid_until),
-        has_renewals_file: renewal.is_some(),
-        inherited_alerts: renewal.map(|it| it.alerts),
-        renewals_file: destinations.renewals_file,
+        renewals: Renewals::open(destinations.renewals_file),
+        resend_delay: destinations.resend_delay,
     };
     let help = "Whether this node sees the failure that a built-in alert reports";
     registry.register("isobar_built_in_alert_firing", help, watcher.firing.clone());
@@ -130,25 +126,28 @@ impl Watcher {
         if quorum.has_meta_quorum && alerting.is_serving_reads_from_replica() {
             alerting.load_read_only_alerting_state(None).await;
         }
-        self.inherited_alerts.take_if(|_| has_quorum);
+        self.renewals.inherited_alerts.take_if(|_| has_quorum);
         let has_rules = has_quorum && !self.unassigned_roles().contains(&"rule");
         if has_rules {
             alerting.record_quorum_seen();
-            if std::mem::take(&mut self.has_renewals_file) {
-                Renewal::delete(self.renewals_file.clone());
-            }
         }
         if self.role.settings().is_none() {
             return;
         }
-        let phase = self.tracker.phase_of_rules(&self.tracker.default_tenant);
-        let is_waiting = !has_rules || phase == RecoveryPhase::Waiting;
-        // Alerts that may have expired stay unconfirmed while nothing resolves.
-        let is_valid = self.valid_until > Some(now);
-        if !is_waiting && (is_valid || phase == RecoveryPhase::Complete) {
-            self.valid_until = Some(now + ALERT_VALIDITY_MS / 2);
+        let is_valid = self.renewals.are_alerts_valid(now);
+        if has_rules && (is_valid || !self.tracker.may_alerts_have_expired(now)) {
+            self.renewals.extend(now, ALERT_VALIDITY_MS / 2);
         }
-        let is_healthy = !is_waiting && self.detector.checks_without_quorum() == 0;
+        if has_rules {
+            // Otherwise, the last evaluation of a group shows when its alerts were sent.
+            let is_recovering = self.tracker.is_recovering.load(Ordering::Relaxed);
+            let resent_until = is_recovering.then_some(now + self.resend_delay);
+            (self
+                .renewals
+                .share(&*self.tracker.records, resent_until, now))
+            .await;
+        }
+        let is_healthy = has_rules && self.detector.checks_without_quorum() == 0;
         self.checks = if is_healthy {
             0
         } else {
@@ -166,10 +165,10 @@ impl Watcher {
             tracing::error!(%error, "failed to read the alerts in this node's replica");
         }
         // An alert that may have expired must be confirmed by an evaluation first.
-        if is_waiting && is_resend_due && is_valid {
-            self.valid_until = Some(now + ALERT_VALIDITY_MS);
+        if !has_rules && is_resend_due && is_valid {
+            self.renewals.extend(now, ALERT_VALIDITY_MS);
             if !has_quorum || alerting.holds_lease() {
-                self.resend_firing_alerts(has_rules, now).await;
+                self.resend_firing_alerts(now).await;
             }
         }
     }
@@ -294,8 +293,8 @@ impl Watcher {
     }
 
     /// Resends the firing alerts of rules to the external Alertmanagers, because the nodes that sent
-    /// them may be gone. If the cluster `has_rules`, only those of tenants that still wait are resent.
-    async fn resend_firing_alerts(&mut self, has_rules: bool, now: i64) {
+    /// them may be gone.
+    async fn resend_firing_alerts(&mut self, now: i64) {
         if !self.role.is_enabled()
             || self
                 .external_alertmanagers
@@ -305,24 +304,14 @@ impl Watcher {
         {
             return;
         }
-        let firing = match &self.inherited_alerts {
+        let firing = match &self.renewals.inherited_alerts {
             Some(alerts) => alerts.clone(),
             None => self.alerting.firing_rule_alerts().await,
         };
-        let mut alerts = Vec::from_iter(firing.iter().map(|it| renew_alert(it.clone(), now)));
-        let is_waiting =
-            |tenant: &TenantId| self.tracker.phase_of_rules(tenant) == RecoveryPhase::Waiting;
-        alerts.retain(|alert| !has_rules || alert.owner.as_ref().is_some_and(is_waiting));
+        let alerts = Vec::from_iter(firing.iter().map(|it| renew_alert(it.clone(), now)));
         self.external_alertmanagers
             .enqueue_alerts(&alerts, |alert| alert.expr.clone());
-        if !has_rules {
-            let renewal = Renewal {
-                valid_until: now + ALERT_VALIDITY_MS,
-                alerts: firing,
-            };
-            renewal.write(self.renewals_file.clone());
-            self.has_renewals_file = true;
-        }
+        self.renewals.note_renewal(firing, now);
     }
 }
 

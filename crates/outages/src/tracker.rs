@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use replication::Replication;
+use ruler::built_in::ALERT_VALIDITY_MS;
 use ruler::{Outage, OutageCause, RecoveryPhase};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -184,13 +185,20 @@ impl Tracker {
                 if current != recorded_period && self.record_new_period().await {
                     recorded_period = current;
                 }
-                if self.phase_of_rules(&self.default_tenant) == RecoveryPhase::Waiting {
+                if self.may_evaluations_pause() {
                     self.record_that_period_lasts().await;
                 }
                 self.record_senders().await;
             }
             tokio::time::sleep(OBSERVE_INTERVAL).await;
         }
+    }
+
+    /// Whether an outage is so recent that rules may wait, or skip the times that read it.
+    fn may_evaluations_pause(&self) -> bool {
+        let now = self.clock.now_ms();
+        let outages = self.outages_without_waits(&self.default_tenant, now);
+        (outages.iter().filter_map(|it| it.end)).any(|end| now - end < self.timeout)
     }
 
     /// Records what works now, and returns the time.
@@ -303,17 +311,16 @@ impl Tracker {
         find()
     }
 
-    /// Returns how far the rules of `tenant` have recovered, as far as this node knows.
-    pub(crate) fn phase_of_rules(&self, tenant: &TenantId) -> RecoveryPhase {
-        if !self.is_recovering.load(Ordering::Relaxed) {
-            return RecoveryPhase::Complete;
-        }
-        let now = self.clock.now_ms();
-        let outages = self
-            .known_outages(tenant, now)
-            .into_iter()
-            .filter(Outage::may_postpone_rules);
-        let phases = outages.map(|it| it.phase(now));
-        phases.max().unwrap_or(RecoveryPhase::Complete)
+    /// Whether firing alerts may have expired in an outage, and still lack a confirmation.
+    pub(crate) fn may_alerts_have_expired(&self, now: i64) -> bool {
+        let has_let_them_expire = |it: &Outage| {
+            let valid_until = ruler::add_renewals(&*self.records, it.start + ALERT_VALIDITY_MS / 2);
+            it.cause != OutageCause::Scraping
+                && it.phase(now) != RecoveryPhase::Complete
+                && it.end.is_none_or(|end| valid_until < end)
+                && it.may_postpone_rules()
+        };
+        self.is_recovering.load(Ordering::Relaxed)
+            && (self.known_outages(&self.default_tenant, now).iter()).any(has_let_them_expire)
     }
 }

@@ -3,7 +3,8 @@
 //! Their deadline, value and annotations come from a past evaluation, so the node that resumes a
 //! group cannot recompute them. A record is written when an alert's condition clears, and deleted
 //! when the condition is true again or the alert resolves. The key is `kept/GROUP/RULE-ALERT`
-//! (hashes); the value is an [`AlertView`].
+//! (hashes), followed by `@TIME` if the alert may have expired at that time. The value is an
+//! [`AlertView`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -73,10 +74,11 @@ impl RunningGroup {
                 Vec::new()
             });
 
-            let views = records
-                .iter()
-                .filter_map(|(_, value)| wire::decode_versioned_rule_status::<AlertView>(value));
-            for view in views.filter(|view| view.keep_firing_since <= Some(last_eval_time)) {
+            let views = records.iter().filter_map(|(key, value)| {
+                Some((key, wire::decode_versioned_rule_status::<AlertView>(value)?))
+            });
+            for (key, view) in views.filter(|(_, it)| it.keep_firing_since <= Some(last_eval_time))
+            {
                 let AlertView {
                     labels,
                     annotations,
@@ -101,7 +103,7 @@ impl RunningGroup {
                     fired_at,
                     resolved_at,
                     last_sent_at,
-                    valid_until: None,
+                    valid_until: key.split_once('@').and_then(|(_, time)| time.parse().ok()),
                     keep_firing_since,
                     evidence: None,
                     is_held: false,
@@ -131,11 +133,14 @@ impl RunningGroup {
         has_records: fn(&Rule) -> bool,
         is_recorded: fn(&Alert) -> bool,
     ) -> BTreeMap<String, Vec<u8>> {
-        let mut records = BTreeMap::new();
+        let (mut records, now) = (BTreeMap::new(), self.shared.clock.now_ms());
         for (index, prefix) in alert_record_key_prefix_per_rule(&self.group, prefix, has_records) {
             let rule = self.rules[index].lock();
             for (labels, alert) in rule.0.alerts.iter().filter(|(_, alert)| is_recorded(alert)) {
-                let key = format!("{prefix}{:032x}", labels.hash128());
+                let mut key = format!("{prefix}{:032x}", labels.hash128());
+                if let Some(expired_at) = alert.valid_until.filter(|until| *until < now) {
+                    key += &format!("@{expired_at}");
+                }
                 let view = AlertView::from_alert(labels, alert, "");
                 records.insert(key, wire::encode_versioned_rule_status(&view));
             }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::catch_up::OutageCause;
+use crate::catch_up::{OutageCause, add_renewals};
 use crate::evaluation::{Alert, AlertState, OutgoingAlert, VALID_PERIODS};
 use crate::global::Evidence;
 use crate::group::RunningGroup;
@@ -65,7 +65,7 @@ impl RunningGroup {
     }
 
     /// Assumes that the firing alerts of the group's previous owner were resent at their times, and
-    /// after its last evaluation by the holder of the alerting lease, as long as the cluster worked.
+    /// renewed after its last evaluation, as long as the cluster worked.
     pub(crate) fn estimate_validity_of_restored_alerts(&self, last_eval_time: i64) {
         let outages = self.recovery.lock().outages.clone();
         let later = outages.iter().filter(|it| {
@@ -111,10 +111,10 @@ impl RunningGroup {
         // Whole seconds leave the alerts of a punctual evaluation as Prometheus sends them.
         let delay = (now - update.evaluated_at) / 1000 * 1000;
         update.ends_at = update.evaluated_at + delay + VALID_PERIODS * self.resend_period();
-        match alert
-            .valid_until
+        let expired_at = (alert.valid_until)
             .filter(|until| *until < now && !is_confirmed)
-        {
+            .map(|until| add_renewals(self.shared.coordination.records(), until));
+        match expired_at.filter(|until| *until < now) {
             None => alert.valid_until = Some(update.ends_at),
             Some(until) => {
                 update.may_have_expired = true;

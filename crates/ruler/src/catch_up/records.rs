@@ -7,12 +7,14 @@
 //! | `recovery/GROUP/gap` | the same without the end, from an earlier version |
 //! | `recovery/GROUP/RULE-ALERT` | a firing alert that is held, which no query can reproduce |
 //! | `wait-ended/TENANT` | JSON: the last time at which an operator ended the tenant's wait |
+//! | `renewed` | JSON: the start and end of the last period in which the firing alerts were kept valid without evaluations |
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use model::seam::KeyValueStore;
 use model::{Failure, Labels, TenantId};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::Recovery;
@@ -21,6 +23,9 @@ use crate::assignment::{PROGRESS_PREFIX, Progress, rule_group_progress_key};
 use crate::evaluation::{Alert, AlertState, RuleState};
 use crate::group::RunningGroup;
 use crate::rule::Rule;
+
+/// The key of the last period in which the firing alerts were kept valid without evaluations.
+pub const RENEWED_KEY: &str = "renewed";
 
 type RegionRecord = (usize, String, String, i64, i64);
 
@@ -65,27 +70,37 @@ pub fn has_group_caught_up(records: &dyn KeyValueStore, group: u128, time: i64) 
     })
 }
 
+fn read_record<T: DeserializeOwned>(records: &dyn KeyValueStore, key: &str) -> Option<T> {
+    let record = records.get(key).transpose()?;
+    let value = record.and_then(|bytes| serde_json::from_slice(&bytes).map_err(corrupt_record));
+    value.inspect_err(|error| tracing::error!(key, %error, "failed to read the state of a rule group's recovery")).ok()
+}
+
+/// Returns until when an alert is valid that its rule has made valid `until` some time. `records`
+/// are the ruler's.
+pub fn add_renewals(records: &dyn KeyValueStore, until: i64) -> i64 {
+    match read_record::<[i64; 2]>(records, RENEWED_KEY) {
+        Some([start, end]) if start <= until => until.max(end),
+        _ => until,
+    }
+}
+
 impl RunningGroup {
-    fn read_record<T>(&self, key: &str, decode: fn(&[u8]) -> serde_json::Result<T>) -> Option<T> {
-        let record = self.shared.coordination.records().get(key).transpose()?;
-        let value = record.and_then(|bytes| decode(&bytes).map_err(corrupt_record));
-        value.inspect_err(|error| tracing::error!(key, %error, "failed to read the state of a rule group's recovery")).ok()
+    fn read_record<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
+        read_record(self.shared.coordination.records(), key)
     }
 
     /// Returns the last time at which an operator ended the wait of the group's tenant.
     pub(super) fn read_wait_end(&self) -> Option<i64> {
-        self.read_record(&wait_end_key(&self.group.tenant), |bytes| {
-            serde_json::from_slice(bytes)
-        })
+        self.read_record(&wait_end_key(&self.group.tenant))
     }
 
     /// Returns the gap that a group has yet to fill.
     pub(super) fn read_gap_of(&self, group: u128) -> Option<Gap> {
         let key = |name: &str| key_prefix(group) + name;
-        let record = self.read_record(&key("fill"), |bytes| serde_json::from_slice(bytes));
+        let record = self.read_record(&key("fill"));
         let (after, until, filled_depth) = record.or_else(|| {
-            let (after, depth) =
-                self.read_record(&key("gap"), |bytes| serde_json::from_slice(bytes))?;
+            let (after, depth): (i64, usize) = self.read_record(&key("gap"))?;
             Some((
                 after,
                 self.shared.clock.now_ms() - self.group.interval,
@@ -111,8 +126,7 @@ impl RunningGroup {
     /// Continues the waits for regions of the group's previous owner.
     pub(crate) fn load_region_outages(&self, states: &mut [RuleState]) {
         let key = key_prefix(self.group.id_hash()) + "regions";
-        let outages: Option<Vec<RegionRecord>> =
-            self.read_record(&key, |bytes| serde_json::from_slice(bytes));
+        let outages: Option<Vec<RegionRecord>> = self.read_record(&key);
         for (index, name, region, start, end) in outages.into_iter().flatten() {
             if self
                 .group

@@ -374,6 +374,28 @@ async fn a_rare_evaluation_is_not_skipped_for_the_first_scrape() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_alert_that_resolves_first_after_a_long_stop_is_pending_when_it_returns() {
+    let rules =
+        "groups: [{name: g, interval: 30s, rules: [{alert: Down, expr: up == 0, for: 3m}]}]";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    it.down = Some("b");
+    it.run(4, &["b"]).await;
+    it.assert_alerts("Down", "");
+    it.restart(10).await;
+    let deadline = it.now() + MINUTE;
+    while it.sent(false).is_empty() {
+        assert!(it.now() < deadline, "the alert does not resolve");
+        sleep(SECOND).await;
+    }
+    it.world.sent_alerts.lock().clear();
+    it.deliver("b", it.now());
+    it.run(2, &["b"]).await;
+    assert_eq!(it.sent(true), "");
+    it.run(2, &["b"]).await;
+    assert_eq!(it.sent(true), "Down");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_sender_that_returns_while_scrapers_are_out_is_no_longer_held() {
     let rules = "groups: [{name: g, interval: 30s, rules: [{alert: Down, expr: up == 0}]}]";
     let mut it = Installation::start_with_rules(rules, "").await;
@@ -382,4 +404,24 @@ async fn a_sender_that_returns_while_scrapers_are_out_is_no_longer_held() {
     (it.down, it.delivered) = (Some("b"), [("b", it.now())].into());
     it.run(2, &["b"]).await;
     it.assert_alerts("Down", "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_alert_that_has_expired_is_not_renewed_by_the_next_owner() {
+    let rules = "groups: [{name: g, interval: 30s, rules: [{alert: Down, expr: up == 0}]}]";
+    let mut it = Installation::start_with_rules(rules, "").await;
+    it.down = Some("b");
+    it.run(2, &["b"]).await;
+    it.begin_outage(OutageCause::Storage, 10);
+    *it.world.scrape_interval.lock() = Some(SCRAPE);
+    it.restart(10).await;
+    it.down = None;
+    it.run(2, &["b"]).await;
+
+    it.restart(0).await;
+    it.world.sent_alerts.lock().clear();
+    it.run(2, &["b"]).await;
+    it.assert_alerts("Down", "");
+    let sent = it.world.sent_alerts.lock();
+    assert!(sent.iter().all(|(_, alert)| alert.may_have_expired));
 }

@@ -348,6 +348,7 @@ impl Rules {
             external_alertmanagers: Arc::clone(&external_alertmanagers),
             external_url: external_url.clone(),
             renewals_file: flags.data_dir.join("renewed-alerts.json"),
+            resend_delay: flags.rules_resend_delay.0,
         };
         let watch = outages::start_built_in_alerts(
             outages,
