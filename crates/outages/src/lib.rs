@@ -13,7 +13,7 @@
 //! | `records` | what nodes share through the coordination store |
 //! | `regions` | probes other regions |
 //! | `built_in_alerts` | pages for the failures that no rule could report |
-//! | `renewals` | lets the renewals of firing alerts outlast a restart |
+//! | `renewals` | knows whether external Alertmanagers still have the firing alerts |
 
 mod built_in_alerts;
 mod history;
