@@ -18,7 +18,8 @@ use parking_lot::Mutex;
 use super::unscraped::{JobsByQuery, SHORTEST_GAP};
 use super::{Inputs, Outage, OutageCause, Outputs, Recovery};
 use crate::assignment::{Progress, rule_group_progress_key};
-use crate::group::RunningGroup;
+use crate::evaluation::RuleState;
+use crate::group::{EvaluationReport, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::SampleValue;
 
@@ -108,16 +109,9 @@ impl RunningGroup {
                 ..gap
             })
         } else if self.last_eval_time() > Some(gap.until) {
-            // That evaluation did not know the series of the gap, and so marked none of them stale.
-            let next = self.group.eval_time_at_or_before(gap.until) + self.group.interval;
+            // That evaluation may have overlapped the fill, or have run on another node.
             for rule in self.group.rules.iter().filter(|rule| !rule.is_alerting()) {
-                self.fill_rule(
-                    rule,
-                    &self.inputs_of(rule),
-                    next..next + 1,
-                    &Unscraped::new(),
-                )
-                .await?;
+                self.fill_evaluation_after(rule, gap.until).await?;
             }
             None
         } else {
@@ -200,6 +194,12 @@ impl RunningGroup {
             samples += self
                 .fill_rule(rule, inputs, first..until + 1, &unscraped)
                 .await?;
+            // Readers must not find series that end with the gap without their staleness markers.
+            if self.last_eval_time() > Some(until) {
+                self.fill_evaluation_after(rule, until).await?;
+            } else {
+                self.adopt_filled_series(rule, state, until).await?;
+            }
         }
 
         let evaluations = ((first - 1 - after) / group.interval).unsigned_abs();
@@ -212,6 +212,34 @@ impl RunningGroup {
         }
         if samples > 0 {
             tracing::info!(group = %group.name, samples, "filled the gap in recorded series");
+        }
+        Ok(())
+    }
+
+    /// Adds the staleness markers to the evaluation after `time`, which did not know the filled series.
+    async fn fill_evaluation_after(&self, rule: &Rule, time: i64) -> Result<u64, Failure> {
+        let next = self.group.eval_time_at_or_before(time) + self.group.interval;
+        let inputs = self.inputs_of(rule);
+        self.fill_rule(rule, &inputs, next..next + 1, &Unscraped::new())
+            .await
+    }
+
+    /// Lets the rule's next evaluation mark the series stale that end with the one at `eval_time`.
+    async fn adopt_filled_series(
+        &self,
+        rule: &Rule,
+        state: &Mutex<(RuleState, EvaluationReport)>,
+        eval_time: i64,
+    ) -> Result<(), Failure> {
+        let time = eval_time - self.group.query_offset;
+        let grid = StepGrid::for_range_query(time, time, self.group.interval);
+        match self.compute_samples(rule, grid).await {
+            Ok(computed) => {
+                Arc::make_mut(&mut state.lock().0.series).extend(computed.into_keys());
+            }
+            Err(error) if is_retryable(&error) => return Err(error),
+            // The fill has reported this failure, and has written nothing for that evaluation.
+            Err(_) => {}
         }
         Ok(())
     }

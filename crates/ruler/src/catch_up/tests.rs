@@ -196,6 +196,26 @@ async fn groups_that_read_each_other_fill_their_gap_in_order_before_their_postpo
 }
 
 #[tokio::test(start_paused = true)]
+async fn readers_never_find_a_series_that_has_ended_with_the_gap() {
+    // Each evaluation ends the series of the one before.
+    let one_group = "groups: [{name: g, interval: 30s, rules: [
+        {record: newest, expr: 'count_values(\"t\", vector(time()))'},
+        {record: total, expr: count(newest)}]}]";
+    let two_groups = "groups: [
+        {name: g, interval: 30s, rules: [{record: newest, expr: 'count_values(\"t\", vector(time()))'}]},
+        {name: h, interval: 30s, rules: [{record: total, expr: count(newest)}]}]";
+    for rules in [one_group, two_groups] {
+        let mut it = Installation::start_with_rules(rules, "").await;
+        let outage = it.begin_outage(OutageCause::Storage, 10);
+        *it.world.wait.lock() = 2 * MINUTE;
+        it.run(20, &["a", "b"]).await;
+        let period = outage.start..outage.end + 5 * MINUTE;
+        assert_eq!(it.recorded("total", &period), [1.0; 30], "{rules}");
+        it.assert_recovered();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_incident_that_ends_during_the_wait_is_in_alerts_and_pages_nobody() {
     let rules = "groups: [{name: g, interval: 30s, rules: [{alert: Down, expr: up == 0}]}]";
     for scrape_interval in [None, Some(SCRAPE)] {
