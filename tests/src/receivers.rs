@@ -147,11 +147,21 @@ impl Receivers {
     }
 }
 
+/// Lists the alerts that were posted to `path`, like an Alertmanager at which none has ended.
+fn list_alerts(state: &State, path: &str) -> String {
+    let posts = (state.received.iter()).filter(|it| it.path == path && it.status == 200);
+    let alerts = posts.filter_map(|it| it.body.as_array()).flatten();
+    Value::from_iter(alerts.cloned()).to_string()
+}
+
 fn receive_notification(
     request: &RecordedRequest,
     (state, changed): &Shared,
 ) -> Result<TestResponse> {
     let path = &request.uri;
+    if request.method == "GET" && path.ends_with("/api/v2/alerts") {
+        return Ok(http_response(200, &[], list_alerts(&state.lock(), path)));
+    }
     let service = Service::at_path(path);
     let received = Received {
         path: path.clone(),

@@ -95,6 +95,7 @@ pub use state::{
 };
 pub use state::{
     Delivery, Group, GroupId, LogEntry, LogKey, NotificationIntent, RecordChange, TrackedMap,
+    decode_firing_rule_alerts,
 };
 pub use state_store::{AlertStateStore, Records, WriteError};
 pub use template_data::TemplateData;

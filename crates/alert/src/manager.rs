@@ -16,7 +16,7 @@ use model::seam::Clock;
 use model::{Failure, Labels, TenantId};
 use prometheus_client::registry::Registry;
 
-use crate::alert::{Alert, Expiry};
+use crate::alert::Alert;
 use crate::config::Config;
 use crate::deliver::Transport;
 use crate::dispatch::{ActiveConfig, DispatcherCore, DispatcherShared, RETRY_AFTER};
@@ -346,16 +346,8 @@ impl Alerting {
 
     /// Returns the firing alerts that the cluster's rules have raised.
     pub async fn firing_rule_alerts(&self) -> Vec<Alert> {
-        let is_held = |alert: &&Alert| alert.expiry == Expiry::Held;
         self.shared
-            .with_locked_alerting_state(move |_, core, _| {
-                core.state
-                    .alerts
-                    .values()
-                    .filter(is_held)
-                    .cloned()
-                    .collect()
-            })
+            .with_locked_alerting_state(|_, core, _| core.state.firing_rule_alerts())
             .await
     }
 

@@ -158,7 +158,7 @@ fn test_alert() -> Alert {
         updated_at: 0,
         timeout: false,
         generator_url: String::new(),
-        expiry: Expiry::Unknown,
+        expiry: crate::Expiry::Unknown,
         owner: None,
         evidence: None,
     }

@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use alert::{Alert, Alerting, Expiry};
 use model::seam::BoxFuture;
@@ -22,11 +21,13 @@ use ruler::built_in::{
 use ruler::notifier::Alertmanagers;
 
 use crate::Tracker;
-use crate::renewals::Renewals;
+use crate::alert_copy::AlertCopy;
 
 /// The number of checks without a quorum after which the node serves alerts and silences from its
 /// own replica of the meta group.
 const FALLBACK_AFTER_CHECKS: u32 = 4;
+/// The number of checks between two updates of the copy of the firing alerts.
+const COPY_AFTER_CHECKS: u32 = 30;
 
 /// The part of a node in the cluster's alerting.
 pub trait AlertingRole: Send + Sync {
@@ -40,6 +41,8 @@ pub trait AlertingRole: Send + Sync {
     fn has_lease_candidate_among(&self, nodes: &BTreeSet<NodeId>) -> bool;
     /// Serves alerts and silences from this node's replica of the meta group.
     fn serve_alerts_from_local_replica(&self) -> BoxFuture<'_, Result<(), Failure>>;
+    /// Returns the firing alerts of rules in this node's replica of the meta group.
+    fn read_firing_alerts(&self) -> BoxFuture<'_, Result<Vec<Alert>, Failure>>;
 }
 
 /// Where a node sends alerts.
@@ -50,10 +53,8 @@ pub struct AlertDestinations {
     pub external_alertmanagers: Arc<Alertmanagers>,
     /// The base URL of the links in alerts.
     pub external_url: String,
-    /// The file in which the node notes its renewals of alerts.
-    pub renewals_file: PathBuf,
-    /// The shortest time for which an alert is still valid when its rule resends it, in ms.
-    pub resend_delay: i64,
+    /// The file in which the node keeps a copy of the firing alerts.
+    pub firing_alerts_file: PathBuf,
 }
 
 struct Watcher {
@@ -67,9 +68,10 @@ struct Watcher {
     incidents: Incidents,
     /// Whether `incidents` has the alerts that this node sent before its restart.
     has_resumed: bool,
+    /// The number of checks since rules began or ceased to run.
     checks: u32,
-    renewals: Renewals,
-    resend_delay: i64,
+    is_healthy: bool,
+    alert_copy: AlertCopy,
 }
 
 /// Returns a task that watches the cluster and sends the built-in alerts.
@@ -90,8 +92,8 @@ pub fn start_built_in_alerts(
         incidents: Incidents::default(),
         has_resumed: false,
         checks: 0,
-        renewals: Renewals::open(destinations.renewals_file),
-        resend_delay: destinations.resend_delay,
+        is_healthy: false,
+        alert_copy: AlertCopy::open(destinations.firing_alerts_file),
     };
     let help = "Whether this node sees the failure that a built-in alert reports";
     registry.register("isobar_built_in_alert_firing", help, watcher.firing.clone());
@@ -126,7 +128,7 @@ impl Watcher {
         if quorum.has_meta_quorum && alerting.is_serving_reads_from_replica() {
             alerting.load_read_only_alerting_state(None).await;
         }
-        self.renewals.inherited_alerts.take_if(|_| has_quorum);
+        self.alert_copy.inherited.take_if(|_| has_quorum);
         let has_rules = has_quorum && !self.unassigned_roles().contains(&"rule");
         if has_rules {
             alerting.record_quorum_seen();
@@ -134,24 +136,10 @@ impl Watcher {
         if self.role.settings().is_none() {
             return;
         }
-        let is_valid = self.renewals.are_alerts_valid(now);
-        if has_rules && (is_valid || !self.tracker.may_alerts_have_expired(now)) {
-            self.renewals.extend(now, ALERT_VALIDITY_MS / 2);
-        }
-        if has_rules {
-            // Otherwise, the last evaluation of a group shows when its alerts were sent.
-            let is_recovering = self.tracker.is_recovering.load(Ordering::Relaxed);
-            let resent_until = is_recovering.then_some(now + self.resend_delay);
-            (self
-                .renewals
-                .share(&*self.tracker.records, resent_until, now))
-            .await;
-        }
         let is_healthy = has_rules && self.detector.checks_without_quorum() == 0;
-        self.checks = if is_healthy {
-            0
-        } else {
-            self.checks.wrapping_add(1)
+        self.checks = match std::mem::replace(&mut self.is_healthy, is_healthy) == is_healthy {
+            true => self.checks.wrapping_add(1),
+            false => 1,
         };
 
         let is_resend_due = self.checks % RESEND_AFTER_CHECKS == FALLBACK_AFTER_CHECKS;
@@ -164,11 +152,18 @@ impl Watcher {
         {
             tracing::error!(%error, "failed to read the alerts in this node's replica");
         }
-        // An alert that may have expired must be confirmed by an evaluation first.
-        if !has_rules && is_resend_due && is_valid {
-            self.renewals.extend(now, ALERT_VALIDITY_MS);
-            if !has_quorum || alerting.holds_lease() {
-                self.resend_firing_alerts(now).await;
+        let has_external = !(self.external_alertmanagers.active_and_dropped_urls().0).is_empty();
+        if !self.role.is_enabled() || !has_external {
+            return;
+        }
+        if !has_rules && is_resend_due && (!has_quorum || alerting.holds_lease()) {
+            self.renew_firing_alerts(now).await;
+        } else if has_rules && self.checks.is_multiple_of(COPY_AFTER_CHECKS) {
+            match self.role.read_firing_alerts().await {
+                Ok(alerts) => self.alert_copy.update(alerts),
+                Err(error) => {
+                    tracing::error!(%error, "failed to read the alerts in this node's replica")
+                }
             }
         }
     }
@@ -292,26 +287,20 @@ impl Watcher {
         }
     }
 
-    /// Resends the firing alerts of rules to the external Alertmanagers, because the nodes that sent
+    /// Renews the firing alerts of rules in the external Alertmanagers, because the nodes that sent
     /// them may be gone.
-    async fn resend_firing_alerts(&mut self, now: i64) {
-        if !self.role.is_enabled()
-            || self
-                .external_alertmanagers
-                .active_and_dropped_urls()
-                .0
-                .is_empty()
-        {
-            return;
-        }
-        let firing = match &self.renewals.inherited_alerts {
+    async fn renew_firing_alerts(&mut self, now: i64) {
+        let firing = match &self.alert_copy.inherited {
             Some(alerts) => alerts.clone(),
             None => self.alerting.firing_rule_alerts().await,
         };
-        let alerts = Vec::from_iter(firing.iter().map(|it| renew_alert(it.clone(), now)));
+        let alerts = Vec::from_iter(firing.iter().map(|it| OutgoingAlert {
+            is_renewal: true,
+            ..renew_alert(it.clone(), now)
+        }));
         self.external_alertmanagers
             .enqueue_alerts(&alerts, |alert| alert.expr.clone());
-        self.renewals.note_renewal(firing, now);
+        self.alert_copy.update(firing);
     }
 }
 
@@ -325,7 +314,7 @@ fn renew_alert(alert: Alert, now: i64) -> OutgoingAlert {
         // generator URL instead.
         expr: alert.generator_url,
         evaluated_at: now,
-        may_have_expired: false,
+        is_renewal: false,
         owner: alert.owner.and_then(|name| TenantId::new(&name).ok()),
         evidence: None,
     }

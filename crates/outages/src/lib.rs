@@ -13,14 +13,14 @@
 //! | `records` | what nodes share through the coordination store |
 //! | `regions` | probes other regions |
 //! | `built_in_alerts` | pages for the failures that no rule could report |
-//! | `renewals` | knows whether external Alertmanagers still have the firing alerts |
+//! | `alert_copy` | keeps the firing alerts for a start without a quorum |
 
+mod alert_copy;
 mod built_in_alerts;
 mod history;
 mod periods;
 mod records;
 mod regions;
-mod renewals;
 mod scraping;
 mod senders;
 mod tracker;

@@ -17,8 +17,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use replication::Replication;
-use ruler::built_in::ALERT_VALIDITY_MS;
-use ruler::{Outage, OutageCause, RecoveryPhase};
+use ruler::{Outage, OutageCause};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -309,18 +308,5 @@ impl Tracker {
         }
         self.fetch_history().await;
         find()
-    }
-
-    /// Whether firing alerts may have expired in an outage, and still lack a confirmation.
-    pub(crate) fn may_alerts_have_expired(&self, now: i64) -> bool {
-        let has_let_them_expire = |it: &Outage| {
-            let valid_until = ruler::add_renewals(&*self.records, it.start + ALERT_VALIDITY_MS / 2);
-            it.cause != OutageCause::Scraping
-                && it.phase(now) != RecoveryPhase::Complete
-                && it.end.is_none_or(|end| valid_until < end)
-                && it.may_postpone_rules()
-        };
-        self.is_recovering.load(Ordering::Relaxed)
-            && (self.known_outages(&self.default_tenant, now).iter()).any(has_let_them_expire)
     }
 }

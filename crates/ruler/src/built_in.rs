@@ -357,7 +357,7 @@ impl Incident {
             evaluated_at: now,
             owner: Some(TenantId::anonymous()),
             evidence: None,
-            may_have_expired: false,
+            is_renewal: false,
         };
         self.sent = Some((alert.clone(), self.failed_checks));
         alert

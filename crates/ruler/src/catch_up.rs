@@ -31,8 +31,6 @@ pub(crate) use self::hold::Outputs;
 pub(crate) use self::inputs::{Inputs, RecordingRules};
 pub(crate) use self::outage::format_time;
 pub use self::outage::{Outage, OutageCause, RecoveryPhase};
-pub use self::records::{
-    RENEWED_KEY, add_renewals, has_group_caught_up, read_last_evaluation_time, wait_end_key,
-};
+pub use self::records::{has_group_caught_up, read_last_evaluation_time, wait_end_key};
 pub(crate) use self::recovery::{Plan, Recovery};
 pub(crate) use self::sensitivity::keeps_label_separate;

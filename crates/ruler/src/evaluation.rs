@@ -134,9 +134,9 @@ pub struct OutgoingAlert {
     /// For an alert of a global rule: the regions whose data it depends on; see
     /// [`Alert::evidence`].
     pub evidence: Option<Evidence>,
-    /// Whether no evaluation has confirmed the alert since it may have expired at an external
-    /// Alertmanager, which would take it for a new incident.
-    pub may_have_expired: bool,
+    /// Whether the update only keeps the alert from expiring. An external Alertmanager that no longer
+    /// has the alert does not get it.
+    pub is_renewal: bool,
 }
 
 /// The time of an evaluation, with the resend delay and region coverage that apply to it.
@@ -585,7 +585,7 @@ fn take_alerts_to_send(
             evaluated_at: eval_time,
             owner: None,
             evidence: alert.evidence.clone(),
-            may_have_expired: false,
+            is_renewal: false,
         });
     }
     outgoing

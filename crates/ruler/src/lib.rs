@@ -81,8 +81,8 @@ mod yaml_output;
 pub use aggregation::{Aggregation, AggregationOutput, warnings_for_rules_reading_expired_inputs};
 pub use assignment::Peer;
 pub use catch_up::{
-    Hold, Outage, OutageCause, RENEWED_KEY, RecoveryPhase, add_renewals, has_group_caught_up,
-    read_last_evaluation_time, wait_end_key,
+    Hold, Outage, OutageCause, RecoveryPhase, has_group_caught_up, read_last_evaluation_time,
+    wait_end_key,
 };
 pub use check::{CheckReport, check_rule_file_text, check_rule_files, lint_duplicate_rules};
 pub use evaluation::{

@@ -6,6 +6,7 @@
 
 mod config;
 mod metrics;
+mod renewals;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Component, Path};
@@ -56,8 +57,17 @@ pub struct Limits {
     pub max_batch_size: usize,
 }
 
-/// A queued alert: its labels, its other fields as JSON, and its approximate size in bytes.
-type QueuedAlert = Arc<(Labels, serde_json::Value, usize)>;
+/// An alert as one set of Alertmanagers gets it.
+#[derive(Default)]
+struct RelabeledAlert {
+    labels: Labels,
+    other_fields: serde_json::Value,
+    /// The approximate size in bytes.
+    size: usize,
+    is_renewal: bool,
+}
+
+type QueuedAlert = Arc<RelabeledAlert>;
 
 /// A predicate that returns whether an alert must not be sent yet.
 type HoldPredicate = Arc<dyn Fn(&OutgoingAlert) -> bool + Send + Sync>;
@@ -421,10 +431,8 @@ impl Alertmanagers {
         }
 
         let is_held = Arc::clone(&self.hold.lock());
-        let outgoing: Vec<&OutgoingAlert> = outgoing
-            .iter()
-            .filter(|alert| !alert.may_have_expired && !is_held(alert))
-            .collect();
+        let outgoing: Vec<&OutgoingAlert> =
+            outgoing.iter().filter(|alert| !is_held(alert)).collect();
         let fields: Vec<serde_json::Value> = outgoing
             .iter()
             .map(|alert| {
@@ -441,8 +449,12 @@ impl Alertmanagers {
             let alerts = outgoing.iter().zip(&fields).filter_map(|(alert, fields)| {
                 let labels = relabel_alert(&set.config.alert_relabel, &alert.labels)?;
                 let link = fields["generatorURL"].as_str().map_or(0, str::len);
-                let bytes = labels.as_bytes().len() + alert.annotations.as_bytes().len() + link;
-                Some(Arc::new((labels, fields.clone(), bytes)))
+                Some(Arc::new(RelabeledAlert {
+                    size: labels.as_bytes().len() + alert.annotations.as_bytes().len() + link,
+                    labels,
+                    other_fields: fields.clone(),
+                    is_renewal: alert.is_renewal,
+                }))
             });
             let alerts: Vec<QueuedAlert> = alerts.collect();
             for endpoint in set.discovered.lock().0.values() {
@@ -491,9 +503,10 @@ impl Alertmanagers {
     /// Sends queued alerts until the endpoint is stopped, and then drains the queue.
     async fn send_queued_alerts_until_stopped(&self, set: &RunningSet, endpoint: &Endpoint) {
         let label = AlertmanagerLabel::from_url(&endpoint.display_url);
+        let mut list = None;
         loop {
             let alerts_queued = endpoint.alerts_queued.notified();
-            let batch = self.dequeue_alert_batch(endpoint);
+            let mut batch = self.dequeue_alert_batch(endpoint);
             if batch.is_empty() {
                 tokio::select! {
                     () = alerts_queued => continue,
@@ -501,7 +514,9 @@ impl Alertmanagers {
                 }
             }
 
-            let mut parts = vec![batch.as_slice()];
+            self.remove_unlisted_renewals((set, endpoint), &mut batch, &mut list)
+                .await;
+            let mut parts = Vec::from_iter((!batch.is_empty()).then_some(batch.as_slice()));
             while let Some(part) = parts.pop() {
                 let started = self.clock.monotonic_time();
                 let count = part.len() as u64;
@@ -523,19 +538,24 @@ impl Alertmanagers {
                     Ok(status) => format!("bad response status {status}"),
                     Err(error) => error,
                 };
-
-                self.metrics.errors.get_or_create(&label).inc_by(count);
-                self.metrics.dropped.get_or_create(&label).inc_by(count);
-                if let Some(alerts) = endpoint
-                    .failure_log_limit
-                    .record_events_and_take_count_to_log(part.len(), Instant::now().into_std())
-                {
-                    let alertname = model::text::truncate_for_message(
-                        part[0].0.get("alertname").unwrap_or_default(),
-                    );
-                    tracing::error!(alertmanager = %endpoint.origin, alerts, alertname, %error, "failed to send alerts; those still firing will be resent");
-                }
+                self.report_dropped_alerts(endpoint, part, &error);
             }
+        }
+    }
+
+    fn report_dropped_alerts(&self, endpoint: &Endpoint, dropped: &[QueuedAlert], error: &str) {
+        let label = AlertmanagerLabel::from_url(&endpoint.display_url);
+        let count = dropped.len() as u64;
+        self.metrics.errors.get_or_create(&label).inc_by(count);
+        self.metrics.dropped.get_or_create(&label).inc_by(count);
+        if let Some(alerts) = endpoint
+            .failure_log_limit
+            .record_events_and_take_count_to_log(dropped.len(), Instant::now().into_std())
+        {
+            let alertname = model::text::truncate_for_message(
+                dropped[0].labels.get("alertname").unwrap_or_default(),
+            );
+            tracing::error!(alertmanager = %endpoint.origin, alerts, alertname, %error, "failed to send alerts; those still firing will be resent");
         }
     }
 
@@ -577,7 +597,7 @@ impl Alertmanagers {
 /// Returns how many alerts from the front of `queue` fit in one request, at most `max_count`.
 fn alerts_fitting_in_request(queue: &VecDeque<QueuedAlert>, max_count: usize) -> usize {
     let totals = queue.iter().take(max_count).scan(0, |total, alert| {
-        *total += alert.2;
+        *total += alert.size;
         Some(*total)
     });
     totals
@@ -601,9 +621,8 @@ async fn post_alerts(set: &RunningSet, url: &str, alerts: &[QueuedAlert]) -> Res
     let body: Vec<serde_json::Value> = alerts
         .iter()
         .map(|alert| {
-            let (labels, fields, _) = &**alert;
-            let mut object = fields.clone();
-            object["labels"] = labels_to_json(labels);
+            let mut object = alert.other_fields.clone();
+            object["labels"] = labels_to_json(&alert.labels);
             object
         })
         .collect();
@@ -703,7 +722,12 @@ mod tests {
             alerts_fitting_in_request(
                 &sizes
                     .iter()
-                    .map(|size| Arc::new((Labels::empty(), json!({}), *size)))
+                    .map(|size| {
+                        Arc::new(RelabeledAlert {
+                            size: *size,
+                            ..RelabeledAlert::default()
+                        })
+                    })
                     .collect(),
                 3,
             )

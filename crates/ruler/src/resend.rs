@@ -2,14 +2,14 @@
 //!
 //! An Alertmanager considers an alert resolved once it has not been resent for a while. A query
 //! that fails, hangs or lacks a quorum gives no information about the incident, so such alerts are
-//! resent as last evaluated. Once one may have expired, only an evaluation can send it again.
+//! renewed as last evaluated. Once one has expired, only an evaluation can send it again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::catch_up::{OutageCause, add_renewals};
+use crate::catch_up::OutageCause;
 use crate::evaluation::{Alert, AlertState, OutgoingAlert, VALID_PERIODS};
 use crate::global::Evidence;
 use crate::group::RunningGroup;
@@ -74,6 +74,7 @@ impl RunningGroup {
         let resent_until = later.map(|it| it.start.max(last_eval_time)).min();
         let resent_until = resent_until.unwrap_or(self.shared.clock.now_ms());
         let (period, resend_delay) = (self.resend_period(), self.shared.settings.resend_delay);
+        let is_from_backup = self.precedes_samples_after_restore(last_eval_time);
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
             let alerts = &mut state.lock().0.alerts;
             for alert in alerts
@@ -82,7 +83,10 @@ impl RunningGroup {
             {
                 let sent_at =
                     (self.group).last_resend_time(rule, alert, resend_delay, last_eval_time);
-                let valid_until = (sent_at + VALID_PERIODS * period).max(resent_until + 2 * period);
+                let valid_until = match is_from_backup {
+                    true => last_eval_time,
+                    false => (sent_at + VALID_PERIODS * period).max(resent_until + 2 * period),
+                };
                 alert.valid_until.get_or_insert(valid_until);
             }
         }
@@ -96,7 +100,9 @@ impl RunningGroup {
         let postponed_until = self.recovery.lock().postponed_until();
         if self.can_be_postponed() && update.evaluated_at + self.group.interval <= postponed_until {
             // A later evaluation is due too, and may show that the incident is over.
-            self.withhold(alert, update);
+            alert.last_sent_at = None;
+            self.shared.metrics.withheld.inc();
+            tracing::debug!(group = %self.group.name, alert = ?update.labels, "the alert waits for an evaluation to confirm it");
             return false;
         }
         let is_confirmed = !alert.is_held
@@ -111,14 +117,15 @@ impl RunningGroup {
         // Whole seconds leave the alerts of a punctual evaluation as Prometheus sends them.
         let delay = (now - update.evaluated_at) / 1000 * 1000;
         update.ends_at = update.evaluated_at + delay + VALID_PERIODS * self.resend_period();
-        let expired_at = (alert.valid_until)
-            .filter(|until| *until < now && !is_confirmed)
-            .map(|until| add_renewals(self.shared.coordination.records(), until));
-        match expired_at.filter(|until| *until < now) {
+        match (alert.valid_until).filter(|until| *until < now && !is_confirmed) {
+            None if self.precedes_samples_after_restore(update.evaluated_at) => {
+                alert.valid_until = Some(update.evaluated_at);
+            }
             None => alert.valid_until = Some(update.ends_at),
             Some(until) => {
-                update.may_have_expired = true;
-                self.withhold(alert, update);
+                update.is_renewal = true;
+                // The first evaluation that confirms the alert sends it.
+                alert.last_sent_at = None;
                 if alert.evidence.is_none() {
                     update.evaluated_at = update.evaluated_at.min(until);
                 }
@@ -126,11 +133,15 @@ impl RunningGroup {
         }
     }
 
-    /// Leaves it to the next evaluation to send `alert`.
-    fn withhold(&self, alert: &mut Alert, update: &OutgoingAlert) {
-        alert.last_sent_at = None;
-        self.shared.metrics.withheld.inc();
-        tracing::debug!(group = %self.group.name, alert = ?update.labels, "the alert waits for an evaluation to confirm it");
+    /// Whether the evaluation at `eval_time` knows only the samples of a restored backup. The original
+    /// cluster may have resolved its alerts since, so they count as expired until a later one.
+    fn precedes_samples_after_restore(&self, eval_time: i64) -> bool {
+        let time = eval_time - self.group.query_offset;
+        self.recovery.lock().outages.iter().any(|it| {
+            let scrape_interval = it.scrape_interval.unwrap_or(0);
+            it.cause == OutageCause::Restore
+                && it.end.is_none_or(|end| time <= end + scrape_interval)
+        })
     }
 
     /// Returns the firing alerts that are overdue for a resend, and marks them as sent.
@@ -167,7 +178,7 @@ impl RunningGroup {
                     ends_at: now,
                     expr: rule.expr.clone(),
                     evaluated_at: evaluated_at.min(now),
-                    may_have_expired: false,
+                    is_renewal: true,
                     owner: None,
                     evidence: alert.evidence.clone().map(|evidence| Evidence {
                         is_current: false,
@@ -175,7 +186,7 @@ impl RunningGroup {
                     }),
                 };
                 self.extend_validity(alert, &mut outgoing, false);
-                if evaluated_at > now && !outgoing.may_have_expired {
+                if evaluated_at > now && alert.valid_until == Some(outgoing.ends_at) {
                     // The clock was set back, perhaps to behind that of the Alertmanager.
                     outgoing.ends_at += self.shared.settings.catch_up_timeout;
                     alert.valid_until = Some(outgoing.ends_at);

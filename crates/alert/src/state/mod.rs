@@ -41,7 +41,7 @@ pub use intake::Overflow;
 pub use notification_log::{LogEntry, LogKey, NotificationIntent, NotifyReason};
 pub use peer_silences::COPIED_FROM;
 pub use peers::SharedState;
-pub use record::RecordChange;
+pub use record::{RecordChange, decode_firing_rule_alerts};
 pub(crate) use silence_index::SilenceIndex;
 pub use tracked_map::TrackedMap;
 

@@ -296,6 +296,20 @@ impl State {
     }
 }
 
+impl State {
+    pub(crate) fn firing_rule_alerts(&self) -> Vec<crate::Alert> {
+        let is_held = |alert: &&crate::Alert| alert.expiry == crate::Expiry::Held;
+        self.alerts.values().filter(is_held).cloned().collect()
+    }
+}
+
+/// Returns the firing alerts of rules among the persisted `records`.
+pub fn decode_firing_rule_alerts(mut records: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<crate::Alert> {
+    records.retain(|(key, _)| key.starts_with(ALERT_PREFIX.as_bytes()));
+    // The holder of the alerting lease reports the records that are invalid.
+    State::from_records(records).0.firing_rule_alerts()
+}
+
 fn decode_json_record<T: DeserializeOwned>(
     bytes: &[u8],
     on_decoded: impl FnOnce(T),

@@ -7,7 +7,6 @@
 //! | `recovery/GROUP/gap` | the same without the end, from an earlier version |
 //! | `recovery/GROUP/RULE-ALERT` | a firing alert that is held, which no query can reproduce |
 //! | `wait-ended/TENANT` | JSON: the last time at which an operator ended the tenant's wait |
-//! | `renewed` | JSON: the start and end of the last period in which the firing alerts were kept valid without evaluations |
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,9 +22,6 @@ use crate::assignment::{PROGRESS_PREFIX, Progress, rule_group_progress_key};
 use crate::evaluation::{Alert, AlertState, RuleState};
 use crate::group::RunningGroup;
 use crate::rule::Rule;
-
-/// The key of the last period in which the firing alerts were kept valid without evaluations.
-pub const RENEWED_KEY: &str = "renewed";
 
 type RegionRecord = (usize, String, String, i64, i64);
 
@@ -70,24 +66,11 @@ pub fn has_group_caught_up(records: &dyn KeyValueStore, group: u128, time: i64) 
     })
 }
 
-fn read_record<T: DeserializeOwned>(records: &dyn KeyValueStore, key: &str) -> Option<T> {
-    let record = records.get(key).transpose()?;
-    let value = record.and_then(|bytes| serde_json::from_slice(&bytes).map_err(corrupt_record));
-    value.inspect_err(|error| tracing::error!(key, %error, "failed to read the state of a rule group's recovery")).ok()
-}
-
-/// Returns until when an alert is valid that its rule has made valid `until` some time. `records`
-/// are the ruler's.
-pub fn add_renewals(records: &dyn KeyValueStore, until: i64) -> i64 {
-    match read_record::<[i64; 2]>(records, RENEWED_KEY) {
-        Some([start, end]) if start <= until => until.max(end),
-        _ => until,
-    }
-}
-
 impl RunningGroup {
     fn read_record<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
-        read_record(self.shared.coordination.records(), key)
+        let record = self.shared.coordination.records().get(key).transpose()?;
+        let value = record.and_then(|bytes| serde_json::from_slice(&bytes).map_err(corrupt_record));
+        value.inspect_err(|error| tracing::error!(key, %error, "failed to read the state of a rule group's recovery")).ok()
     }
 
     /// Returns the last time at which an operator ended the wait of the group's tenant.

@@ -287,6 +287,26 @@ async fn a_restored_group_has_not_caught_up_while_it_holds_an_alert() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_confirmed_alert_is_updated_with_a_time_after_a_restore() {
+    let rules = "groups: [{name: g, interval: 30s, rules: [{alert: Down, expr: up == 0},
+        {alert: Broken, expr: broken == 1}]}]";
+    let mut it = Installation::start_with_rules(rules, "Broken").await;
+    it.down = Some("b");
+    it.run(2, &["a", "b"]).await;
+    let outage = it.begin_outage(OutageCause::Restore, 3);
+    it.restart(1).await;
+    it.run(2, &[]).await;
+    it.down = None;
+    it.run(3, &["a", "b"]).await;
+
+    it.assert_alerts("Broken Down", "");
+    let sent = it.world.sent_alerts.lock();
+    let current = (sent.iter()).filter(|(_, alert)| alert.evaluated_at > outage.end + SCRAPE);
+    let names = current.map(|(_, alert)| alert.labels.get("alertname").unwrap());
+    assert_eq!(BTreeSet::from_iter(names), ["Broken"].into());
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_an_outage_a_dead_sender_resolves_and_starts_alerts_as_in_prometheus() {
     let mut it = Installation::start().await;
     it.run(8, &["b"]).await;
@@ -443,5 +463,5 @@ async fn a_held_alert_that_has_expired_is_not_renewed_by_the_next_owner() {
     it.run(2, &["b"]).await;
     it.assert_alerts("Down", "");
     let sent = it.world.sent_alerts.lock();
-    assert!(sent.iter().all(|(_, alert)| alert.may_have_expired));
+    assert!(sent.iter().all(|(_, alert)| alert.is_renewal));
 }

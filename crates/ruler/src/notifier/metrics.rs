@@ -31,6 +31,7 @@ pub(super) struct Metrics {
     pub(super) sent: Family<AlertmanagerLabel, Counter>,
     pub(super) errors: Family<AlertmanagerLabel, Counter>,
     pub(super) dropped: Family<AlertmanagerLabel, Counter>,
+    pub(super) skipped_renewals: Family<AlertmanagerLabel, Counter>,
     pub(super) queue_length: Family<AlertmanagerLabel, Gauge>,
     pub(super) latency: Latency,
     pub(super) discovered: Gauge,
@@ -46,6 +47,7 @@ impl Metrics {
             sent: Family::default(),
             errors: Family::default(),
             dropped: Family::default(),
+            skipped_renewals: Family::default(),
             queue_length: Family::default(),
             latency: Family::new_with_constructor(|| Histogram::new([0.01, 0.1, 1.0, 10.0])),
             discovered: Gauge::default(),
@@ -68,6 +70,11 @@ impl Metrics {
                 "prometheus_notifications_dropped",
                 "Total number of alerts dropped due to errors when sending to Alertmanager",
                 &metrics.dropped,
+            ),
+            (
+                "isobar_external_alertmanager_skipped_renewals",
+                "Renewals that were not sent because the Alertmanager no longer had their alerts",
+                &metrics.skipped_renewals,
             ),
         ];
         for (name, help, family) in counters {
@@ -108,7 +115,12 @@ impl Metrics {
         let mut users = self.users.lock();
         *users.entry(url.to_owned()).or_default() += 1;
         let label = AlertmanagerLabel::from_url(url);
-        for family in [&self.sent, &self.errors, &self.dropped] {
+        for family in [
+            &self.sent,
+            &self.errors,
+            &self.dropped,
+            &self.skipped_renewals,
+        ] {
             drop(family.get_or_create(&label));
         }
         drop(self.queue_length.get_or_create(&label));
@@ -123,7 +135,12 @@ impl Metrics {
         }
         users.remove(url);
         let label = AlertmanagerLabel::from_url(url);
-        for family in [&self.sent, &self.errors, &self.dropped] {
+        for family in [
+            &self.sent,
+            &self.errors,
+            &self.dropped,
+            &self.skipped_renewals,
+        ] {
             family.remove(&label);
         }
         self.queue_length.remove(&label);

@@ -272,6 +272,14 @@ impl Alerting {
         Ok(())
     }
 
+    /// Returns the firing alerts of rules in this node's replica of the meta group.
+    pub(super) async fn read_firing_alerts_from_local_replica(
+        &self,
+    ) -> Result<Vec<Alert>, Failure> {
+        let records = state_store::read_local_records(&self.coordinator).await?;
+        Ok(alert::decode_firing_rule_alerts(records))
+    }
+
     /// Returns the last known holder of the alerting lease.
     pub(super) fn lease_holder(&self) -> Option<NodeId> {
         self.coordinator.lease_holder(state_store::LEASE_NAME)

@@ -347,8 +347,7 @@ impl Rules {
             alerting: alerting.alerting_api_handle(),
             external_alertmanagers: Arc::clone(&external_alertmanagers),
             external_url: external_url.clone(),
-            renewals_file: flags.data_dir.join("renewed-alerts.json"),
-            resend_delay: flags.rules_resend_delay.0,
+            firing_alerts_file: flags.data_dir.join("firing-alerts.json"),
         };
         let watch = outages::start_built_in_alerts(
             outages,

@@ -2,13 +2,13 @@
 //!
 //! All wait until their tenant's samples arrive. Alerts that begin after that have passed the holds
 //! of the rules, and are notified at once. Older ones may be out of date, so they also wait until
-//! their rule groups have caught up.
+//! an evaluation has confirmed them, or their rule groups have caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Labels, TenantId};
 use ruler::built_in::QUORUM_LOST;
-use ruler::{Group, RuleKind};
+use ruler::{Group, RuleKind, RuleScope};
 
 /// The number of scrape intervals in which other senders are expected to resend their alerts.
 const RESEND_SCRAPES: i64 = 3;
@@ -37,6 +37,8 @@ struct AlertRules {
     groups: BTreeMap<u128, i64>,
     /// The time that an alert needs to fire again, if the backup has it as notified but not as firing.
     time_to_fire: i64,
+    /// Whether one of them reads other regions. Its updates do not show whether they are confirmed.
+    is_global: bool,
     caught_up_at: Option<i64>,
 }
 
@@ -97,6 +99,7 @@ impl NotificationHold {
                     let rules = by_name.entry(rule.name.clone()).or_default();
                     rules.sources.extend(group.queried_tenant().members());
                     rules.groups.insert(group.id_hash(), group.query_offset);
+                    rules.is_global |= group.scope != RuleScope::Local;
                     rules.time_to_fire =
                         (rules.time_to_fire).max(for_duration.saturating_add(group.interval));
                     rules.caught_up_at = (previous.get(&group.tenant))
@@ -163,7 +166,12 @@ impl NotificationHold {
             (Some(at), _) if alert.starts_at >= at => false,
             (Some(at), None) => !self.have_senders_resent(at, now),
             (Some(_), Some(rules)) if alert.is_resolved => !rules.are_resolutions_final(now),
-            (Some(_), Some(rules)) => rules.caught_up_at.is_none(),
+            (Some(at), Some(rules)) => {
+                // An update that no evaluation has confirmed keeps an earlier time.
+                let is_after = |offset: &i64| alert.updated_at - offset > at + self.scrape_interval;
+                let is_confirmed = !rules.is_global && rules.groups.values().all(is_after);
+                !is_confirmed && rules.caught_up_at.is_none()
+            }
         }
     }
 
@@ -271,6 +279,13 @@ mod tests {
 
         hold.update_rules(|_, after| after < 2005, 2005);
         assert_eq!(held(&hold, 2599), [true, true]);
+        for (updated_at, is_held) in [(2010, true), (2011, false)] {
+            let evaluated = AlertFacts {
+                updated_at,
+                ..firing
+            };
+            assert_eq!(hold.should_hold_notification(&evaluated, 2050), is_held);
+        }
 
         hold.update_rules(|_, after| after < 2100, 2100);
         assert_eq!(held(&hold, 2199), [false, true]);

@@ -37,6 +37,10 @@ impl outages::AlertingRole for Alerting {
     fn serve_alerts_from_local_replica(&self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(self.serve_alerts_from_local_replica())
     }
+
+    fn read_firing_alerts(&self) -> BoxFuture<'_, Result<Vec<alert::Alert>, Failure>> {
+        Box::pin(self.read_firing_alerts_from_local_replica())
+    }
 }
 
 impl Rules {

@@ -25,8 +25,6 @@ const SENDERS_MISSING: &str = "IsobarSendersMissing";
 /// The time within which the failure of a tier pages, and the watchdog stops.
 const PAGE_LIMIT: i64 = 5 * MINUTE;
 const LOOKBACK: i64 = 5 * MINUTE;
-/// The time after which an alert that is not resent expires.
-const VALIDITY: i64 = 4 * MINUTE;
 
 struct Checks<'a> {
     scenario: &'a Scenario,
@@ -176,9 +174,9 @@ impl Checks<'_> {
         deadline
     }
 
-    /// Whether an alert may have expired at the external Alertmanager, because nothing could renew
+    /// Whether an alert has expired at the external Alertmanager, because nothing could renew
     /// it, and no evaluation has confirmed it since.
-    fn may_have_expired(&self, alert: &Labels, time: i64) -> bool {
+    fn has_expired(&self, alert: &Labels, time: i64) -> bool {
         let (disruptions, open) = (&self.reference.disruptions, &self.history.external);
         let is_silent = |it: &Disruption| {
             let has_no_notifier = it.fault.stops_all_nodes()
@@ -188,24 +186,13 @@ impl Checks<'_> {
         };
         disruptions.iter().any(|it| {
             let Range { start, end } = it.period;
-            let is_interrupted = |earlier: &&Disruption| {
-                (earlier.period.end..earlier.wait_end + VALIDITY).contains(&start)
-            };
-            let mut interrupted = disruptions.iter().filter(is_interrupted);
-            // Isobar records only roughly the renewals that take the place of evaluations.
-            let interrupts_recovery = interrupted.clone().next().is_some();
-            // Nor do nodes without a quorum know which alerts were confirmed in it.
-            let lacks_renewals =
-                is_silent(it) || it.fault == Fault::QuorumLost && interrupted.any(is_silent);
             let recovered_at = end + RECOVERY_TIME;
             let has_expired = !periods_of(open, alert)
                 .iter()
                 .any(|it| it.contains(&recovered_at));
             let confirmed_at = self.reference.confirmations[alert].range(end..).next();
             let resent_by = confirmed_at.map_or(i64::MAX, |at| self.notification_deadline(*at));
-            lacks_renewals
-                && (has_expired || interrupts_recovery)
-                && (start..resent_by).contains(&time)
+            is_silent(it) && has_expired && (start..resent_by).contains(&time)
         })
     }
 
@@ -222,7 +209,7 @@ impl Checks<'_> {
                 }
                 let is_missing = |time: &i64| {
                     !periods_of(open, &labels).iter().any(|it| it.contains(time))
-                        && (receiver == "pager" || !self.may_have_expired(&labels, *time))
+                        && (receiver == "pager" || !self.has_expired(&labels, *time))
                 };
                 if let Some(time) = seconds(required).find(is_missing) {
                     let text = format!(

@@ -45,7 +45,12 @@ impl Receivers {
         // The validity is measured by the sender's clock, which may have been set back.
         let is_resolved = alert.ends_at <= alert.evaluated_at;
         let end = if is_resolved { now() } else { alert.ends_at };
-        set_open_until(&mut self.external.lock(), &alert.labels, end);
+        let external = &mut self.external.lock();
+        // This stands in for the notifier, which asks the Alertmanager before it sends a renewal.
+        let last = external.get(&alert.labels).and_then(|it| it.last());
+        if !alert.is_renewal || last.is_some_and(|it| it.end > now()) {
+            set_open_until(external, &alert.labels, end);
+        }
     }
 
     fn notify_pager(&self, message: &Value) {
