@@ -189,7 +189,7 @@ impl Checks<'_> {
             let recovered_at = end + RECOVERY_TIME;
             let has_expired = !periods_of(open, alert)
                 .iter()
-                .any(|it| it.contains(&recovered_at));
+                .any(|it| it.contains(&start) && it.contains(&recovered_at));
             let confirmed_at = self.reference.confirmations[alert].range(end..).next();
             let resent_by = confirmed_at.map_or(i64::MAX, |at| self.notification_deadline(*at));
             is_silent(it) && has_expired && (start..resent_by).contains(&time)
