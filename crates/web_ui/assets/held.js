@@ -9,7 +9,8 @@ import { disabledWithout } from "./user.js";
 
 const MAX_NAMES = 5;
 /** A wait after an outage that has ended. The first group has the outage's times. */
-const ENDABLE = /((?:from \S+ )?until \d\S+); (?:rules wait for senders until|evaluations are skipped until|no alert resolves until) /;
+const ENDABLE =
+  /((?:from \S+ )?until \d\S+); (?:rules wait for senders until|evaluations are skipped until|no alert resolves until) /;
 const CONFIRMATION =
   "End the wait for all rules of this tenant? Alerts may then start or resolve because samples are still missing.";
 
