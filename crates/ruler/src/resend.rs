@@ -117,7 +117,9 @@ impl RunningGroup {
         // Whole seconds leave the alerts of a punctual evaluation as Prometheus sends them.
         let delay = (now - update.evaluated_at) / 1000 * 1000;
         update.ends_at = update.evaluated_at + delay + VALID_PERIODS * self.resend_period();
-        match (alert.valid_until).filter(|until| *until < now && !is_confirmed) {
+        // A frozen process may complete an evaluation from before the alert expired.
+        let is_confirmed_since = |time: i64| is_confirmed && time <= update.evaluated_at;
+        match (alert.valid_until).filter(|until| *until < now && !is_confirmed_since(*until)) {
             None if self.precedes_samples_after_restore(update.evaluated_at) => {
                 alert.valid_until = Some(update.evaluated_at);
             }
