@@ -13,10 +13,12 @@
 //! | `records` | what nodes share through the coordination store |
 //! | `regions` | probes other regions |
 //! | `built_in_alerts` | pages for the failures that no rule could report |
+//! | `clock_steps` | waits until the cluster has judged a step of this node's clock |
 //! | `alert_copy` | keeps the firing alerts for a start without a quorum |
 
 mod alert_copy;
 mod built_in_alerts;
+mod clock_steps;
 mod history;
 mod periods;
 mod records;

@@ -21,6 +21,7 @@ use ruler::{Outage, OutageCause};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::clock_steps::ClockSteps;
 use crate::history::HANDLER_NAME;
 use crate::periods::Periods;
 use crate::records::{self, SenderKind, backlog_key, senders_key};
@@ -43,6 +44,8 @@ type RestoreOutage = Box<dyn Fn(&TenantId) -> Option<Outage> + Send + Sync>;
 pub struct Dependencies {
     /// Which work no node does.
     pub roles: watch::Receiver<RoleStatus>,
+    /// The machine's own clock.
+    pub local_clock: Arc<dyn Clock>,
     /// The ruler's records.
     pub records: Box<dyn KeyValueStore>,
     /// Returns a tenant's outage if the cluster was restored from a backup.
@@ -62,6 +65,7 @@ pub struct Tracker {
     pub(crate) replication: Weak<Replication>,
     pub(crate) roles: watch::Receiver<RoleStatus>,
     pub(crate) clock: Arc<dyn Clock>,
+    clock_steps: ClockSteps,
     pub(crate) records: Box<dyn KeyValueStore>,
     restore_outage: RestoreOutage,
     pub(crate) default_tenant: TenantId,
@@ -94,6 +98,7 @@ impl Tracker {
             replication: Arc::downgrade(replication),
             roles: dependencies.roles,
             clock: replication.cluster_wall_clock(),
+            clock_steps: ClockSteps::new(dependencies.local_clock),
             records: dependencies.records,
             restore_outage: dependencies.restore_outage,
             default_tenant: dependencies.default_tenant,
@@ -279,6 +284,7 @@ impl Tracker {
 
     /// Returns the outages that affect `tenant`, which may be a union, and had not ended at `since`.
     pub async fn outages_since(&self, tenant: &TenantId, since: i64) -> Vec<Outage> {
+        self.clock_steps.wait_until_judged(&*self.clock).await;
         let is_relevant = |it: &Outage| it.end.is_none_or(|end| end > since);
         let find = || {
             let now = self.observe();

@@ -148,7 +148,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
 
     // From here on, a stop signal leads to a clean shutdown.
     let signals = Signals::install_handlers()?;
-    let replication = Replication::open(config, peering, clock, &mut registry).await?;
+    let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
     settings.operator_token = api::OperatorToken::read_or_create(&flags.data_dir.join("operator.token"))
         .inspect_err(|error| tracing::warn!(%error, "failed to create operator.token; cluster operations need --web.enable-admin-api"))
         .ok();
@@ -163,6 +163,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         initial_fingerprint,
         statefulset,
         notification_transport: None,
+        local_clock: clock,
         start_ms,
     };
     let (node, parts, horizon_known) = Box::pin(prepared.build(replication, registry)).await?;

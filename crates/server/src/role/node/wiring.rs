@@ -47,6 +47,8 @@ pub(super) struct PreparedNode {
     pub(super) statefulset: Option<StatefulSet>,
     /// Replaces the HTTP clients that send notifications.
     pub(super) notification_transport: Option<Arc<dyn alert::Transport>>,
+    /// The machine's own clock. Components use that of the cluster.
+    pub(super) local_clock: Arc<dyn Clock>,
     pub(super) start_ms: i64,
 }
 
@@ -72,6 +74,7 @@ impl PreparedNode {
             initial_fingerprint,
             statefulset,
             notification_transport,
+            local_clock,
             start_ms,
         } = self;
         // All components use the cluster's clock, so that samples, rules and queries agree on the time.
@@ -164,6 +167,7 @@ impl PreparedNode {
         let guard = Arc::clone(&restore_guard);
         let dependencies = outages::Dependencies {
             roles: config_comparison.watch_role_status(),
+            local_clock,
             records: Box::new(ReplicatedRecords::new(
                 replication.coordinator(),
                 coordination::PREFIX,

@@ -150,6 +150,7 @@ async fn start_roles(
     ));
     let dependencies = outages::Dependencies {
         roles: tokio::sync::watch::channel(Default::default()).1,
+        local_clock: Arc::clone(&clock),
         records: Box::new(ReplicatedRecords::new(replication.coordinator(), PREFIX)),
         restore_outage: Box::new(|_| None),
         default_tenant: TenantId::anonymous(),

@@ -145,6 +145,7 @@ impl Cluster {
             initial_fingerprint: None,
             statefulset: None,
             notification_transport: Some(Arc::clone(&self.receivers) as _),
+            local_clock: Arc::clone(&self.machines[index].clock) as _,
             start_ms: now(),
         };
         let (process, clock) = (Process::new(), Arc::clone(&self.machines[index].clock));
