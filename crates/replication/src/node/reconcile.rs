@@ -295,14 +295,12 @@ async fn reconcile_raft_group_membership(
             return Ok(());
         }
         // The change could neither be committed nor undone without a quorum of the new voters.
-        let mut unreachable = voters.clone();
-        unreachable.retain(|id| {
-            let node = NodeId(members[id].node);
-            let context = &local.context;
-            node != context.node
-                && context.peers.time_since_last_response(node)
-                    >= context.raft.timeouts.unreachable_after
+        // A recent response proves nothing, because the node may have died since.
+        let probes = voters.iter().map(|id| async move {
+            let status = local.request_node_status(NodeId(members[id].node)).await;
+            status.is_none().then_some(*id)
         });
+        let unreachable = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
         if !is_joint && unreachable.len() * 2 >= voters.len() {
             let (group, nodes) = (&group.name, node_names(&unreachable));
             blocked.lock().push(format!(
