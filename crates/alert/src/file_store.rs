@@ -41,11 +41,13 @@ impl FileStateStore {
         &self,
         access: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let access = async {
-            let path = Arc::clone(&self.path).lock_owned().await;
+        let path = Arc::clone(&self.path);
+        // The task outlives the timeout, so that a slow disk still gets the latest state.
+        let access = tokio::spawn(async move {
+            let path = path.lock_owned().await;
             tokio::task::spawn_blocking(move || access(&path)).await?
-        };
-        tokio::time::timeout(IO_TIMEOUT, access).await?
+        });
+        tokio::time::timeout(IO_TIMEOUT, access).await??
     }
 }
 
@@ -58,9 +60,7 @@ fn read_records(path: &Path) -> io::Result<Records> {
 
 fn write_records(path: &Path, records: &Mutex<Records>) -> io::Result<()> {
     let bytes = serde_json::to_vec(&*records.lock())?;
-    let partial = path.with_extension("part");
-    std::fs::write(&partial, bytes)?;
-    std::fs::rename(partial, path)
+    durable_file::replace(path, &bytes)
 }
 
 impl AlertStateStore for FileStateStore {

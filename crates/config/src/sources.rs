@@ -5,9 +5,7 @@
 //! discovery files are not included: they are read when they are used.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -71,17 +69,7 @@ impl ConfigSources {
             return Ok(());
         }
 
-        let temporary = path.with_extension("new");
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, &path)?;
-        File::open(data_dir)?.sync_all()
+        durable_file::replace(&path, &bytes)
     }
 
     /// Loads the last good configuration from `data_dir`, if it came from `config_file`.

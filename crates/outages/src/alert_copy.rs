@@ -4,12 +4,16 @@
 use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use alert::Alert;
 use model::Labels;
 
 pub(crate) struct AlertCopy {
-    file: PathBuf,
+    /// Locked during a write, so that a hanging disk blocks only one thread.
+    file: Arc<tokio::sync::Mutex<PathBuf>>,
+    has_failed: Arc<AtomicBool>,
     /// The labels of the alerts that this process has last written.
     written: Option<BTreeSet<Labels>>,
     /// The alerts of the previous process, until this one has a quorum.
@@ -33,22 +37,28 @@ impl AlertCopy {
         Self {
             inherited: read_alerts(&file),
             written: None,
-            file,
+            file: Arc::new(file.into()),
+            has_failed: Arc::default(),
         }
     }
 
-    /// Writes `alerts` if they are others than the last time.
+    /// Writes `alerts` unless the file has the same ones, or the previous write still runs.
     pub(crate) fn update(&mut self, alerts: Vec<Alert>) {
+        let Ok(file) = Arc::clone(&self.file).try_lock_owned() else {
+            return;
+        };
         let labels = BTreeSet::from_iter(alerts.iter().map(|it| it.labels.clone()));
-        if self.written.as_ref() == Some(&labels) {
+        if self.written.as_ref() == Some(&labels) && !self.has_failed.load(Ordering::Relaxed) {
             return;
         }
         self.written = Some(labels);
-        let file = self.file.clone();
-        // The disk may be what has failed.
+        let has_failed = Arc::clone(&self.has_failed);
         tokio::task::spawn_blocking(move || {
             let bytes = serde_json::to_vec(&alerts).map_err(Error::other);
-            if let Err(error) = bytes.and_then(|bytes| std::fs::write(&file, bytes)) {
+            let written = bytes.and_then(|bytes| durable_file::replace(&file, &bytes));
+            if !has_failed.swap(written.is_err(), Ordering::Relaxed)
+                && let Err(error) = written
+            {
                 tracing::warn!(file = %file.display(), %error, "failed to copy the firing alerts; they may expire if this node restarts without a quorum");
             }
         });

@@ -2,8 +2,7 @@
 //! all samples. Each cursor is stored in a small file that is replaced as a whole.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
@@ -75,15 +74,9 @@ pub(crate) fn load_cursor_file(path: &Path) -> io::Result<Option<QueueMark>> {
 
 /// Atomically replaces a cursor file. The new content is synced to disk before this returns.
 pub(crate) fn store_cursor_file(path: &Path, mark: QueueMark) -> io::Result<()> {
-    let temp_path = path.with_extension("new");
-    let mut file = File::create(&temp_path)?;
-    writeln!(
-        file,
-        "{} {} {}",
-        mark.position.segment, mark.position.offset, mark.samples
-    )?;
-    file.sync_all()?;
-    std::fs::rename(temp_path, path)
+    let QueueMark { position, samples } = mark;
+    let line = format!("{} {} {samples}\n", position.segment, position.offset);
+    durable_file::replace(path, line.as_bytes())
 }
 
 /// Tracks the remote write requests that await a final response. All samples queued before the

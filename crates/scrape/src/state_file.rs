@@ -25,9 +25,7 @@ pub(crate) fn write_records(
     path: &Path,
     records: impl IntoIterator<Item = Vec<u8>>,
 ) -> io::Result<()> {
-    if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir)?;
-    }
+    create_parent_dir(path)?;
     // The URL parameters of targets can be secrets.
     let mut file = File::options()
         .write(true)
@@ -35,6 +33,15 @@ pub(crate) fn write_records(
         .truncate(true)
         .mode(0o600)
         .open(path)?;
+    write_contents(&mut file, records)?;
+    file.sync_data()
+}
+
+fn create_parent_dir(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), std::fs::create_dir_all)
+}
+
+fn write_contents(file: &mut File, records: impl IntoIterator<Item = Vec<u8>>) -> io::Result<()> {
     file.write_all(&[VERSION])?;
     for record in records {
         file.write_all(
@@ -44,7 +51,7 @@ pub(crate) fn write_records(
         )?;
         file.write_all(&record)?;
     }
-    file.sync_data()
+    Ok(())
 }
 
 /// Atomically replaces a file by one with a single record, or deletes it for `None`.
@@ -54,9 +61,8 @@ pub(crate) fn replace_value(path: &Path, value: Option<impl Wire>) -> io::Result
     };
     let mut record = Vec::new();
     value.write_to(&mut record);
-    let temporary = path.with_extension("tmp");
-    write_records(&temporary, [record])?;
-    std::fs::rename(temporary, path)
+    create_parent_dir(path)?;
+    durable_file::replace_with(path, |file| write_contents(file, [record]))
 }
 
 /// Reads what [`replace_value`] wrote.

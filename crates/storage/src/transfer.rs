@@ -16,7 +16,7 @@ mod skeletons;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::io::{Read as _, Write as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use model::{LogIndex, ShardId};
@@ -387,15 +387,8 @@ impl IncomingState {
     }
 
     fn write_atomically(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
-        let temp_path = self.dir.join(format!("{name}.new"));
-        let write = || {
-            let mut file = File::create(&temp_path)?;
-            file.write_all(bytes)?;
-            file.sync_all()?;
-            std::fs::rename(&temp_path, self.dir.join(name))?;
-            File::open(&self.dir)?.sync_all()
-        };
-        write().map_err(|e| self.io_error("write to", &e))
+        durable_file::replace(&self.dir.join(name), bytes)
+            .map_err(|e| self.io_error("write to", &e))
     }
 
     fn write_snapshot_piece_order_file(&self) -> Result<(), StorageError> {

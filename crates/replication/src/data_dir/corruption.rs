@@ -12,7 +12,7 @@
 
 use std::path::PathBuf;
 
-use super::{DataDir, MembershipState, replace_file_durably};
+use super::{DataDir, MembershipState};
 use crate::ReplicationError;
 
 /// A subdirectory of the data directory (the WAL or the database) that can be quarantined as a
@@ -61,7 +61,7 @@ impl DataDir {
             .chain(peers.addresses.iter().map(String::as_str))
             .collect();
         let path = self.dir.join("OTHERS");
-        replace_file_durably(&self.dir, &path, (lines.join("\n") + "\n").as_bytes())
+        durable_file::replace(&path, (lines.join("\n") + "\n").as_bytes())
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 
@@ -180,7 +180,7 @@ impl DataDir {
             )
         };
         let text: String = lines.iter().map(format_line).collect();
-        replace_file_durably(&self.dir, &path, text.as_bytes())
+        durable_file::replace(&path, text.as_bytes())
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 }

@@ -35,8 +35,8 @@ mod renewal;
 pub(crate) mod salvaged;
 pub(crate) mod secret;
 
+pub(crate) use node_file::write_identity_to_node_file;
 use node_file::{OLD_FORMAT, creation_time_ns, read_node_file, write_node_file};
-pub(crate) use node_file::{replace_file_durably, write_identity_to_node_file};
 
 /// The cluster name if none is configured.
 const DEFAULT_CLUSTER_NAME: &str = "isobar";
@@ -278,7 +278,7 @@ impl DataDir {
     pub(crate) fn set_recovering(&self, recovering: bool) -> Result<(), ReplicationError> {
         let path = self.dir.join(RECOVERING);
         let result = if recovering {
-            replace_file_durably(&self.dir, &path, b"")
+            durable_file::replace(&path, b"")
         } else {
             std::fs::remove_file(&path).and_then(|()| File::open(&self.dir)?.sync_all())
         };

@@ -42,9 +42,9 @@ pub(super) fn write_node_file(
     format: u32,
 ) -> Result<(), ReplicationError> {
     let path = dir.join("NODE");
-    let written = replace_file_durably_with(dir, &path, |file| {
+    let written = durable_file::replace_with(&path, |file| {
         let created_ns = creation_time_ns(file)?;
-        Ok(encode_node_identity_file(identity, history, created_ns, format).into_bytes())
+        file.write_all(encode_node_identity_file(identity, history, created_ns, format).as_bytes())
     });
     written.map_err(ReplicationError::io(path.display().to_string(), "write"))
 }
@@ -107,25 +107,6 @@ fn encode_node_identity_file(
 
     text += &format!("checksum {}\n", fnv1a_checksum(&text));
     text
-}
-
-/// Atomically and durably replaces the file `path` in `dir` with `bytes`.
-pub(crate) fn replace_file_durably(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    replace_file_durably_with(dir, path, |_| Ok(bytes.to_vec()))
-}
-
-/// Like [`replace_file_durably`], but `contents` computes the bytes from the new, still empty file.
-fn replace_file_durably_with(
-    dir: &Path,
-    path: &Path,
-    contents: impl FnOnce(&File) -> std::io::Result<Vec<u8>>,
-) -> std::io::Result<()> {
-    let temp_path = path.with_extension("new");
-    let mut file = File::create(&temp_path)?;
-    file.write_all(&contents(&file)?)?;
-    file.sync_all()?;
-    std::fs::rename(&temp_path, path)?;
-    File::open(dir)?.sync_all()
 }
 
 pub(super) fn read_node_file(

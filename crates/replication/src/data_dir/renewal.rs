@@ -5,7 +5,7 @@ use std::path::Path;
 use model::NodeId;
 
 use super::corruption::remove_if_exists;
-use super::{DataDir, Identity, MembershipState, random_nonzero_id, replace_file_durably};
+use super::{DataDir, Identity, MembershipState, random_nonzero_id};
 use crate::ReplicationError;
 
 const FILE: &str = "RENEW";
@@ -13,7 +13,7 @@ const FILE: &str = "RENEW";
 impl DataDir {
     pub(crate) fn mark_for_new_identity(&self) -> Result<(), ReplicationError> {
         let path = self.dir.join(FILE);
-        replace_file_durably(&self.dir, &path, b"")
+        durable_file::replace(&path, b"")
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 

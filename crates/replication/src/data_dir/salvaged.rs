@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use super::{DataDir, replace_file_durably};
+use super::DataDir;
 use crate::ReplicationError;
 
 const FILE: &str = "SALVAGED";
@@ -80,7 +80,7 @@ impl DataDir {
 
     fn write_salvaged_file(&self, replicas: &BTreeSet<u64>) -> io::Result<()> {
         let text = String::from_iter(replicas.iter().map(|id| format!("{id}\n")));
-        replace_file_durably(&self.dir, &self.dir.join(FILE), text.as_bytes())
+        durable_file::replace(&self.dir.join(FILE), text.as_bytes())
     }
 }
 

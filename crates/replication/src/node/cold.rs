@@ -17,7 +17,6 @@ use super::Replication;
 use crate::ReplicationError;
 use crate::config::COLD_DATA_FORMAT;
 use crate::context::Context;
-use crate::data_dir::replace_file_durably;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::retention_record::RETENTION_KEY;
 use crate::maintenance::size_limit::estimate_day_sizes;
@@ -143,7 +142,7 @@ pub(crate) fn mark_cluster_as_copy(context: &Context) -> Result<(), ReplicationE
     }
     let dir = context.data_dir.dir();
     let path = dir.join(COPY_FILE);
-    replace_file_durably(dir, &path, b"")
+    durable_file::replace(&path, b"")
         .map_err(ReplicationError::io(path.display().to_string(), "write"))
 }
 

@@ -19,7 +19,7 @@ use crate::config::{
 use crate::context::format::FORMAT_KEY;
 use crate::data_dir::{
     DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, random_nonzero_id,
-    replace_file_durably, restrict_to_owner, write_identity_to_node_file,
+    restrict_to_owner, write_identity_to_node_file,
 };
 use crate::meta::Cluster;
 use crate::meta::settings::{ClusterSettings, RestoreMode};
@@ -179,7 +179,7 @@ impl RestoreDir {
     ) -> Result<(), ReplicationError> {
         let path = self.dir.join(SOURCE_FILE);
         let changed = match source {
-            Some(source) => replace_file_durably(&self.dir, &path, source),
+            Some(source) => durable_file::replace(&path, source),
             None if path.is_file() => fs::remove_file(&path),
             None => Ok(()),
         };

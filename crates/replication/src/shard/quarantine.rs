@@ -25,7 +25,6 @@ use storage::{IncomingState, Shard, Subject};
 
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::data_dir::replace_file_durably;
 use crate::raft::group::Group;
 use crate::raft::install;
 use crate::raft::target::Target;
@@ -191,8 +190,7 @@ impl Quarantine {
 
     fn write_quarantine_record(&self, record: &QuarantineRecord) -> std::io::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
-        replace_file_durably(
-            &self.dir,
+        durable_file::replace(
             &self.quarantine_record_path(record.replica),
             record.encode().as_bytes(),
         )

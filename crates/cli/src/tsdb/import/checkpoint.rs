@@ -60,14 +60,8 @@ impl Checkpoint {
     }
 
     pub(super) fn save_imported_until(&self, timestamp: i64) -> Result<(), String> {
-        let mut temporary = self.path.clone().into_os_string();
-        temporary.push(".tmp");
-        let written = std::fs::write(
-            &temporary,
-            format!("isobar-import {} {timestamp}\n", self.id),
-        );
-        written
-            .and_then(|()| std::fs::rename(&temporary, &self.path))
+        let line = format!("isobar-import {} {timestamp}\n", self.id);
+        durable_file::replace(&self.path, line.as_bytes())
             .map_err(|error| self.format_checkpoint_error(error))
     }
 
