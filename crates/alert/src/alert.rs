@@ -98,6 +98,13 @@ impl Alert {
         self.ends_at <= now && self.expiry != Expiry::Held
     }
 
+    /// Whether the alert has resolved, and only a node that is sure of its lease may report that.
+    /// The end of a watchdog is bad news, and so never waits.
+    pub(crate) fn is_resolved_and_needs_lease(&self, now: i64) -> bool {
+        let name = self.labels.get("alertname").unwrap_or_default();
+        self.is_resolved(now) && !WATCHDOG_NAMES.contains(&name)
+    }
+
     /// Returns when an evaluation last confirmed the alert's state, in milliseconds. A resend does
     /// not change it.
     pub(crate) fn last_confirmation_time(&self) -> i64 {

@@ -8,6 +8,7 @@ use model::seam::{BoxFuture, Clock};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{HttpConfigYaml, Integration, Service};
+use crate::dispatch::PERSIST_TIMEOUT;
 use crate::notify::{
     Message, Request, RetryDecision, ServiceResponse, accepted_notification_message_id,
     build_notification_message, classify_notification_response,
@@ -25,6 +26,8 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// The initial and the maximum backoff between delivery attempts.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
+/// How long a check of the lease may delay a notification that is sent even if the check fails.
+pub(crate) const LEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long an in-flight request may continue after the node begins to shut down.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
@@ -176,9 +179,20 @@ impl DeliveryContext {
     ) -> DeliveryOutcome {
         let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1).with_growth_percent(50);
         let mut attempts = 0;
+        let Notification { alerts, now, .. } = job.notification;
+        let is_end = job.notification.is_end()
+            && alerts.iter().all(|it| it.is_resolved_and_needs_lease(*now));
+        let check_timeout = match job.at_most_once || is_end {
+            true => PERSIST_TIMEOUT,
+            false => LEASE_CHECK_TIMEOUT,
+        };
         loop {
             let deferred_before = progress.deferred_recipients();
-            let (decision, may_have_arrived) = match self.store.verify_lease_is_held().await {
+            let (decision, may_have_arrived) = match self
+                .store
+                .verify_lease_is_held(check_timeout)
+                .await
+            {
                 LeaseState::Lost => {
                     let error = "another node holds the alerting lease".into();
                     return DeliveryOutcome {
@@ -189,6 +203,10 @@ impl DeliveryContext {
                 LeaseState::Unknown if job.at_most_once => {
                     let error =
                         "no quorum is reachable, and the notification must not be sent twice";
+                    (RetryDecision::Retry(None, error.into()), false)
+                }
+                LeaseState::Unknown if is_end => {
+                    let error = "no quorum confirms the alerting lease, so the incident stays open";
                     (RetryDecision::Retry(None, error.into()), false)
                 }
                 LeaseState::Held | LeaseState::Unknown => {

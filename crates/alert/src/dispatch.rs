@@ -24,7 +24,9 @@ use crate::metrics::{Metrics, StateLabel};
 use crate::notification::{Fallbacks, send_notification};
 use crate::silence::SilenceState;
 use crate::state::{LogKey, QuorumSpan, RecordChange, State};
-use crate::state_store::{AlertStateStore, LeaseCheckedStore, LeaseLost, PendingChanges};
+use crate::state_store::{
+    AlertStateStore, LeaseCheckedStore, LeaseLost, LeaseState, PendingChanges,
+};
 use crate::templates::NotificationTemplates;
 
 /// The interval at which alerts are checked for expiry, while there are any.
@@ -32,7 +34,7 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which outdated state is removed.
 const GC_INTERVAL: Duration = Duration::from_secs(60);
 /// How long notifications and API requests wait for state changes to be persisted.
-const PERSIST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const PERSIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node that shuts down waits for its last changes to be persisted.
 const FINAL_PERSIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time that a restarted node gets to resolve its built-in alerts before they are repeated.
@@ -364,11 +366,10 @@ async fn dispatch_until_lease_lost(
 ) -> LeaseLost {
     let mut last_gc = Instant::now();
     let mut previous_now = i64::MIN;
+    // The result of a check of the lease that has just ended.
+    let mut lease = None;
     loop {
         let is_gc_due = last_gc.elapsed() >= GC_INTERVAL;
-        if is_gc_due {
-            last_gc = Instant::now();
-        }
 
         let step = move |shared: &DispatcherShared,
                          DispatcherCore { state, loaded }: &mut DispatcherCore,
@@ -381,10 +382,15 @@ async fn dispatch_until_lease_lost(
             let quorum = *shared.quorum.lock();
             state.expire_alerts(&loaded.config, quorum, now);
             state.set_standby_delay_and_region_status(&shared.global.lock().standby);
+            if lease.is_none() && state.is_any_end_due(now) {
+                return None;
+            }
+            // A former holder gets no alerts, so they expire although their incidents last.
+            let defers_ends = lease == Some(LeaseState::Unknown);
             let is_held = Arc::clone(&shared.hold_predicate.lock());
             let notifications =
                 state.flush_groups_except_held_alerts(&loaded.config, now, &|alert| {
-                    is_held(alert, now)
+                    is_held(alert, now) || defers_ends && alert.is_resolved_and_needs_lease(now)
                 });
 
             if is_gc_due {
@@ -410,24 +416,44 @@ async fn dispatch_until_lease_lost(
                     None if state.has_incidents() => EXPIRY_CHECK_INTERVAL,
                     None => GC_INTERVAL,
                 };
-            (
+            Some((
                 notifications,
                 Arc::clone(loaded),
                 now,
                 wake,
                 started.elapsed(),
-            )
+            ))
         };
 
-        let (notifications, loaded, now, wake, step_duration) =
-            shared.with_locked_alerting_state(step).await;
+        let Some((notifications, loaded, now, wake, step_duration)) =
+            shared.with_locked_alerting_state(step).await
+        else {
+            lease = Some(
+                shared
+                    .delivery
+                    .store
+                    .verify_lease_is_held(PERSIST_TIMEOUT)
+                    .await,
+            );
+            if lease == Some(LeaseState::Lost) {
+                return LeaseLost;
+            }
+            continue;
+        };
         previous_now = now;
-        let is_persisted =
-            match tokio::time::timeout(PERSIST_TIMEOUT, shared.persist_changes()).await {
-                Ok(Ok(())) => true,
-                Ok(Err(LeaseLost)) => return LeaseLost,
-                Err(_) => false,
-            };
+        if is_gc_due {
+            last_gc = Instant::now();
+        }
+        // Pages must not wait for a second timeout.
+        let timeout = match lease.take() {
+            Some(LeaseState::Unknown) => EXPIRY_CHECK_INTERVAL,
+            _ => PERSIST_TIMEOUT,
+        };
+        let is_persisted = match tokio::time::timeout(timeout, shared.persist_changes()).await {
+            Ok(Ok(())) => true,
+            Ok(Err(LeaseLost)) => return LeaseLost,
+            Err(_) => false,
+        };
 
         for notification in notifications {
             let shared = Arc::clone(shared);

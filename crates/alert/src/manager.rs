@@ -221,7 +221,13 @@ impl Alerting {
             .lock()
             .has_recent_quorum(self.shared.clock.now_ms());
         if !has_quorum
-            && self.shared.delivery.store.verify_lease_is_held().await != LeaseState::Held
+            && self
+                .shared
+                .delivery
+                .store
+                .verify_lease_is_held(crate::deliver::LEASE_CHECK_TIMEOUT)
+                .await
+                != LeaseState::Held
         {
             return Err(Failure::unavailable(
                 "this node cannot confirm its lease for alerting",

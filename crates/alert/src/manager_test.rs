@@ -206,6 +206,91 @@ async fn notifications_and_shutdown_work_although_state_store_writes_fail() {
         .expect("shutdown completes");
 }
 
+/// A store whose writes hang while the value is `true`.
+struct HangingStore(tokio::sync::watch::Receiver<bool>);
+
+impl AlertStateStore for HangingStore {
+    fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
+    fn write_alert_state_changes(
+        &self,
+        _: Vec<RecordChange>,
+    ) -> BoxFuture<'_, Result<(), WriteError>> {
+        Box::pin(async {
+            self.0.clone().wait_for(|hangs| !hangs).await.unwrap();
+            Ok(())
+        })
+    }
+
+    fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
+    fn release_lease(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_cannot_confirm_its_lease_pages_but_resolves_only_the_watchdog() {
+    let (hangs, store) = tokio::sync::watch::channel(false);
+    let route = "route: {receiver: a, group_by: [alertname], group_wait: 0s, group_interval: 1m}";
+    let text = format!("{route}\nreceivers: [{{name: a, {WEBHOOK}}}]");
+    let (alerting, mut bodies) =
+        start_with_config(HangingStore(store), &text, json_response(200, ""), 0).await;
+    let now = alerting.shared.clock.now_ms();
+    let alert = |name, pod, minutes: i64| Alert {
+        labels: Labels::from_pairs([("alertname", name), ("pod", pod)]).unwrap(),
+        starts_at: now,
+        ends_at: now + minutes * 60_000,
+        ..test_alert()
+    };
+    let mut next_ten_minutes = async || {
+        tokio::time::sleep(Duration::from_secs(600)).await;
+        let mut notified = std::collections::BTreeSet::new();
+        while let Ok(body) = bodies.try_recv() {
+            let body: serde_json::Value = serde_json::from_str(&body).unwrap();
+            for alert in body["alerts"].as_array().unwrap() {
+                let [pod, status] =
+                    [&alert["labels"]["pod"], &alert["status"]].map(|it| it.as_str().unwrap());
+                notified.insert(format!("{pod} {status}"));
+            }
+        }
+        Vec::from_iter(notified)
+    };
+
+    let alerts = vec![
+        alert("Alone", "a", 12),
+        alert("Shared", "b", 12),
+        alert("Watchdog", "w", 12),
+    ];
+    alerting.put_alerts(alerts).await.unwrap();
+    assert_eq!(
+        next_ten_minutes().await,
+        ["a firing", "b firing", "w firing"]
+    );
+
+    hangs.send_replace(true);
+    alerting
+        .put_alerts(vec![alert("Shared", "c", 600)])
+        .await
+        .unwrap_err();
+    let notified = next_ten_minutes().await;
+    let is_new = |it: &&String| *it != "b firing";
+    assert_eq!(
+        Vec::from_iter(notified.iter().filter(is_new)),
+        ["c firing", "w resolved"]
+    );
+
+    hangs.send_replace(false);
+    assert_eq!(
+        next_ten_minutes().await,
+        ["a resolved", "b resolved", "c firing"]
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_restarted_node_resolves_its_built_in_alert_without_repeating_it() {
     let dir = tempfile::tempdir().unwrap();

@@ -17,8 +17,6 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long a successful write confirms the lease. After a longer time without one, another node
 /// may hold the lease.
 const LEASE_CONFIRMATION_TTL: Duration = Duration::from_secs(2);
-/// The timeout of the empty write that checks whether this node still holds the lease.
-const LEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The keys and values of persisted records.
 pub type Records = Vec<(Vec<u8>, Vec<u8>)>;
@@ -85,8 +83,8 @@ impl LeaseCheckedStore {
     }
 
     /// Returns the state of the lease. Checks it with an empty write unless it was confirmed
-    /// recently.
-    pub(crate) async fn verify_lease_is_held(&self) -> LeaseState {
+    /// recently, and waits up to `timeout` for that.
+    pub(crate) async fn verify_lease_is_held(&self, timeout: Duration) -> LeaseState {
         if self
             .clock
             .monotonic_time()
@@ -95,12 +93,7 @@ impl LeaseCheckedStore {
         {
             return LeaseState::Held;
         }
-        match tokio::time::timeout(
-            LEASE_CHECK_TIMEOUT,
-            self.write_alert_state_changes(Vec::new()),
-        )
-        .await
-        {
+        match tokio::time::timeout(timeout, self.write_alert_state_changes(Vec::new())).await {
             Ok(Ok(())) => LeaseState::Held,
             Ok(Err(WriteError::LeaseLost)) => LeaseState::Lost,
             Ok(Err(WriteError::Failed(_))) | Err(_) => LeaseState::Unknown,

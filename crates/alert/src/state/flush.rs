@@ -82,6 +82,14 @@ impl State {
         self.flush_groups_except_held_alerts(config, now, &|_| false)
     }
 
+    /// Whether a group that is due has an alert whose end needs a confirmed lease.
+    pub(crate) fn is_any_end_due(&self, now: i64) -> bool {
+        let due = self.timers.iter().filter(|(_, next)| **next <= now);
+        let groups = due.filter_map(|(id, _)| self.groups.get(id));
+        (groups.flat_map(|group| group.alerts.values()))
+            .any(|it| it.is_resolved_and_needs_lease(now))
+    }
+
     /// Like [`State::flush_due_alert_groups`], but holds back the alerts for which `is_held`
     /// returns true. Unlike silenced alerts, they are notified later, even if they have resolved by
     /// then.
