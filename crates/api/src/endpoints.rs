@@ -11,6 +11,7 @@ use http::{HeaderValue, header};
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::access::{self, AccessScope};
+use crate::http::connection_shares::limit_to_share;
 use crate::state::ApiState;
 
 /// The part of a request that carries a parameter.
@@ -136,6 +137,7 @@ pub(crate) const POST_OR_PUT: &[&str] = &["POST", "PUT"];
 pub(crate) struct RouteTable {
     prefix: &'static str,
     scope: AccessScope,
+    is_within_share: bool,
     endpoints: Vec<Endpoint>,
     router: Router<Arc<ApiState>>,
 }
@@ -146,6 +148,7 @@ impl RouteTable {
         Self {
             prefix,
             scope: AccessScope::Node,
+            is_within_share: true,
             endpoints: Vec::new(),
             router: Router::new(),
         }
@@ -155,6 +158,14 @@ impl RouteTable {
     /// [`AccessScope::Node`].
     pub(crate) fn with_access_scope(self, scope: AccessScope) -> Self {
         Self { scope, ..self }
+    }
+
+    /// Lets the following routes use the connections that tenants cannot take.
+    pub(crate) fn outside_connection_shares(self) -> Self {
+        Self {
+            is_within_share: false,
+            ..self
+        }
     }
 
     /// Adds an endpoint that responds with 200 on success.
@@ -202,9 +213,13 @@ impl RouteTable {
         let check = middleware::from_fn(move |request, next| {
             access::authorize_request(scope, request, next)
         });
-        self.router = self
-            .router
-            .route(&full_path, handler.fallback(reject).layer(check));
+        let mut handler = handler.fallback(reject);
+        if self.is_within_share {
+            handler = handler.layer(middleware::from_fn(move |request, next| {
+                limit_to_share(scope, request, next)
+            }));
+        }
+        self.router = self.router.route(&full_path, handler.layer(check));
         self
     }
 

@@ -5,6 +5,7 @@ pub(crate) mod admission;
 mod alertmanager_conventions;
 pub(crate) mod audit;
 pub(crate) mod body;
+pub(crate) mod connection_shares;
 pub(crate) mod connections;
 pub(crate) mod drain_body;
 pub(crate) mod form;

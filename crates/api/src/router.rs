@@ -748,7 +748,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
 
 /// Returns the routes that are also served during startup and shutdown.
 fn routes_served_before_ready() -> RouteTable {
-    let table = add_cluster_routes(RouteTable::with_path_prefix(""))
+    let table = add_cluster_routes(RouteTable::with_path_prefix("").outside_connection_shares())
         .with_access_scope(AccessScope::TenantRead)
         .add_route(
             "/api/v1/status/walreplay",

@@ -25,7 +25,7 @@ use super::web::Role;
 use super::web::grants::{Grant, union_of_tenants};
 use crate::error::{ApiError, ErrorKind};
 use crate::params::{names_tenant, resolve_request_tenant, tenant_from_headers};
-use crate::rejections::sender::record_forbidden_write;
+use crate::rejections::sender::record_write_failed_before_handler;
 use crate::state::ApiState;
 
 /// The kind of access that an endpoint gives. It determines the authorization checks that follow
@@ -322,7 +322,7 @@ pub(crate) async fn authorize_request(
         Ok(change) => change,
         Err(error) => {
             if scope == AccessScope::TenantWrite {
-                record_forbidden_write(&parts, &error);
+                record_write_failed_before_handler(&parts, &error);
             }
             return error.into_response();
         }

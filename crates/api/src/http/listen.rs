@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
+use super::connection_shares::ConnectionShares;
 use super::connections::{Connection, Connections, MinTransferRate, TrackedBody};
 use super::drain_body;
 use super::raw_urls::RawUrls;
@@ -90,6 +91,7 @@ struct Shared {
     metrics: ApiMetrics,
     permits: Arc<Semaphore>,
     connections: Arc<Connections>,
+    shares: Arc<ConnectionShares>,
     /// Rate-limits the log lines about failed TLS handshakes.
     handshake_log_limiter: TokenBucket,
     shutdown: CancellationToken,
@@ -150,6 +152,10 @@ pub async fn serve_listeners(
         router,
         tls,
         limits,
+        shares: Arc::new(ConnectionShares::new(
+            limits.max_connections.clamp(1, Semaphore::MAX_PERMITS),
+            metrics.clone(),
+        )),
         metrics,
         permits: Arc::new(Semaphore::new(
             limits.max_connections.clamp(1, Semaphore::MAX_PERMITS),
@@ -352,7 +358,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         .max_concurrent_streams(250)
         .keep_alive_interval(Some(Duration::from_secs(60)));
 
-    let router = shared.router.clone();
+    let (router, shares) = (shared.router.clone(), Arc::clone(&shared.shares));
     let tracked = Arc::clone(tracked);
     let min_rate = MinTransferRate {
         base_timeout: shared.limits.response_timeout,
@@ -360,6 +366,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     };
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(ClientAddress(client));
+        request.extensions_mut().insert(Arc::clone(&shares));
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }

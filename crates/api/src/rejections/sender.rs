@@ -56,8 +56,9 @@ pub(crate) fn record_auth_or_rate_limit_rejection(
     }
 }
 
-/// Records a write request that its authenticated sender may not make. Ignores other requests.
-pub(crate) fn record_forbidden_write(request: &Parts, error: &ApiError) {
+/// Records a write request that is rejected after its authentication, but before its handler. Ignores
+/// other requests.
+pub(crate) fn record_write_failed_before_handler(request: &Parts, error: &ApiError) {
     if let Some(protocol) = Protocol::from_path(request.uri.path())
         && let Some(state) = request.extensions.get::<Arc<ApiState>>()
     {

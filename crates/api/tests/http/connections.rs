@@ -19,8 +19,15 @@ struct ListeningServer {
 }
 
 async fn start_test_http_listener(limits: ListenLimits) -> ListeningServer {
+    start_listener_with_body_timeout(limits, Duration::from_millis(200)).await
+}
+
+async fn start_listener_with_body_timeout(
+    limits: ListenLimits,
+    body_timeout: Duration,
+) -> ListeningServer {
     let settings = api::Settings {
-        body_timeout: Duration::from_millis(200),
+        body_timeout,
         ..api::Settings::default()
     };
     let server = build_test_server_with_settings(settings, Default::default());
@@ -59,6 +66,36 @@ async fn read_until_suffix_or_eof(stream: &mut TcpStream, suffix: &str) -> Strin
             return text;
         }
     }
+}
+
+#[tokio::test]
+async fn waiting_queries_get_503_before_they_take_the_last_connection() {
+    let limits = ListenLimits {
+        max_connections: 4,
+        ..ListenLimits::default()
+    };
+    let server = start_listener_with_body_timeout(limits, Duration::from_secs(3600)).await;
+    let send = async |request: &[u8], until| {
+        let mut stream = TcpStream::connect(server.address).await.unwrap();
+        stream.write_all(request).await.unwrap();
+        (read_until_suffix_or_eof(&mut stream, until).await, stream)
+    };
+    // The handler requests the body, and then waits for it.
+    let query =
+        b"POST /api/v1/query HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 9\r\n\
+                  content-type: application/x-www-form-urlencoded\r\n\r\n";
+    let mut waiting = Vec::new();
+    for _ in 0..3 {
+        waiting.push(send(query, "100 Continue\r\n\r\n").await);
+    }
+
+    let (rejection, _) = send(query, "}").await;
+    assert!(
+        rejection.starts_with("HTTP/1.1 503") && rejection.contains("has 3 of the 3"),
+        "{rejection}"
+    );
+    let (health, _) = send(HEALTH_REQUEST, "Healthy.\n").await;
+    assert!(health.starts_with("HTTP/1.1 200"), "{health}");
 }
 
 #[tokio::test]
