@@ -243,9 +243,7 @@ impl ConfigComparison {
             LEASE_NAME,
             Arc::new(SettingsResponder(Arc::downgrade(self))),
         );
-        // Applying for the lease only announces that this node is up and compares its configuration
-        // with those of the other nodes; holding the lease has no effect.
-        drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));
+        self.coordinator.announce_presence(LEASE_NAME);
 
         // Once this node's settings are in the local replica of the meta group, so are all settings
         // that other nodes committed before them.

@@ -39,12 +39,29 @@ pub enum Code {
     Internal,
 }
 
+/// Why a request has failed, for the cases in which its caller needs more than the [`Code`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// The node has no handler for a coordination request, which was therefore not executed.
+    NoHandler,
+    /// The request has not reached the holder of a lease, and was therefore not executed.
+    NoLeaseHolder,
+    /// Two other shards have replaced the shard.
+    ShardWasSplit,
+    /// Cold storage has failed a read.
+    ColdStorage,
+    /// The request needs data that a restore has not downloaded yet.
+    IncompleteRestore,
+}
+
 /// An error with a code, a human-readable message (lower case, no full stop, says where it
 /// occurred) and an optional retry delay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The machine-readable category of the failure.
     pub code: Code,
+    /// The cause, if it is one that callers distinguish.
+    pub reason: Option<Reason>,
     /// The human-readable description of the failure.
     pub message: String,
     /// How long the caller should wait before a retry, if the failure suggests a delay.
@@ -59,6 +76,7 @@ impl Failure {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
+            reason: None,
             message: message.into(),
             retry_after: None,
             http_status: None,
@@ -78,44 +96,52 @@ impl Failure {
     /// Creates a [`Code::Unavailable`] failure with a retry hint.
     pub fn unavailable(message: impl Into<String>, retry_after: Duration) -> Self {
         Self {
-            code: Code::Unavailable,
-            message: message.into(),
             retry_after: Some(retry_after),
-            http_status: None,
+            ..Self::new(Code::Unavailable, message)
+        }
+    }
+
+    /// Returns the failure with `reason` as its cause.
+    #[must_use]
+    pub fn with_reason(self, reason: Reason) -> Self {
+        Self {
+            reason: Some(reason),
+            ..self
         }
     }
 
     /// Creates the [`Code::Unavailable`] failure of reading `days` of `shard` from cold storage.
     pub fn cold_storage(shard: ShardId, days: &str, reason: &dyn fmt::Display) -> Self {
         let message = format!("shard {shard}: failed to read {days}{FROM_COLD_STORAGE}{reason}");
-        Self::unavailable(message, Duration::from_secs(5))
+        Self::unavailable(message, Duration::from_secs(5)).with_reason(Reason::ColdStorage)
     }
 
     /// Whether this node or another one has failed to read from cold storage.
     pub fn is_from_cold_storage(&self) -> bool {
-        self.code == Code::Unavailable && self.message.contains(FROM_COLD_STORAGE)
+        self.reason == Some(Reason::ColdStorage)
     }
 
     /// Creates the [`Code::Unavailable`] failure of a request that needs `subject`, which a restore
     /// has not downloaded yet.
     pub fn still_being_restored(subject: &str) -> Self {
         let message = format!("{subject}{STILL_BEING_RESTORED}");
-        Self::unavailable(message, Duration::from_secs(30))
+        Self::unavailable(message, Duration::from_secs(30)).with_reason(Reason::IncompleteRestore)
     }
 
     /// Whether this node or another one has failed because a restore is incomplete.
     pub fn is_from_incomplete_restore(&self) -> bool {
-        self.code == Code::Unavailable && self.message.contains(STILL_BEING_RESTORED)
+        self.reason == Some(Reason::IncompleteRestore)
     }
 
     /// Creates the [`Code::WrongOwner`] failure of a request to a shard that two others have replaced.
     pub fn shard_was_split(shard: ShardId) -> Self {
         Self::new(Code::WrongOwner, format!("shard {shard}{WAS_SPLIT}"))
+            .with_reason(Reason::ShardWasSplit)
     }
 
     /// Whether the request must be planned again with a newer shard map.
     pub fn is_from_split_shard(&self) -> bool {
-        self.code == Code::WrongOwner && self.message.contains(WAS_SPLIT)
+        self.code == Code::WrongOwner && self.reason == Some(Reason::ShardWasSplit)
     }
 
     /// Whether an HTTP server rejected the request with a status from 400 to 409.
@@ -131,23 +157,3 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failures_that_peers_recognize_by_their_text_are_unchanged() {
-        let cold = "shard 7: failed to read 2026-01-31 from cold storage: timeout";
-        let sent = Failure::cold_storage(ShardId(7), "2026-01-31", &"timeout");
-        assert_eq!((sent.code, &*sent.message), (Code::Unavailable, cold));
-        assert!(Failure::new(Code::Unavailable, cold).is_from_cold_storage());
-        assert!(!Failure::invalid(cold).is_from_cold_storage());
-
-        let split = "shard 7 has been split";
-        let sent = Failure::shard_was_split(ShardId(7));
-        assert_eq!((sent.code, &*sent.message), (Code::WrongOwner, split));
-        assert!(Failure::new(Code::WrongOwner, split).is_from_split_shard());
-        assert!(!Failure::new(Code::WrongOwner, "shard 7 has moved").is_from_split_shard());
-    }
-}

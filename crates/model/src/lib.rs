@@ -34,7 +34,7 @@ pub mod watermark;
 pub mod wire;
 
 pub use backoff::Backoff;
-pub use code::{Code, Failure};
+pub use code::{Code, Failure, Reason};
 pub use fair_semaphore::{FairPermit, FairSemaphore};
 pub use histogram::Histogram;
 pub use ids::{Epoch, LogIndex, NodeId, ReplicaId, SeriesRef, ShardId, TenantId};

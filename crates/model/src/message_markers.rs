@@ -1,8 +1,10 @@
-//! Substrings of messages that another process searches for, because the protocol has no error code
-//! for these conditions.
+//! Substrings of messages that another process searches for, so they must not be reworded.
 //!
-//! Nodes, regions and command-line clients of other versions send and match the same texts, so they
-//! must not be reworded.
+//! Between nodes, a [`Reason`] has replaced them. Messages keep their markers for the nodes that
+//! know no reasons, and only [`infer_reason`] matches them. Both can go once no supported upgrade
+//! starts from such a version. The other markers are matched across HTTP or before a node has joined.
+
+use crate::{Code, Reason};
 
 /// A substring that identifies the error of a node that has no handler for a coordination request,
 /// usually because it runs an earlier version.
@@ -36,9 +38,44 @@ pub const NO_LEASE_HOLDER: &str = "no node currently holds the lease";
 /// The failure of a forwarded alerting request on a node without the lease. It was not executed.
 pub const NOT_ALERTING_LEASE_HOLDER: &str = "this node no longer holds the alerting lease";
 
+/// Returns the reason for a failure of a node that sends none.
+pub fn infer_reason(code: Code, message: &str) -> Option<Reason> {
+    use Code::{Unavailable, WrongOwner};
+    let markers = [
+        (Unavailable, NO_RESPONDER, Reason::NoHandler),
+        (Unavailable, NO_LEASE_HOLDER, Reason::NoLeaseHolder),
+        (
+            Unavailable,
+            NOT_ALERTING_LEASE_HOLDER,
+            Reason::NoLeaseHolder,
+        ),
+        (WrongOwner, WAS_SPLIT, Reason::ShardWasSplit),
+        (Unavailable, FROM_COLD_STORAGE, Reason::ColdStorage),
+        (Unavailable, STILL_BEING_RESTORED, Reason::IncompleteRestore),
+    ];
+    (markers.into_iter())
+        .find(|(expected, marker, _)| code == *expected && message.contains(marker))
+        .map(|(.., reason)| reason)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Failure, ShardId};
+
+    #[test]
+    fn earlier_versions_recognize_each_reason_by_its_message() {
+        for failure in [
+            Failure::cold_storage(ShardId(7), "2026-01-31", &"timeout"),
+            Failure::still_being_restored("2026-01-31"),
+            Failure::shard_was_split(ShardId(7)),
+        ] {
+            assert!(failure.reason.is_some());
+            assert_eq!(infer_reason(failure.code, &failure.message), failure.reason);
+            assert_eq!(infer_reason(Code::Invalid, &failure.message), None);
+        }
+        assert_eq!(infer_reason(Code::WrongOwner, "shard 7 has moved"), None);
+    }
 
     #[test]
     fn message_substrings_matched_by_peers_are_unchanged() {

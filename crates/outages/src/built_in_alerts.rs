@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use alert::{Alert, Alerting, Expiry};
 use model::seam::BoxFuture;
@@ -13,6 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::coordination::Quorum;
+use replication::{Evaluations, Replication};
 use ruler::OutgoingAlert;
 use ruler::built_in::{
     ALERT_VALIDITY_MS, CHECK_INTERVAL, Incidents, NAMES, OutageDetector, Problem, QUORUM_LOST,
@@ -60,6 +61,7 @@ pub struct AlertDestinations {
 struct Watcher {
     tracker: Arc<Tracker>,
     role: Box<dyn AlertingRole>,
+    ruler: Weak<ruler::Manager>,
     alerting: Alerting,
     external_alertmanagers: Arc<Alertmanagers>,
     external_url: String,
@@ -78,12 +80,14 @@ struct Watcher {
 pub fn start_built_in_alerts(
     tracker: Arc<Tracker>,
     role: Box<dyn AlertingRole>,
+    ruler: Weak<ruler::Manager>,
     destinations: AlertDestinations,
     registry: &mut Registry,
 ) -> impl Future<Output = ()> + Send + use<> {
     let watcher = Watcher {
         tracker,
         role,
+        ruler,
         alerting: destinations.alerting,
         external_alertmanagers: destinations.external_alertmanagers,
         external_url: destinations.external_url,
@@ -113,6 +117,7 @@ impl Watcher {
             };
             let has_quorum = has_quorum(&quorum);
             self.detector.record_quorum_check(has_quorum);
+            self.report_progress(&quorum);
             self.keep_alerts_firing(&quorum, has_quorum).await;
             self.report_problems(&quorum).await;
         }
@@ -168,6 +173,22 @@ impl Watcher {
         }
     }
 
+    fn report_progress(&self, quorum: &Quorum) {
+        let Some(replication) = self.tracker.replication.upgrade() else {
+            return;
+        };
+        if is_cause_of_failures_known(quorum, &replication) {
+            replication.forget_failed_writes();
+        }
+        replication.report_evaluations(
+            match self.ruler.upgrade().and_then(|it| it.evaluation_progress()) {
+                None => Evaluations::Idle,
+                Some(Ok(())) => Evaluations::Working,
+                Some(Err(reason)) => Evaluations::Failing(reason),
+            },
+        );
+    }
+
     fn find_problems(&self, quorum: &Quorum, now: i64) -> Vec<Problem> {
         let mut problems = Vec::new();
         // A node that restarts during the outage does not wait again for the others to start.
@@ -193,6 +214,16 @@ impl Watcher {
                 .as_deref()
                 .map(Problem::cannot_store),
         );
+        if has_quorum(quorum) && !quorum.stalled.is_empty() {
+            problems.push(Problem::nodes_stalled(
+                &quorum.stalled,
+                replication.is_any_stall_ongoing(),
+            ));
+        }
+        let failures = replication.describe_failing_work();
+        if !is_cause_of_failures_known(quorum, &replication) && !failures.is_empty() {
+            problems.push(Problem::no_progress(&failures));
+        }
         problems.extend(
             self.unassigned_roles()
                 .into_iter()
@@ -251,7 +282,9 @@ impl Watcher {
                 || !self.role.has_lease_candidate_among(&quorum.reachable);
         }
         let mut candidates = self.role.lease_holder().into_iter().chain(notifiers);
-        let chosen = candidates.find(|node| Some(*node) == me || quorum.reachable.contains(node));
+        let chosen = candidates.find(|node| {
+            Some(*node) == me && !quorum.is_bypassed || quorum.reachable.contains(node)
+        });
         chosen.is_none_or(|node| Some(node) == me)
     }
 
@@ -324,11 +357,17 @@ fn has_quorum(quorum: &Quorum) -> bool {
     quorum.has_meta_quorum && quorum.lost_shards.is_empty()
 }
 
+/// Whether another built-in alert covers writes and evaluations that fail.
+fn is_cause_of_failures_known(quorum: &Quorum, replication: &Replication) -> bool {
+    !has_quorum(quorum) || replication.write_obstacle().is_some()
+}
+
 fn describe_quorum_loss(quorum: &Quorum) -> QuorumLoss<'_> {
     QuorumLoss {
         has_meta_quorum: quorum.has_meta_quorum,
         lost_shards: quorum.lost_shards.len(),
         unreachable: &quorum.unreachable,
+        stalled: &quorum.stalled,
         node: &quorum.node,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::{Code, Failure};
+use model::{Code, Failure, Reason};
 
 /// The reason why a query failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -30,6 +30,8 @@ pub enum QueryError {
         message: String,
         /// How long the client should wait before it retries the query.
         retry_after: Duration,
+        /// The cause, if it is one that callers distinguish.
+        reason: Option<Reason>,
     },
     /// A bug in Isobar, or corrupt data.
     #[error("{0}")]
@@ -57,6 +59,7 @@ impl From<Failure> for QueryError {
             code,
             message,
             retry_after,
+            reason,
             ..
         } = failure;
         match code {
@@ -69,6 +72,7 @@ impl From<Failure> for QueryError {
             Code::Unavailable | Code::WrongOwner => Self::Unavailable {
                 message,
                 retry_after: retry_after.unwrap_or(Duration::from_secs(1)),
+                reason,
             },
             Code::Corrupt | Code::Internal => Self::Internal(message),
         }
@@ -87,7 +91,11 @@ impl From<QueryError> for Failure {
             QueryError::Unavailable {
                 message,
                 retry_after,
-            } => Self::unavailable(message, retry_after),
+                reason,
+            } => Self {
+                reason,
+                ..Self::unavailable(message, retry_after)
+            },
             QueryError::Internal(message) => Self::new(Code::Internal, message),
         }
     }

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use openraft::raft::VoteRequest;
 
+use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
 use crate::meta::members::Member;
 use crate::raft::command::Command;
@@ -50,6 +51,8 @@ pub fn assert_decodable_messages_round_trip(data: &[u8]) {
         |request| request.encode(),
     );
     assert_encoding_is_stable_after_round_trip(data, Response::decode, |reply| reply.encode());
+
+    assert_encoding_is_stable_after_round_trip(data, NodeStatus::decode, |it| it.encode());
 
     let mut status = storage::StatusSum::default();
     if status

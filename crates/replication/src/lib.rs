@@ -17,6 +17,7 @@
 //! | `context` | state shared by all parts of a node; requests to peers; whether a quorum can commit |
 //! | `shard` | the local replicas of shards: write, read, catch up, compare, quarantine |
 //! | [`coordination`] | leases and the coordination store |
+//! | `health` | whether each node gets its work done, and what a stalled one gives up |
 //! | `maintenance` | flush, compaction, retention |
 //! | `split` | replacing a shard by two |
 //! | `membership` | bootstrapping and joining a cluster, following its state |
@@ -105,6 +106,7 @@ mod context;
 mod disk_guard;
 #[doc(hidden)]
 pub mod fuzz;
+mod health;
 mod maintenance;
 mod membership;
 mod memory;
@@ -129,6 +131,7 @@ pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
 pub use context::ConfigMismatches;
 pub use data_dir::DataDir;
 pub use error::ReplicationError;
+pub use health::Evaluations;
 pub use maintenance::retention_rules::new_minimum_retention_rule;
 pub use memory::MemoryUsage;
 pub use meta::settings::{RestoreMode, SizeLimit};

@@ -1,5 +1,7 @@
 //! The Prometheus metrics that the replication crate exports.
 
+use std::sync::atomic::AtomicU64;
+
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -54,6 +56,9 @@ pub(crate) struct Metrics {
     pub(crate) disk_free: Gauge,
     pub(crate) disk_full: Gauge,
     pub(crate) unready: Gauge,
+    pub(crate) stalled: Gauge,
+    pub(crate) fsync_wait: Gauge<f64, AtomicU64>,
+    pub(crate) apply_wait: Gauge<f64, AtomicU64>,
     pub(crate) flushes: Counter,
     pub(crate) flush_failures: Counter,
     pub(crate) flush_seconds: Histogram,
@@ -108,6 +113,9 @@ impl Metrics {
             disk_free: Gauge::default(),
             disk_full: Gauge::default(),
             unready: Gauge::default(),
+            stalled: Gauge::default(),
+            fsync_wait: Gauge::default(),
+            apply_wait: Gauge::default(),
             flushes: Counter::default(),
             flush_failures: Counter::default(),
             flush_seconds: latency_histogram(),
@@ -198,6 +206,23 @@ impl Metrics {
             "unready",
             "1 while a started node is not ready: its WAL has failed, or a replica is far behind",
             metrics.unready.clone(),
+        );
+        r.register(
+            "stalled",
+            "1 while the node's disk or its applying of entries is too slow for it to work",
+            metrics.stalled.clone(),
+        );
+        r.register_with_unit(
+            "fsync_wait",
+            "How long the current fsync of the WAL has taken, or the previous one if that is longer",
+            Unit::Seconds,
+            metrics.fsync_wait.clone(),
+        );
+        r.register_with_unit(
+            "apply_wait",
+            "How long applying the current log entry has taken",
+            Unit::Seconds,
+            metrics.apply_wait.clone(),
         );
 
         r.register(

@@ -53,6 +53,14 @@ mod service;
 )]
 pub(crate) mod wire;
 
+/// The messages of `proto/peer.proto` that callers encode themselves.
+pub mod control {
+    pub use crate::wire::{
+        ColdStorageStatus, DiskSpace, IncomingSnapshot, MemoryUsage, NodeStatus, Progress,
+        ReplicaStatus, SplitStatus,
+    };
+}
+
 pub use error::{PeerError, SetupError};
 pub use identity::{Identity, Lane, LocalIdentity, WIRE_VERSION};
 pub use metrics::Metrics;

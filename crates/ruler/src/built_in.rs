@@ -14,13 +14,17 @@ const CANNOT_STORE: &str = "IsobarCannotStore";
 const NO_NODE_FOR_ROLE: &str = "IsobarNoNodeForRole";
 const CLOCK_WRONG: &str = "IsobarClockWrong";
 const SENDERS_MISSING: &str = "IsobarSendersMissing";
+const NODE_STALLED: &str = "IsobarNodeStalled";
+const NO_PROGRESS: &str = "IsobarNoProgress";
 /// The names of all built-in alerts.
-pub const NAMES: [&str; 5] = [
+pub const NAMES: [&str; 7] = [
     QUORUM_LOST,
     CANNOT_STORE,
     NO_NODE_FOR_ROLE,
     CLOCK_WRONG,
     SENDERS_MISSING,
+    NODE_STALLED,
+    NO_PROGRESS,
 ];
 
 /// The number of senders that an alert names.
@@ -99,6 +103,8 @@ pub struct QuorumLoss<'a> {
     pub lost_shards: usize,
     /// The names of the storage nodes that the node cannot reach.
     pub unreachable: &'a [String],
+    /// A sentence for each stalled node.
+    pub stalled: &'a [String],
     /// The name of the node that raises the alert.
     pub node: &'a str,
 }
@@ -109,6 +115,8 @@ pub struct Problem {
     labels: Labels,
     summary: String,
     description: String,
+    /// Whether the failure has ended and may recur. That keeps its alert, but does not start it.
+    is_recovering: bool,
 }
 
 impl Problem {
@@ -117,6 +125,7 @@ impl Problem {
             labels: Labels::empty().with_label("alertname", name),
             summary,
             description: description.to_owned(),
+            is_recovering: false,
         }
     }
 
@@ -127,15 +136,17 @@ impl Problem {
             (true, 1) => "A shard of the Isobar cluster has lost its quorum".to_owned(),
             (true, count) => format!("{count} shards of the Isobar cluster have lost their quorum"),
         };
-        let cause = match quorum.unreachable {
-            [] => "sees no leader".to_owned(),
-            names => format!("cannot reach {}", names.join(", ")),
-        };
+        let (node, mut causes) = (quorum.node, quorum.stalled.to_vec());
+        match quorum.unreachable {
+            [] if causes.is_empty() => causes.push(format!("node {node} sees no leader")),
+            [] => {}
+            names => causes.insert(0, format!("node {node} cannot reach {}", names.join(", "))),
+        }
         let description = "Rules are not evaluated, so no new alert can fire; firing alerts stay firing. Writes and queries fail. \
-                           Restore the nodes or the network between them.";
+                           Restore the nodes, their disks or the network between them.";
         Self::new(
             QUORUM_LOST,
-            format!("{problem}: node {} {cause}.", quorum.node),
+            format!("{problem}: {}.", causes.join("; ")),
             description,
         )
     }
@@ -152,6 +163,28 @@ impl Problem {
             ),
             description,
         )
+    }
+
+    /// Nodes respond, but wait for their disks. `nodes` has a sentence for each.
+    pub fn nodes_stalled(nodes: &[String], is_ongoing: bool) -> Self {
+        let description = "The cluster tolerates fewer failures, and is slow if no healthy node can take over. \
+                           Check the volume and its limits. The node returns by itself once it is fast again.";
+        Self {
+            is_recovering: !is_ongoing,
+            ..Self::new(
+                NODE_STALLED,
+                format!("Isobar {}.", nodes.join(", and ")),
+                description,
+            )
+        }
+    }
+
+    /// Nothing is stored or evaluated, and no other alert knows why. `failures` has a sentence for each.
+    pub fn no_progress(failures: &[String]) -> Self {
+        let description =
+            "New incidents may go unnoticed. Check the cluster status and the log of that node.";
+        let summary = format!("Isobar makes no progress: {}.", failures.join(", and "));
+        Self::new(NO_PROGRESS, summary, description)
     }
 
     /// Work is configured for `role`, and no running node does it.
@@ -328,7 +361,8 @@ impl Incident {
         // These two are reported only after a wait of their own.
         [QUORUM_LOST, SENDERS_MISSING].contains(&self.problem.name())
             || self.sent.is_some()
-            || (CHECK_INTERVAL * self.failed_checks).as_millis() as i64 > settings.for_duration
+            || !self.problem.is_recovering
+                && (CHECK_INTERVAL * self.failed_checks).as_millis() as i64 > settings.for_duration
     }
 
     fn send(&mut self, settings: &Settings, now: i64) -> OutgoingAlert {
@@ -403,6 +437,22 @@ mod tests {
             (resolved.labels, resolved.ends_at),
             (firing.labels, resolved.evaluated_at)
         );
+    }
+
+    #[test]
+    fn a_short_stall_pages_only_if_it_recurs_before_the_node_has_returned() {
+        let settings = Settings {
+            labels: Labels::empty(),
+            for_duration: 60_000,
+        };
+        let mut incidents = Incidents::default();
+        let mut sent = |checks, is_ongoing| {
+            let problems = || vec![Problem::nodes_stalled(&[], is_ongoing)];
+            (0..checks)
+                .flat_map(|_| incidents.update(problems(), &settings, true, 1))
+                .count()
+        };
+        assert_eq!([sent(20, true), sent(119, false), sent(1, true)], [0, 0, 1]);
     }
 
     #[test]

@@ -172,6 +172,7 @@ pub(crate) struct RunningGroup {
     pub(crate) is_evaluated_locally: AtomicBool,
     pub(crate) stop: CancellationToken,
     pub(crate) label: GroupLabel,
+    pub(crate) attempts: crate::progress::Attempts,
     pub(crate) recovery: Mutex<Recovery>,
     pub(crate) recovery_writes: tokio::sync::Mutex<()>,
     pub(crate) gap_opened: tokio::sync::Notify,
@@ -232,6 +233,7 @@ impl RunningGroup {
             is_evaluated_locally: AtomicBool::new(false),
             stop: shared.shutdown.child_token(),
             label,
+            attempts: Default::default(),
             recovery: Mutex::default(),
             recovery_writes: tokio::sync::Mutex::default(),
             gap_opened: tokio::sync::Notify::new(),
@@ -430,6 +432,7 @@ impl RunningGroup {
                 Some(first_result),
             )
             .await;
+        (self.attempts).record_query(result.as_ref().err(), shared.clock.monotonic_time());
         let outcome = match result {
             Ok(result) => {
                 self.compute_rule_outcome(

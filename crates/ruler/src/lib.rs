@@ -63,6 +63,7 @@ mod metrics;
 pub mod notifier;
 mod output;
 mod preview;
+mod progress;
 mod resend;
 mod restore;
 mod resume;

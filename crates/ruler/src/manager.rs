@@ -344,6 +344,12 @@ impl Manager {
         Ok(())
     }
 
+    /// Returns `Ok` if this node has recently evaluated a rule or waited for a backlog, a reason if
+    /// all its attempts have failed for minutes, and otherwise `None`.
+    pub fn evaluation_progress(&self) -> Option<Result<(), String>> {
+        crate::progress::judge(&self.running_groups(), self.shared.clock.monotonic_time())
+    }
+
     fn running_groups(&self) -> Vec<Arc<RunningGroup>> {
         self.groups
             .lock()

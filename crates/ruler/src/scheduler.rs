@@ -18,7 +18,7 @@ const MAX_LAG_INTERVALS: i64 = 2;
 /// The longest outage of all nodes after which the state of rules is still valid, in ms. It equals
 /// the default PromQL lookback delta.
 const SHORT_OUTAGE: i64 = 5 * 60_000;
-/// The timeout for recording that an evaluation is complete.
+/// How long a group that is stopped still waits for a write of its progress.
 const PROGRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Other nodes may take over the rule groups of a node that is unreachable for longer than this.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(2);
@@ -64,6 +64,9 @@ impl RunningGroup {
         let local_peer = self.shared.coordination.local_peer();
         let mut roster = self.shared.roster.subscribe();
         while !self.stop.is_cancelled() {
+            if !self.is_owned_locally() {
+                self.attempts.clear();
+            }
             let ownership = async {
                 self.hand_over_rule_group().await;
                 roster
@@ -206,6 +209,10 @@ impl RunningGroup {
                 .is_some_and(|progress| progress.eval_time == eval_time && !progress.is_done);
             let retry_until = eval_time.max(clock.now_ms()) + interval;
             let claimed_at = clock.monotonic_time();
+            if global_rules.is_empty() && self.group.aggregation.is_none() && !self.rules.is_empty()
+            {
+                self.attempts.record_start(claimed_at);
+            }
             let claim = self
                 .claim_evaluation(&mut position.progress, eval_time, retry_until)
                 .await;
@@ -346,6 +353,8 @@ impl RunningGroup {
     /// Takes the place of evaluations while they wait for `reason`.
     async fn keep_alerts_alive(&self, position: &mut Position, reason: &str) {
         self.show_wait(reason);
+        self.attempts
+            .record_work(self.shared.clock.monotonic_time());
         let time = self
             .group
             .eval_time_at_or_before(self.shared.clock.now_ms());
@@ -355,9 +364,8 @@ impl RunningGroup {
         }
         // A node that is cut off sees an outage too, while another evaluates the group.
         let progress = self.read_evaluation_progress();
-        let write = self.compare_and_set_evaluation_progress(progress, progress);
-        match tokio::time::timeout(PROGRESS_WRITE_TIMEOUT, write).await {
-            Ok(Ok(true)) if self.is_owned_locally() => {
+        match self.write_progress_unless_stopped(progress, progress).await {
+            Some(Ok(true)) if self.is_owned_locally() => {
                 self.evaluate_watchdogs(time).await;
                 self.resend_overdue_alerts().await;
             }
@@ -438,6 +446,7 @@ impl RunningGroup {
                     return Claim::Lost;
                 }
                 Err(error) => {
+                    self.attempts.record_error(&error);
                     if shared.clock.now_ms() + 1000 > deadline {
                         tracing::warn!(group = %self.group.name, slot = eval_time, %error, "skipping an evaluation: the cluster had no quorum at its time");
                         return Claim::TimedOut;
@@ -488,6 +497,23 @@ impl RunningGroup {
             .await
     }
 
+    /// The write has the timeout of the coordination store, which allows for slow disks.
+    async fn write_progress_unless_stopped(
+        &self,
+        expected: Option<Progress>,
+        new_progress: Option<Progress>,
+    ) -> Option<Result<bool, model::Failure>> {
+        let stopped = async {
+            self.stop.cancelled().await;
+            tokio::time::sleep(PROGRESS_WRITE_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            result = self.compare_and_set_evaluation_progress(expected, new_progress) => Some(result),
+            () = stopped => None,
+        }
+    }
+
     /// Records that the claimed evaluation is complete, so that the next owner continues with the
     /// following one. If this fails, the next owner repeats the evaluation, and samples that are
     /// already stored are kept.
@@ -498,13 +524,11 @@ impl RunningGroup {
             ..claimed.filter(|claimed| self.last_eval_time() == Some(claimed.eval_time))?
         };
         tracing::debug!(group = %self.group.name, slot = done.eval_time, "evaluation finished");
-        match tokio::time::timeout(
-            PROGRESS_WRITE_TIMEOUT,
-            self.compare_and_set_evaluation_progress(claimed, Some(done)),
-        )
-        .await
+        match self
+            .write_progress_unless_stopped(claimed, Some(done))
+            .await
         {
-            Ok(Ok(true)) => Some(done),
+            Some(Ok(true)) => Some(done),
             // The write that marks the evaluation as complete may or may not have been committed.
             // This node finds out when it claims the next evaluation.
             _ => claimed,

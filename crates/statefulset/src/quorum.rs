@@ -150,6 +150,7 @@ mod tests {
             is_storage_node: true,
             drained: false,
             disk_full: false,
+            is_stalled: false,
             drift: Vec::new(),
             cold_storage: None,
         });

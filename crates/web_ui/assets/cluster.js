@@ -60,7 +60,7 @@ function draw(cluster, usage) {
   const shards = cluster.shards;
   const nodeRows = nodes.map((node) => [
     code(node.name, node.node === cluster.node ? " (this node)" : ""),
-    cell(node.answers ? pill("good", "up") : pill("bad", "unreachable"), node.diskFull ? pill("bad", "disk full") : null),
+    cell(node.answers ? pill("good", "up") : pill("bad", "unreachable"), node.diskFull ? pill("bad", "disk full") : null, node.stalled ? pill("bad", "stalled") : null),
     cell(node.metaLeader ? "leader" : node.metaVoter ? "voter" : "learner"),
     node.stores === false ? cell("no storage") : number(node.replicas),
     number(node.leads),

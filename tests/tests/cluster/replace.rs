@@ -5,6 +5,7 @@ mod memory;
 mod quorums;
 mod salvage;
 mod security;
+mod slow_disks;
 
 use std::path::{Path, PathBuf};
 
@@ -54,7 +55,6 @@ impl NodeSite {
         let name = format!("--node.name={}", self.name);
         let join = format!("--cluster.join={}", self.join);
         let mut flags = vec![
-            "--config.file=/dev/null",
             "--cluster.name=eu",
             "--cluster.bootstrap-expect=3",
             "--cluster.shards=3",
@@ -62,6 +62,9 @@ impl NodeSite {
             &name,
             &join,
         ];
+        if !extra_flags.iter().any(|it| it.starts_with("--config.file")) {
+            flags.push("--config.file=/dev/null");
+        }
         flags.extend(extra_flags);
 
         let mut node = Node::builder(&self.data)

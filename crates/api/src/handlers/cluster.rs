@@ -47,6 +47,7 @@ fn push_member_status_json(out: &mut String, member: &MemberStatus) {
     push_json_bool_field(out, "stores", member.is_storage_node);
     push_json_bool_field(out, "drained", member.drained);
     push_json_bool_field(out, "diskFull", member.disk_full);
+    push_json_bool_field(out, "stalled", member.is_stalled);
     if let Some(cold) = &member.cold_storage {
         out.push_str(",\"coldStorage\":{\"files\":");
         push_unsigned(out, cold.files);

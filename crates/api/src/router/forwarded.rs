@@ -66,7 +66,8 @@ impl ForwardedRequestHandler {
             .await
             .unwrap_or_else(|never| match never {});
         if response.extensions().get::<Forwarded>().is_some() {
-            return Err(Failure::unavailable(NOT_ALERTING_LEASE_HOLDER, RETRY_DELAY));
+            return Err(Failure::unavailable(NOT_ALERTING_LEASE_HOLDER, RETRY_DELAY)
+                .with_reason(model::Reason::NoLeaseHolder));
         }
 
         let media = response

@@ -350,6 +350,7 @@ impl ClusterView for Cluster {
             is_storage_node: true,
             drained: n == 2,
             disk_full: n == 1,
+            is_stalled: false,
             drift: vec![("retention".into(), "30d".into(), "15d".into())],
             cold_storage: (n == 1).then(|| model::seam::ColdStorageStatus {
                 files: 4,

@@ -81,6 +81,7 @@ fn build_cluster_member_table_row(member: &Value) -> Vec<String> {
         json_str_field(member, "zone").to_owned(),
         json_str_field(member, "address").to_owned(),
         match (&member["answers"], &member["diskFull"]) {
+            _ if member["stalled"] == true => "STALLED",
             (Value::Bool(true), Value::Bool(true)) => "DISK FULL",
             (Value::Bool(true), _)
                 if member["drained"] == true && json_u64_field(member, "replicas") > 0 =>
@@ -181,8 +182,10 @@ pub(super) fn render_cluster_status(status: &Value) -> String {
     let leaderless = json_u64_field(status, "shardsWithoutLeader");
     let under_replicated = json_u64_field(status, "underReplicatedShards");
     let unreachable = members.iter().filter(|m| m["answers"] != true).count();
-    let has_full_disk = members.iter().any(|m| m["diskFull"] == true);
-    let health = if leaderless == 0 && under_replicated == 0 && unreachable == 0 && !has_full_disk {
+    let has_bad_disk = members
+        .iter()
+        .any(|m| m["diskFull"] == true || m["stalled"] == true);
+    let health = if leaderless == 0 && under_replicated == 0 && unreachable == 0 && !has_bad_disk {
         "healthy"
     } else {
         "NOT HEALTHY"

@@ -55,6 +55,8 @@ pub struct MemberStatus {
     /// Whether the node's disk is too full for writes. Other nodes then take over leadership if
     /// they have space.
     pub disk_full: bool,
+    /// Whether the node's disk or its applying of entries is too slow for it to work.
+    pub is_stalled: bool,
     /// The settings in which the node's flags differ from the cluster's, as (key, node value,
     /// cluster value).
     pub drift: Vec<(String, String, String)>,

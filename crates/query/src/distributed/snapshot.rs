@@ -139,6 +139,7 @@ pub(crate) fn shards_unavailable_error(
         reader.format_unavailable_shards(shards)
     );
     QueryError::Unavailable {
+        reason: None,
         message,
         retry_after: Duration::from_secs(1),
     }

@@ -96,6 +96,7 @@ impl PermitPool {
         if total_queued > self.max_waiting && tenant_queued > self.max_waiting / 10 {
             let message = format!("too many queries are waiting: limit {}", self.max_waiting);
             return Err(QueryError::Unavailable {
+                reason: None,
                 message,
                 retry_after: Duration::from_secs(1),
             });

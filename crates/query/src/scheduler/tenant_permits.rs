@@ -125,6 +125,7 @@ impl TenantPermits {
             if queries.saturating_sub(limit) > max_waiting as u64 {
                 drop(semaphore);
                 return Err(QueryError::Unavailable {
+                    reason: None,
                     message: format!("{at_limit}, and {max_waiting} of its queries are waiting"),
                     retry_after: Duration::from_secs(1),
                 });

@@ -21,7 +21,9 @@ use crate::coordination::keys::concerns_only_periodic_records;
 use crate::data_dir::{DataDir, random_nonzero_id};
 use crate::disk_guard::DiskGuard;
 use crate::error::RETRY_AFTER;
+use crate::health::Health;
 use crate::memory::MemoryProbe;
+use crate::messages::legacy_status::request_status;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::members::{
@@ -211,6 +213,15 @@ impl Context {
         }))
     }
 
+    pub(crate) fn health(&self) -> &Health {
+        &self.raft.health
+    }
+
+    /// Returns how long a request waits for a leader and its commit.
+    pub(crate) fn leader_wait(&self) -> Duration {
+        self.config.leader_wait + self.health().disk_allowance()
+    }
+
     /// Returns the fatal error of the WAL or the database, if any. Nothing can be stored then until
     /// the process restarts.
     pub(crate) fn fatal_storage_error(&self) -> Option<String> {
@@ -253,14 +264,28 @@ impl Context {
         command: Vec<u8>,
     ) -> Result<bool, LeaderError> {
         let meta = self.meta_group().map_err(LeaderError::Failed)?;
-        let term = meta.wait_for_leadership(self.config.leader_wait).await?;
+        if meta.participation.is_bypassed() {
+            return Err(LeaderError::NotLeader(None));
+        }
+        let proposed = meta
+            .participation
+            .unless_bypassed(self.propose_meta_command(&meta, command));
+        proposed.await.unwrap_or(Err(LeaderError::NotLeader(None)))
+    }
+
+    async fn propose_meta_command(
+        &self,
+        meta: &Arc<Group>,
+        command: Vec<u8>,
+    ) -> Result<bool, LeaderError> {
+        let term = meta.wait_for_leadership(self.leader_wait()).await?;
         let Some(periodic) = Command::decode(&command).filter(concerns_only_periodic_records)
         else {
-            return command_batches::propose(&meta, term, command).await;
+            return command_batches::propose(meta, term, command).await;
         };
         let result = self.command_batches.lock().submit(
             (periodic, command.len()),
-            (Arc::clone(&meta), term),
+            (Arc::clone(meta), term),
             &self.store,
             &self.raft.data_runtime,
         );
@@ -347,7 +372,7 @@ impl Context {
     /// even if this node is the leader and no quorum responds.
     pub(crate) async fn commit_meta_command(&self, command: &Command) -> Result<bool, Failure> {
         let bytes = command.encode();
-        let deadline = tokio::time::Instant::now() + self.config.leader_wait * 2;
+        let deadline = tokio::time::Instant::now() + self.config.leader_wait + self.leader_wait();
 
         loop {
             let proposed = tokio::time::timeout_at(
@@ -357,13 +382,20 @@ impl Context {
             .await;
             let no_quorum =
                 || Failure::unavailable("no quorum of the meta group is reachable", RETRY_AFTER);
-            let failure = match proposed.unwrap_or_else(|_| Err(LeaderError::Failed(no_quorum()))) {
+            let proposed = match proposed.unwrap_or_else(|_| Err(LeaderError::Failed(no_quorum())))
+            {
+                Err(LeaderError::NotLeader(None)) => {
+                    Err(LeaderError::NotLeader(self.reported_meta_leader().await))
+                }
+                proposed => proposed,
+            };
+            let failure = match proposed {
                 Ok(held) => return Ok(held),
                 Err(LeaderError::NotLeader(Some(node))) if node != self.node => {
                     let request = Request::Command(bytes.clone());
                     let response = tokio::select! {
                         biased;
-                        response = self.send_request(node, &request, COMMIT_RPC_TIMEOUT) => response,
+                        response = self.send_request(node, &request, COMMIT_RPC_TIMEOUT + self.health().disk_allowance()) => response,
                         () = self.wait_until_meta_leader_is_replaced(node) => continue,
                     };
                     match response {
@@ -388,16 +420,37 @@ impl Context {
         }
     }
 
+    /// Returns the node that reports that it leads the meta group, if the local replica is bypassed.
+    async fn reported_meta_leader(&self) -> Option<NodeId> {
+        let cluster = self.cluster.load_full()?;
+        self.meta
+            .load_full()
+            .filter(|meta| meta.participation.is_bypassed())?;
+        for node in self.reachable_members() {
+            let timeout = self.raft.timeouts.rpc_timeout;
+            let send =
+                |request: Request| async move { self.send_request(node, &request, timeout).await };
+            if let Ok(response) = request_status(send).await
+                && let Some((status, member)) =
+                    response.node_status().zip(cluster.members.get(&node))
+                && status
+                    .replicas
+                    .get(&member.meta_replica)
+                    .is_some_and(|it| it.is_leader)
+            {
+                return Some(node);
+            }
+        }
+        None
+    }
+
     /// Waits until `leader` is unreachable and has a successor. A request to a machine without power
     /// would take far longer to fail.
     async fn wait_until_meta_leader_is_replaced(&self, leader: NodeId) {
         loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
             let current = self.meta.load().as_ref().and_then(|it| it.known_leader());
-            if current.is_some_and(|(_, node)| node != leader)
-                && self.peers.time_since_last_response(leader)
-                    >= self.raft.timeouts.unreachable_after
-            {
+            if current.is_some_and(|(_, node)| node != leader) && !self.is_reachable(leader) {
                 return;
             }
         }
@@ -497,8 +550,8 @@ impl Context {
     }
 
     /// Returns the group of the shard's local replica, whether or not it is ready. Returns `None`
-    /// once the group has stopped or the WAL has failed, because it then gets no more messages and
-    /// would name a stale leader forever.
+    /// while the group is stopped or bypassed, or the WAL has failed, because it may then name a stale
+    /// leader forever.
     pub(crate) fn local_raft_group_of_shard(&self, shard: ShardId) -> Option<Arc<Group>> {
         if self.log.fatal_error().is_some() {
             return None;
@@ -511,7 +564,7 @@ impl Context {
         self.groups
             .read()
             .get(&replica.0)
-            .filter(|group| !group.has_stopped())
+            .filter(|group| !group.is_out_of_touch())
             .cloned()
     }
 

@@ -35,17 +35,25 @@ async fn wait_for_next_check(failed_checks: u32) {
 }
 
 impl Context {
+    /// Whether `node` is this node, or has responded to it recently.
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.node
+            || self.peers.time_since_last_response(node) < self.raft.timeouts.unreachable_after
+    }
+
+    /// Whether `node` can count towards a quorum: it is reachable, and its disk does not hang.
+    pub(crate) fn can_vote(&self, node: NodeId) -> bool {
+        self.is_reachable(node) && !self.health().of(node).is_hung()
+    }
+
     /// Returns the other members that have responded to this node recently.
     pub(crate) fn reachable_members(&self) -> BTreeSet<NodeId> {
         let cluster = self.cluster.load();
         let members = cluster
             .iter()
             .flat_map(|cluster| cluster.members.keys().copied());
-        let unreachable_after = self.raft.timeouts.unreachable_after;
         members
-            .filter(|node| {
-                *node != self.node && self.peers.time_since_last_response(*node) < unreachable_after
-            })
+            .filter(|node| *node != self.node && self.is_reachable(*node))
             .collect()
     }
 
@@ -67,7 +75,12 @@ impl Context {
             match self.voter_counts_if_quorum_unreachable(shard) {
                 Some((reachable, total)) if failed_checks >= FAILED_CHECKS_THRESHOLD => {
                     let reason = format!(
-                        "shard {shard} has no quorum reachable from this node: {reachable} of {total} replicas respond"
+                        "shard {shard} has no quorum reachable from this node: {reachable} of {total} replicas respond{}",
+                        String::from_iter(
+                            self.describe_stalled_nodes()
+                                .iter()
+                                .map(|it| format!("; {it}"))
+                        )
                     );
                     // Set a retry delay that is too long for this node to retry the request itself,
                     // so that the error reaches the client.
@@ -86,11 +99,6 @@ impl Context {
         &self,
         shard: ShardId,
     ) -> Option<(usize, usize)> {
-        let unreachable_after = self.raft.timeouts.unreachable_after;
-        let is_reachable = |node: NodeId| {
-            node == self.node || self.peers.time_since_last_response(node) < unreachable_after
-        };
-
         let voter_sets: Vec<BTreeSet<NodeId>> = match self.local_raft_group_of_shard(shard) {
             Some(group) => {
                 let membership = group.membership();
@@ -108,7 +116,7 @@ impl Context {
         };
 
         let count_reachable =
-            |set: &BTreeSet<NodeId>| set.iter().filter(|node| is_reachable(**node)).count();
+            |set: &BTreeSet<NodeId>| set.iter().filter(|node| self.can_vote(**node)).count();
         voter_sets
             .iter()
             .map(|set| (count_reachable(set), set.len()))

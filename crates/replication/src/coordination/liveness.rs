@@ -1,8 +1,9 @@
 //! Decides on the meta group's leader which nodes can do jobs for the cluster.
 //!
 //! Responding is not enough. A node whose WAL has failed, or that has not started its groups, never
-//! learns of a new assignment, and cannot withdraw from its own. Checks are counted rather than timed,
-//! so that a leader that was frozen first hears from its peers.
+//! learns of a new assignment, and cannot withdraw from its own. A node that is waiting for its disk
+//! decides for itself which work it keeps (`health`). Checks are counted rather than timed, so that a
+//! leader that was frozen first hears from its peers.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,9 @@ struct Peer {
     stalled_checks: u32,
     /// The index of the last entry of the meta group that it has stored.
     matched: u64,
-    is_out_of_space: bool,
+    /// Whether it lacks entries because its disk is full or slow, and still works.
+    is_excused: bool,
+    is_relieved: bool,
 }
 
 /// The results of the recent checks of the other members.
@@ -51,6 +54,9 @@ impl Liveness {
             let silence = context.peers.time_since_last_response(*node);
             let matched = matched.get(&member.meta_replica).copied().unwrap_or(0);
             let has_progressed = is_same_term && matched > before.matched;
+            let progress = context.health().of(*node);
+            let is_out_of_space =
+                (context.raft.full_disks).has_recent_full_disk_report(member.meta_replica);
             let peer = Peer {
                 unreachable_checks: count(
                     silence >= context.raft.timeouts.unreachable_after,
@@ -61,8 +67,10 @@ impl Liveness {
                     before.stalled_checks,
                 ),
                 matched,
-                is_out_of_space: (context.raft.full_disks)
-                    .has_recent_full_disk_report(member.meta_replica),
+                is_excused: is_out_of_space
+                    || progress.is_stalled
+                    || !progress.fsync_wait.is_zero() && progress.out_of_service_for.is_zero(),
+                is_relieved: progress.is_relieved,
             };
             (*node, peer)
         });
@@ -81,6 +89,7 @@ impl Liveness {
     pub(super) fn is_live(&self, node: NodeId, was_live: bool) -> bool {
         let peer = self.peers.get(&node).copied().unwrap_or_default();
         peer.unreachable_checks < UNREACHABLE_CHECKS
-            && (peer.is_out_of_space || self.follows_meta_group(node, was_live))
+            && !peer.is_relieved
+            && (peer.is_excused || self.follows_meta_group(node, was_live))
     }
 }

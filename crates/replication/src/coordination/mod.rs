@@ -14,7 +14,7 @@
 //! | `duty/lease/NAME` | the holder: node, incarnation, and the number of handovers |
 //! | `duty/data/…` | data of lease holders; a key that ends with a node's id is removed with that node |
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use model::message_markers::{NO_LEASE_HOLDER, NO_RESPONDER};
 use model::seam::{BoxFuture, Clock as _};
-use model::{Failure, NodeId};
+use model::{Failure, NodeId, Reason};
 use parking_lot::{Mutex, RwLock};
 use storage::{MetaPair, MetaWrite};
 use tokio::sync::{Notify, watch};
@@ -44,6 +44,7 @@ pub mod keys;
 mod liveness;
 mod quorum;
 mod state;
+mod suspension;
 
 pub use activation::ActingNodes;
 pub use quorum::Quorum;
@@ -127,6 +128,7 @@ pub(crate) struct CoordinatorInner {
     handlers: RwLock<HashMap<&'static str, Arc<dyn Responder>>>,
     started_at_ms: Mutex<i64>,
     liveness: Mutex<Liveness>,
+    suspension: Mutex<suspension::Suspension>,
     reconcile_now: Notify,
     /// A counter that is incremented whenever this node's replica of the meta Raft group's state
     /// has changed.
@@ -147,6 +149,7 @@ impl CoordinatorInner {
             handlers: RwLock::default(),
             started_at_ms: Mutex::default(),
             liveness: Mutex::default(),
+            suspension: Mutex::default(),
             reconcile_now: Notify::new(),
             changes: watch::Sender::default(),
             changes_by_prefix: Mutex::default(),
@@ -163,20 +166,21 @@ impl CoordinatorInner {
     }
 
     /// Notifies subscribers of the leases and participants in `stored`, the state at log index
-    /// `index`.
+    /// `index`. This node has no part in the leases that are `suspended`.
     fn notify_lease_subscribers(
         &self,
         stored: &CoordinationState,
         index: u64,
-        node: NodeId,
-        incarnation: u64,
+        suspended: &BTreeSet<&str>,
     ) {
+        let (node, incarnation) = (self.context.node, self.context.incarnation);
         let mut has_changed = false;
         for (name, sender) in &*self.offers.lock() {
             let holder = stored
                 .leases
                 .get(*name)
-                .filter(|held| (held.node, held.incarnation) == (node, incarnation));
+                .filter(|held| (held.node, held.incarnation) == (node, incarnation))
+                .filter(|_| !suspended.contains(name));
             let lease = holder.map(|holder| Lease {
                 name: (*name).to_owned(),
                 holder: *holder,
@@ -185,7 +189,8 @@ impl CoordinatorInner {
                 .send_if_modified(|current| std::mem::replace(current, lease.clone()) != lease);
         }
         for (name, sender) in &*self.participants.lock() {
-            let participants = stored.lease_candidates(name);
+            let mut participants = stored.lease_candidates(name);
+            participants.retain(|it| it.node != node || !suspended.contains(name));
             has_changed |= sender.send_if_modified(|current| {
                 std::mem::replace(current, participants.clone()) != participants
             });
@@ -211,10 +216,10 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
     let state = Arc::clone(state);
     state.context.raft.data_runtime.clone().spawn(async move {
         *state.started_at_ms.lock() = state.time.now_ms();
-        let incarnation = state.context.incarnation;
         let mut last_check = Instant::now();
         let mut has_failed = false;
         let mut cached = (None, CoordinationState::default());
+        let mut published = None;
 
         while !state.context.stopping.load(Ordering::Relaxed) {
             let Some(mut applied) = state
@@ -234,7 +239,7 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
                 state.liveness.lock().check_peers(&state.context);
             }
 
-            let outcome = reconcile_leases(&state, incarnation, &mut cached).await;
+            let outcome = reconcile_leases(&state, &mut published, &mut cached).await;
             if let Err(failure) = &outcome
                 && !has_failed
             {
@@ -259,7 +264,7 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
 /// hold and, on the meta group's leader, reassigns leases.
 async fn reconcile_leases(
     state: &Arc<CoordinatorInner>,
-    incarnation: u64,
+    published: &mut Option<NodePresence>,
     (read_at_count, stored): &mut (Option<u64>, CoordinationState),
 ) -> Result<(), Failure> {
     let Some(cluster) = state.context.cluster.load_full() else {
@@ -271,36 +276,38 @@ async fn reconcile_leases(
     if *read_at_count != count {
         (*stored, *read_at_count) = (CoordinationState::read_from_table(table)?, count);
     }
-    state.notify_lease_subscribers(stored, index.0, state.context.node, incarnation);
+    let mut names = Vec::from_iter(state.offers.lock().keys().copied());
+    let suspended = {
+        let mut suspension = state.suspension.lock();
+        suspension.record_offers(names.iter().copied(), stored);
+        suspension.suspended.clone()
+    };
+    state.notify_lease_subscribers(stored, index.0, &suspended);
 
-    let names: Vec<String> = state
-        .offers
-        .lock()
-        .keys()
-        .map(|name| (*name).to_owned())
-        .collect();
+    names.retain(|name| !suspended.contains(name));
+    let presence = NodePresence {
+        incarnation: state.context.incarnation,
+        since: *state.started_at_ms.lock(),
+        offers: names.into_iter().map(str::to_owned).collect(),
+    };
+    // A bypassed replica may not show what this node has published.
+    let is_frozen =
+        (state.context.meta.load().as_ref()).is_some_and(|it| it.participation.is_bypassed());
     let recorded = stored.presence.get(&state.context.node);
-    if recorded.map_or(!names.is_empty(), |recorded| {
-        recorded.incarnation != incarnation || recorded.offers != names
-    }) {
-        let presence = NodePresence {
-            incarnation,
-            since: *state.started_at_ms.lock(),
-            offers: names,
-        };
+    let known = published.as_ref().filter(|_| is_frozen).or(recorded);
+    if known.map_or(!presence.offers.is_empty(), |known| *known != presence) {
+        let key = node_presence_key(state.context.node);
+        let is_unchanged = (key.clone(), recorded.map(NodePresence::encode));
         let command = Command {
-            conditions: vec![(
-                node_presence_key(state.context.node),
-                recorded.map(NodePresence::encode),
-            )],
+            conditions: Vec::from_iter((!is_frozen).then_some(is_unchanged)),
             writes: vec![MetaWrite::Put {
-                key: node_presence_key(state.context.node),
+                key,
                 value: presence.encode(),
             }],
         };
         if state.context.commit_meta_command(&command).await? {
-            stored.presence.insert(state.context.node, presence);
-            *read_at_count = None;
+            stored.presence.insert(state.context.node, presence.clone());
+            (*published, *read_at_count) = (Some(presence), None);
         }
     }
 
@@ -580,7 +587,10 @@ impl Coordinator {
         name: &str,
         request: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
-        let no_holder = || Failure::unavailable(format!("{NO_LEASE_HOLDER} {name:?}"), RETRY_AFTER);
+        let no_holder = || {
+            Failure::unavailable(format!("{NO_LEASE_HOLDER} {name:?}"), RETRY_AFTER)
+                .with_reason(Reason::NoLeaseHolder)
+        };
         self.send_request_to_node(
             self.lease_holder(name).ok_or_else(no_holder)?,
             name,
@@ -638,6 +648,7 @@ async fn dispatch_request_to_named_handler(
             format!("this node {NO_RESPONDER} {name:?} just now"),
             RETRY_AFTER,
         )
+        .with_reason(Reason::NoHandler)
     };
     handler.ok_or_else(no_handler)?.respond(request).await
 }

@@ -20,6 +20,10 @@ pub struct Quorum {
     pub reachable: BTreeSet<NodeId>,
     /// The names of the unreachable storage nodes, or their addresses while this node is starting.
     pub unreachable: Vec<String>,
+    /// A sentence for each reachable node that is stalled.
+    pub stalled: Vec<String>,
+    /// Whether the meta group works without this node, whose replica may be frozen.
+    pub is_bypassed: bool,
     /// The name of this node.
     pub node: String,
 }
@@ -36,11 +40,12 @@ impl Coordinator {
         let cluster = context.cluster.load_full()?;
 
         let reachable = context.reachable_members();
-        let is_reachable = |node: NodeId| node == context.node || reachable.contains(&node);
         // A node whose storage has failed has no vote, and hears from no leader even if there is one.
         let has_failed =
             context.fatal_storage_error().is_some() && meta.membership().voter_ids().count() > 1;
-        let can_vote = |node: NodeId| is_reachable(node) && !(has_failed && node == context.node);
+        let can_vote =
+            |node: NodeId| context.can_vote(node) && !(has_failed && node == context.node);
+        let is_bypassed = meta.participation.is_bypassed();
         let membership = meta.membership();
         let has_quorum = membership.get_joint_config().iter().all(|voters| {
             let nodes = voters.iter().filter_map(|id| membership.get_node(id));
@@ -51,20 +56,25 @@ impl Coordinator {
             .last_contact
             .leader_contact_time_and_commit_index(meta.id.0);
         let has_leader = has_failed
+            || is_bypassed
             || meta.leader_term().is_some()
-            || last_contact
-                .is_some_and(|(at, _)| at.elapsed() < context.raft.timeouts.leaderless_after);
+            || last_contact.is_some_and(|(at, _)| {
+                at.elapsed()
+                    < context.raft.timeouts.leaderless_after + context.health().disk_allowance()
+            });
 
         let shards = cluster.replicas.keys().copied();
         let unreachable = cluster
             .storage_members()
-            .filter(|(node, _)| !is_reachable(*node));
+            .filter(|(node, _)| !context.is_reachable(*node));
         Some(Quorum {
             has_meta_quorum: has_quorum && has_leader,
             lost_shards: shards
                 .filter(|shard| context.voter_counts_if_quorum_unreachable(*shard).is_some())
                 .collect(),
             unreachable: unreachable.map(|(_, member)| member.name.clone()).collect(),
+            stalled: context.describe_stalled_nodes(),
+            is_bypassed,
             node: context.node_name(context.node),
             reachable,
         })
@@ -102,6 +112,8 @@ fn quorum_status_before_raft_groups_start(context: &Context) -> Option<Quorum> {
                 .into_iter()
                 .filter_map(|node| Some(context.peers.peer_address(node)?.to_string()))
                 .collect(),
+            stalled: Vec::new(),
+            is_bypassed: false,
             node: context.local_node.name.clone(),
         }
     })

@@ -314,7 +314,10 @@ impl Responder for Loader {
             *self.1.lock() = self.0.get(b"version")?;
             match &request[..] {
                 b"invalid" => Err(Failure::invalid("a bad value")),
-                b"old" => Err(Failure::unavailable(NO_RESPONDER, RETRY_AFTER)),
+                b"old" => {
+                    Err(Failure::unavailable(NO_RESPONDER, RETRY_AFTER)
+                        .with_reason(Reason::NoHandler))
+                }
                 _ => Ok(Vec::new()),
             }
         })

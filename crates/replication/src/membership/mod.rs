@@ -319,6 +319,8 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
             }
             meta::update_member(cluster, &local, context.local_node_runtime_info())
         });
+        // The update would also declare that this node is no longer lost.
+        let command = command.filter(|_| !context.health().of(context.node).is_hung());
         let is_ready = membership.local.startup_progress().is_ready();
         if is_ready && let Some(cluster) = &cluster {
             stale_dir::delete_data_of_removed_replicas(membership, cluster);

@@ -9,8 +9,8 @@ use topology::space::NodeSpace;
 
 use super::{CHECK_INTERVAL, RPC_TIMEOUT};
 use crate::context::COMMIT_RPC_TIMEOUT;
-use crate::messages::status::NodeStatus;
-use crate::messages::{Request, Response};
+use crate::messages::Request;
+use crate::messages::legacy_status::request_status;
 use crate::meta::Cluster;
 use crate::meta::members::Candidate;
 use crate::shard::placement_report::format_shard_list;
@@ -71,12 +71,11 @@ pub(super) async fn require_room_on_replacement_node(
         return Ok(());
     }
 
-    let status = match context
-        .send_request_to_address(&candidate.address, &Request::Status, RPC_TIMEOUT)
-        .await
-    {
-        Ok(Response::Status(bytes)) => NodeStatus::decode(&bytes),
-        Ok(_) => None,
+    let send = |request: Request| async move {
+        (context.send_request_to_address(&candidate.address, &request, RPC_TIMEOUT)).await
+    };
+    let status = match request_status(send).await {
+        Ok(response) => response.node_status(),
         Err(error) => {
             return Err(format!(
                 "failed to get the disk space of the new node: {error}"

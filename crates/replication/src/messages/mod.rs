@@ -12,6 +12,7 @@ use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::raft::hibernate::HibernationRequest;
 
 mod encoding;
+pub(crate) mod legacy_status;
 pub(crate) mod recovery;
 mod request;
 mod response;
@@ -139,9 +140,11 @@ pub(crate) enum Request {
     },
     /// Proposes a command to the meta group. The receiver must be its leader.
     Command(Vec<u8>),
-    /// Requests the receiver's view of the cluster.
+    /// Requests the receiver's status.
     Status,
-    /// Makes the receiver fetch the sender's status, because its ability to store has changed.
+    /// Requests the receiver's status in the encoding of `legacy_status`.
+    LegacyStatus,
+    /// Makes the receiver fetch the sender's status, because its ability to store or its health has changed.
     StatusChanged,
     /// Transfers the leadership of a shard to another node. The receiver must be the leader.
     TransferLeader { shard: ShardId, to: NodeId },
@@ -230,8 +233,10 @@ pub(crate) enum Response {
     /// The meta command was committed. Contains whether its preconditions held, so that its writes
     /// were applied.
     CommandResult(bool),
-    /// An encoded node status; see the `status` module.
+    /// A `NodeStatus` of `proto/peer.proto`.
     Status(Vec<u8>),
+    /// A node status in the encoding of `legacy_status`.
+    LegacyStatus(Vec<u8>),
     /// The ids of the responding node's replicas that agree to hibernate.
     Hibernate(Vec<u64>),
     /// The response to a request for state hashes: (replica id, hash of its state) for each

@@ -16,7 +16,7 @@ impl Request {
             Self::Hello(_)
             | Self::Bootstrap(_)
             | Self::Command(_)
-            | Self::Status
+            | Self::LegacyStatus
             | Self::TransferLeader { .. }
             | Self::Delete { .. }
             | Self::Hibernate(_)
@@ -35,6 +35,7 @@ impl Request {
             | Self::Recovery(_)
             | Self::BeginReplacement { .. }
             | Self::EndReplacement { .. }
+            | Self::Status
             | Self::StatusChanged
             | Self::Incarnation => 2,
         }
@@ -91,7 +92,8 @@ impl Request {
                 out.write_u8(4);
                 out.write_bytes(bytes);
             }
-            Self::Status => out.write_u8(5),
+            Self::LegacyStatus => out.write_u8(5),
+            Self::Status => out.write_u8(26),
             Self::StatusChanged => out.write_u8(25),
             Self::TransferLeader { shard, to } => {
                 out.write_u8(6);
@@ -240,7 +242,8 @@ impl Request {
                     replaces: input.read_u8()? != 0,
                 },
                 4 => Self::Command(input.read_bytes()?.to_vec()),
-                5 => Self::Status,
+                5 => Self::LegacyStatus,
+                26 => Self::Status,
                 25 => Self::StatusChanged,
                 6 => Self::TransferLeader {
                     shard: input.read_shard_id()?,

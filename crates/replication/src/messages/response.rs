@@ -16,7 +16,7 @@ impl Response {
             | Self::Joined { .. }
             | Self::NotLeader(_)
             | Self::CommandResult(_)
-            | Self::Status(_)
+            | Self::LegacyStatus(_)
             | Self::Hibernate(_)
             | Self::Compared(_)
             | Self::Size(_) => 1,
@@ -26,6 +26,7 @@ impl Response {
             | Self::Loads(_)
             | Self::Clock(_)
             | Self::Logs(_)
+            | Self::Status(_)
             | Self::Incarnation(_) => 2,
         }
     }
@@ -92,6 +93,10 @@ impl Response {
                 out.write_u8(u8::from(*conditions_held));
             }
             Self::Status(bytes) => {
+                out.write_u8(18);
+                out.write_bytes(bytes);
+            }
+            Self::LegacyStatus(bytes) => {
                 out.write_u8(7);
                 out.write_bytes(bytes);
             }
@@ -142,7 +147,8 @@ impl Response {
             },
             5 => Self::NotLeader(input.read_optional_node_id()?),
             6 => Self::CommandResult(input.read_u8()? != 0),
-            7 => Self::Status(input.read_bytes()?.to_vec()),
+            7 => Self::LegacyStatus(input.read_bytes()?.to_vec()),
+            18 => Self::Status(input.read_bytes()?.to_vec()),
             8 => Self::Hibernate(input.read_u64_list()?),
             9 => {
                 let mut hashes = Vec::new();

@@ -1,47 +1,16 @@
-//! The status that a node reports for its own replicas, and its encoding.
+//! The status that a node reports about itself, and its conversion to `proto/peer.proto`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use model::seam::{ColdStorageStatus, ReplicaView};
 use model::{NodeId, ShardId};
+use prost::Message as _;
+use rpc::control as proto;
 
-use crate::codec::{Reader, Writer};
 use crate::context::transfers::IncomingSnapshot;
+use crate::health::Progress;
 use crate::memory::MemoryUsage;
-
-const VERSION: u8 = 1;
-/// The flag of a failed replica in a row of an encoded node status message. Rows that carry other
-/// data (reachable nodes, poor connectivity) set it too, so that older binaries, which do not know
-/// such rows, take them for failed replicas and ignore them.
-const FAILED: u8 = 1 << 2;
-const REACHABLE_NODE: u8 = 1 << 6 | FAILED;
-const POORLY_CONNECTED: u8 = 1 << 7 | FAILED;
-/// The flag bits of a row in an encoded node status message that reports the progress of an
-/// incoming Raft snapshot. The row's three fields are the shard, the bytes received and the total
-/// bytes. The next row holds the remaining seconds.
-const SNAPSHOT_PROGRESS: u8 = 1 << 6 | 1 << 7 | FAILED;
-const SNAPSHOT_SECONDS_LEFT: u8 = SNAPSHOT_PROGRESS | 1;
-/// The flag bits of a row in an encoded node status message that reports disk space. The row's
-/// three fields are 0 or [`REJECTS_ENTRIES`], the total bytes and the free bytes.
-const DISK: u8 = SNAPSHOT_PROGRESS | 2;
-/// Older binaries ignore this value, or take it for a replica that does not exist.
-const REJECTS_ENTRIES: u64 = u64::MAX;
-/// The flag bits of a row in an encoded node status message that reports a corrupt replica. The
-/// row's three fields are 0, the shard id and 0.
-const CORRUPT: u8 = SNAPSHOT_PROGRESS | 3;
-/// The flag bits of the rows that report the state of cold storage. The first field of each is 0,
-/// and the others hold the next bytes of the encoded state.
-const COLD_STORAGE: u8 = SNAPSHOT_PROGRESS | 8;
-const COLD_BYTES_PER_ROW: usize = 16;
-/// The flag bits of the row with a [`SplitReport`], which only a cluster of data format 5 sends. Its
-/// fields are the parent above a byte with the percentage, the missing bytes and the files.
-const SPLIT: u8 = SNAPSHOT_PROGRESS | 9;
-/// The flag bits of the row with 0, the used memory and its limit. The next row has 0, the memory
-/// of the replicas, and the memory that is missing for a split.
-const MEMORY: u8 = SNAPSHOT_PROGRESS | 10;
-const MEMORY_DETAILS: u8 = SNAPSHOT_PROGRESS | 11;
-/// The bit above the percentage.
-const SPLIT_FAILED: u8 = 1 << 7;
 
 /// A node's part in shard splits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,7 +21,7 @@ pub(crate) struct SplitReport {
     pub(crate) has_failed: bool,
     /// The free disk space that the node lacks for the next split, in bytes.
     pub(crate) missing_bytes: u64,
-    /// The same for memory. Sent only with [`NodeStatus::memory`].
+    /// The same for memory.
     pub(crate) missing_memory: u64,
     /// The number of its local day files that two shards still share.
     pub(crate) untrimmed_files: u64,
@@ -82,153 +51,21 @@ pub(crate) struct NodeStatus {
     pub(crate) disk: Option<DiskSpace>,
     /// The node's memory. `None` if it is unknown, or the node's version does not report it.
     pub(crate) memory: Option<MemoryUsage>,
-    /// Whether the disk is too full even for the entries of other leaders. Sent only with `disk`.
+    /// Whether the disk is too full even for the entries of other leaders.
     pub(crate) rejects_entries: bool,
     /// The shards whose replica on this node has corrupt data.
     pub(crate) corrupt_shards: BTreeSet<ShardId>,
     /// The node's cold storage. `None` if it uses none.
     pub(crate) cold_storage: Option<ColdStorageStatus>,
     pub(crate) split: SplitReport,
-}
-
-/// Encodes the state of cold storage, padded to whole rows.
-fn encode_cold_storage(status: &ColdStorageStatus) -> Vec<u8> {
-    let mut out = Writer(Vec::new());
-    out.write_u64(status.files);
-    out.write_u64(status.bytes);
-    out.write_u64(status.waiting_files);
-    out.write_u64(status.cache_bytes);
-    out.write_u64(status.problems.len() as u64);
-    for problem in &status.problems {
-        out.write_bytes(problem.as_bytes());
-    }
-    let padded_len = out.0.len().next_multiple_of(COLD_BYTES_PER_ROW);
-    out.0.resize(padded_len, 0);
-    out.0
-}
-
-fn decode_cold_storage(bytes: &[u8]) -> Option<ColdStorageStatus> {
-    let mut input = Reader(bytes);
-    Some(ColdStorageStatus {
-        files: input.read_u64()?,
-        bytes: input.read_u64()?,
-        waiting_files: input.read_u64()?,
-        cache_bytes: input.read_u64()?,
-        problems: (0..input.read_u64()?)
-            .map(|_| Some(String::from_utf8_lossy(input.read_bytes()?).into_owned()))
-            .collect::<Option<_>>()?,
-    })
+    /// `None` if the node's version does not report it.
+    pub(crate) progress: Option<Progress>,
 }
 
 impl NodeStatus {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Writer(vec![VERSION]);
-        for (
-            shard,
-            IncomingSnapshot {
-                bytes,
-                total,
-                seconds_left,
-            },
-        ) in &self.incoming_snapshots
-        {
-            for (numbers, flags) in [
-                ([*bytes, *total], SNAPSHOT_PROGRESS),
-                ([*seconds_left, 0], SNAPSHOT_SECONDS_LEFT),
-            ] {
-                out.write_u64(u64::from(shard.0));
-                numbers.into_iter().for_each(|number| out.write_u64(number));
-                out.write_u8(flags);
-            }
-        }
-
-        let rejects = if self.rejects_entries {
-            REJECTS_ENTRIES
-        } else {
-            0
-        };
-        let disk = self
-            .disk
-            .map(|disk| ([rejects, disk.total, disk.free], DISK));
-        let corrupt = self
-            .corrupt_shards
-            .iter()
-            .map(|shard| ([0, u64::from(shard.0), 0], CORRUPT));
-        let split = (self.split != SplitReport::default()).then(|| {
-            let (shard, percent) = self.split.prepared.unwrap_or((ShardId(0), 0));
-            let failed = if self.split.has_failed {
-                SPLIT_FAILED
-            } else {
-                0
-            };
-            let prepared = u64::from(shard.0) << 8 | u64::from(failed | percent);
-            let numbers = [
-                prepared,
-                self.split.missing_bytes,
-                self.split.untrimmed_files,
-            ];
-            (numbers, SPLIT)
-        });
-        let memory = self.memory.iter().flat_map(|it| {
-            [
-                ([0, it.used, it.limit], MEMORY),
-                (
-                    [0, it.of_replicas, self.split.missing_memory],
-                    MEMORY_DETAILS,
-                ),
-            ]
-        });
-        for (numbers, flags) in corrupt.chain(disk).chain(split).chain(memory) {
-            numbers.into_iter().for_each(|number| out.write_u64(number));
-            out.write_u8(flags);
-        }
-
-        let cold_storage = self.cold_storage.as_ref().map(encode_cold_storage);
-        for row in cold_storage.unwrap_or_default().chunks(COLD_BYTES_PER_ROW) {
-            out.write_u64(0);
-            out.0.extend_from_slice(row);
-            out.write_u8(COLD_STORAGE);
-        }
-
-        let mut write_row = |id: u64, flags: u8| {
-            for number in [id, 0, 0] {
-                out.write_u64(number);
-            }
-            out.write_u8(flags);
-        };
-        if let Some(reachable) = &self.reachable_peers {
-            // Write a placeholder row with node id 0 first, so that the receiver can tell an empty
-            // list of reachable peers from an unreported one.
-            write_row(0, REACHABLE_NODE);
-            reachable
-                .iter()
-                .for_each(|node| write_row(node.0, REACHABLE_NODE));
-        }
-        if self.poorly_connected {
-            write_row(0, POORLY_CONNECTED);
-        }
-
-        for (replica, view) in &self.replicas {
-            for number in [*replica, view.applied, view.committed] {
-                out.write_u64(number);
-            }
-            let flags = [
-                view.is_leader,
-                view.ready,
-                view.failed,
-                view.is_voter,
-                view.disk_full,
-                view.quarantined,
-            ];
-            out.write_u8(
-                flags
-                    .iter()
-                    .enumerate()
-                    .map(|(bit, flag)| u8::from(*flag) << bit)
-                    .sum(),
-            );
-        }
-        out.0
+    /// Whether the node's disk and apply threads are fast enough for it to take over work.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.progress.as_ref().is_none_or(Progress::is_healthy)
     }
 
     /// Whether the node reports that its disk has no space for writes.
@@ -242,112 +79,174 @@ impl NodeStatus {
         self.poorly_connected
     }
 
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let replicas = self.replicas.iter().map(|(id, it)| proto::ReplicaStatus {
+            id: *id,
+            applied: it.applied,
+            committed: it.committed,
+            is_leader: it.is_leader,
+            is_voter: it.is_voter,
+            ready: it.ready,
+            failed: it.failed,
+            quarantined: it.quarantined,
+            disk_full: it.disk_full,
+        });
+        let snapshots =
+            (self.incoming_snapshots.iter()).map(|(shard, it)| proto::IncomingSnapshot {
+                shard: shard.0,
+                received_bytes: it.bytes,
+                total_bytes: it.total,
+                seconds_left: it.seconds_left,
+            });
+        let message = proto::NodeStatus {
+            replicas: replicas.collect(),
+            reachable_peers: Vec::from_iter(self.reachable_peers.iter().flatten().map(|it| it.0)),
+            poorly_connected: self.poorly_connected,
+            incoming_snapshots: snapshots.collect(),
+            disk: self.disk.map(|it| proto::DiskSpace {
+                total_bytes: it.total,
+                free_bytes: it.free,
+            }),
+            rejects_entries: self.rejects_entries,
+            memory: self.memory.map(|it| proto::MemoryUsage {
+                used_bytes: it.used,
+                limit_bytes: it.limit,
+                replica_bytes: it.of_replicas,
+            }),
+            corrupt_shards: self.corrupt_shards.iter().map(|it| it.0).collect(),
+            cold_storage: self
+                .cold_storage
+                .clone()
+                .map(|it| proto::ColdStorageStatus {
+                    files: it.files,
+                    bytes: it.bytes,
+                    waiting_files: it.waiting_files,
+                    cache_bytes: it.cache_bytes,
+                    problems: it.problems,
+                }),
+            split: Some(self.split.into()),
+            progress: self.progress.clone().map(Into::into),
+        };
+        message.encode_to_vec()
+    }
+
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut input = Reader(bytes);
-        if input.read_u8()? != VERSION {
-            return None;
-        }
-
-        let mut status = Self::default();
-        let mut cold_storage = Writer(Vec::new());
-        while input.expect_end().is_none() {
-            let replica = input.read_u64()?;
-            let applied = input.read_u64()?;
-            let committed = input.read_u64()?;
-            let flags = input.read_u8()?;
-            if flags == REACHABLE_NODE {
-                status
-                    .reachable_peers
-                    .get_or_insert_default()
-                    .extend((replica != 0).then_some(NodeId(replica)));
-                continue;
-            }
-            if flags == DISK {
-                status.rejects_entries = replica == REJECTS_ENTRIES;
-                status.disk = Some(DiskSpace {
-                    total: applied,
-                    free: committed,
-                });
-                continue;
-            }
-            if flags == CORRUPT {
-                status
-                    .corrupt_shards
-                    .insert(ShardId(u32::try_from(applied).ok()?));
-                continue;
-            }
-            if flags == SPLIT {
-                let shard = ShardId(u32::try_from(replica >> 8).ok()?);
-                status.split = SplitReport {
-                    prepared: (shard.0 > 0).then_some((shard, replica as u8 & !SPLIT_FAILED)),
-                    has_failed: replica as u8 & SPLIT_FAILED != 0,
-                    missing_bytes: applied,
-                    untrimmed_files: committed,
-                    ..status.split
-                };
-                continue;
-            }
-            if flags == MEMORY {
-                status.memory = Some(MemoryUsage {
-                    used: applied,
-                    limit: committed,
-                    of_replicas: 0,
-                });
-                continue;
-            }
-            if flags == MEMORY_DETAILS {
-                status.memory.as_mut()?.of_replicas = applied;
-                status.split.missing_memory = committed;
-                continue;
-            }
-            if flags == COLD_STORAGE {
-                cold_storage.write_u64(applied);
-                cold_storage.write_u64(committed);
-                continue;
-            }
-            if flags == POORLY_CONNECTED {
-                status.poorly_connected = true;
-                continue;
-            }
-            if flags == SNAPSHOT_PROGRESS || flags == SNAPSHOT_SECONDS_LEFT {
-                let snapshot = status
-                    .incoming_snapshots
-                    .entry(ShardId(u32::try_from(replica).ok()?))
-                    .or_default();
-                if flags == SNAPSHOT_PROGRESS {
-                    (snapshot.bytes, snapshot.total) = (applied, committed);
-                } else {
-                    snapshot.seconds_left = applied;
-                }
-                continue;
-            }
-
-            let [is_leader, ready, failed, is_voter, disk_full, quarantined] =
-                [0, 1, 2, 3, 4, 5].map(|bit| flags >> bit & 1 == 1);
+        let message = proto::NodeStatus::decode(bytes).ok()?;
+        let replicas = message.replicas.into_iter().map(|it| {
             let view = ReplicaView {
-                applied,
-                committed,
-                is_leader,
-                ready,
-                failed,
-                quarantined,
-                is_voter,
-                disk_full,
+                applied: it.applied,
+                committed: it.committed,
+                is_leader: it.is_leader,
+                is_voter: it.is_voter,
+                ready: it.ready,
+                failed: it.failed,
+                quarantined: it.quarantined,
+                disk_full: it.disk_full,
             };
-            status.replicas.insert(replica, view);
-        }
+            (it.id, view)
+        });
+        let snapshots = message.incoming_snapshots.into_iter().map(|it| {
+            let snapshot = IncomingSnapshot {
+                bytes: it.received_bytes,
+                total: it.total_bytes,
+                seconds_left: it.seconds_left,
+            };
+            (ShardId(it.shard), snapshot)
+        });
+        Some(Self {
+            replicas: replicas.collect(),
+            reachable_peers: Some(message.reachable_peers.into_iter().map(NodeId).collect()),
+            poorly_connected: message.poorly_connected,
+            incoming_snapshots: snapshots.collect(),
+            disk: message.disk.map(|it| DiskSpace {
+                total: it.total_bytes,
+                free: it.free_bytes,
+            }),
+            rejects_entries: message.rejects_entries,
+            memory: message.memory.map(|it| MemoryUsage {
+                used: it.used_bytes,
+                limit: it.limit_bytes,
+                of_replicas: it.replica_bytes,
+            }),
+            corrupt_shards: message.corrupt_shards.into_iter().map(ShardId).collect(),
+            cold_storage: message.cold_storage.map(|it| ColdStorageStatus {
+                files: it.files,
+                bytes: it.bytes,
+                waiting_files: it.waiting_files,
+                cache_bytes: it.cache_bytes,
+                problems: it.problems,
+            }),
+            split: message.split.unwrap_or_default().into(),
+            progress: message.progress.map(Into::into),
+        })
+    }
+}
 
-        status.cold_storage = decode_cold_storage(&cold_storage.0);
-        Some(status)
+impl From<SplitReport> for proto::SplitStatus {
+    fn from(report: SplitReport) -> Self {
+        let (shard, percent) = report.prepared.unwrap_or((ShardId(0), 0));
+        Self {
+            prepared_shard: shard.0,
+            prepared_percent: percent.into(),
+            has_failed: report.has_failed,
+            missing_disk_bytes: report.missing_bytes,
+            missing_memory_bytes: report.missing_memory,
+            untrimmed_files: report.untrimmed_files,
+        }
+    }
+}
+
+impl From<proto::SplitStatus> for SplitReport {
+    fn from(message: proto::SplitStatus) -> Self {
+        let percent = message.prepared_percent.min(100) as u8;
+        Self {
+            prepared: (message.prepared_shard > 0)
+                .then_some((ShardId(message.prepared_shard), percent)),
+            has_failed: message.has_failed,
+            missing_bytes: message.missing_disk_bytes,
+            missing_memory: message.missing_memory_bytes,
+            untrimmed_files: message.untrimmed_files,
+        }
+    }
+}
+
+impl From<Progress> for proto::Progress {
+    fn from(progress: Progress) -> Self {
+        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Self {
+            fsync_wait_ms: ms(progress.fsync_wait),
+            apply_wait_ms: ms(progress.apply_wait),
+            is_stalled: progress.is_stalled,
+            is_relieved: progress.is_relieved,
+            out_of_service_ms: ms(progress.out_of_service_for),
+            write_failure: progress.write_failure,
+            evaluation_failure: progress.evaluation_failure,
+            is_evaluating: progress.is_evaluating,
+        }
+    }
+}
+
+impl From<proto::Progress> for Progress {
+    fn from(message: proto::Progress) -> Self {
+        Self {
+            fsync_wait: Duration::from_millis(message.fsync_wait_ms),
+            apply_wait: Duration::from_millis(message.apply_wait_ms),
+            is_stalled: message.is_stalled,
+            is_relieved: message.is_relieved,
+            out_of_service_for: Duration::from_millis(message.out_of_service_ms),
+            write_failure: message.write_failure,
+            evaluation_failure: message.evaluation_failure,
+            is_evaluating: message.is_evaluating,
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    #[test]
-    fn node_status_round_trips() {
+    /// Returns a status with every field that both encodings have.
+    pub(in crate::messages) fn example_status() -> NodeStatus {
         let view = |n: u64| ReplicaView {
             applied: n,
             committed: n + 1,
@@ -359,12 +258,6 @@ mod tests {
             disk_full: n > 5,
         };
         let replicas = (1..9).map(|n| (n, view(n))).collect();
-
-        let isolated = NodeStatus {
-            reachable_peers: Some(BTreeSet::new()),
-            ..NodeStatus::default()
-        };
-        assert_eq!(NodeStatus::decode(&isolated.encode()), Some(isolated));
 
         let reachable_peers = Some(BTreeSet::from([NodeId(7), NodeId(u64::MAX)]));
         let in_progress = IncomingSnapshot {
@@ -378,7 +271,8 @@ mod tests {
         ]);
         let disk = Some(DiskSpace { total: 9, free: 5 });
         let corrupt_shards = BTreeSet::from([ShardId(2)]);
-        let status = NodeStatus {
+        NodeStatus {
+            progress: None,
             replicas,
             reachable_peers,
             poorly_connected: true,
@@ -405,35 +299,29 @@ mod tests {
                 cache_bytes: 1 << 30,
                 problems: vec!["a request to s3://métriques failed".into(), "x".into()],
             }),
-        };
-
-        let bytes = status.encode();
-        assert_eq!(NodeStatus::decode(&bytes), Some(status));
-        assert_eq!(NodeStatus::decode(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(NodeStatus::decode(&[]), None);
+        }
     }
 
     #[test]
-    fn older_binaries_take_the_rows_of_cold_storage_and_memory_for_an_unknown_failed_replica() {
-        let status = NodeStatus {
-            cold_storage: Some(ColdStorageStatus::default()),
-            memory: Some(MemoryUsage {
-                used: 7,
-                limit: 8,
-                of_replicas: 6,
-            }),
-            ..NodeStatus::default()
+    fn node_status_round_trips_and_ignores_the_fields_of_later_versions() {
+        let progress = Progress {
+            fsync_wait: Duration::from_millis(4500),
+            apply_wait: Duration::from_secs(1),
+            is_stalled: true,
+            is_relieved: true,
+            out_of_service_for: Duration::from_secs(900),
+            write_failure: Some("no leader".into()),
+            evaluation_failure: Some(String::new()),
+            is_evaluating: true,
         };
-        let bytes = status.encode();
-        let (rows, rest) = bytes[1..].as_chunks::<25>();
-        assert_eq!((rows.len(), rest.len()), (5, 0));
-        // They would take a row with the bit of `disk_full` for a full disk.
-        let failed_and_disk_full = 0b1_0100;
-        for row in rows {
-            assert_eq!(row[..8], [0; 8]);
-            assert_eq!(row[24] & failed_and_disk_full, FAILED);
-        }
-        let leader_and_ready = 0b11;
-        assert!(rows[2..].iter().all(|row| row[24] & leader_and_ready == 0));
+        let status = NodeStatus {
+            progress: Some(progress),
+            ..example_status()
+        };
+        let mut bytes = status.encode();
+        assert_eq!(NodeStatus::decode(&bytes[..bytes.len() - 1]), None);
+        let field_100_is_7 = [0xa0, 0x06, 7];
+        bytes.extend(field_100_is_7);
+        assert_eq!(NodeStatus::decode(&bytes), Some(status));
     }
 }

@@ -72,6 +72,7 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
         },
         Request::Command(vec![1, 2]),
         Request::Status,
+        Request::LegacyStatus,
         Request::StatusChanged,
         Request::TransferLeader {
             shard: ShardId(3),
@@ -184,6 +185,7 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
         Response::NotLeader(Some(NodeId(4))),
         Response::CommandResult(true),
         Response::Status(vec![9]),
+        Response::LegacyStatus(vec![9]),
         Response::Hibernate(vec![300]),
         Response::Compared(vec![(300, u64::MAX), (1, 2)]),
         Response::Size(1 << 40),
@@ -218,7 +220,7 @@ fn version_1_cluster_messages_are_decoded_and_encoded_unchanged() {
     };
 
     for (request, bytes) in [
-        (Request::Status, encode_v1(5, &[])),
+        (Request::LegacyStatus, encode_v1(5, &[])),
         (
             Request::TransferLeader {
                 shard: ShardId(3),

@@ -25,8 +25,8 @@ use crate::messages::status::NodeStatus;
 use crate::raft::group::Group;
 use crate::shard::LocalShards;
 
-/// The interval between connectivity comparisons while no link is broken, in multiples of the RPC
-/// timeout.
+/// The interval between connectivity comparisons while no link is broken and no node is slow, in
+/// multiples of the RPC timeout.
 const HEALTHY_INTERVAL_FACTOR: u32 = 5;
 /// This node counts as poorly connected once another node has reached more peers than it in this
 /// many consecutive connectivity checks.
@@ -80,11 +80,11 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
     local.context.raft.data_runtime.spawn(async move {
         let mut worse_streak = 0;
         // A restarted node has missed the announcements of its peers.
-        let mut all_links_up = false;
+        let mut is_all_well = false;
         while !monitor.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(
                 timeouts.rpc_timeout
-                    * if all_links_up {
+                    * if is_all_well {
                         HEALTHY_INTERVAL_FACTOR
                     } else {
                         1
@@ -98,7 +98,7 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
                 &statuses,
             );
             let broken = links.broken_links();
-            all_links_up = broken.is_empty();
+            is_all_well = broken.is_empty() && statuses.values().all(NodeStatus::is_healthy);
             monitor.connectivity.record_disconnected_node_pairs(broken);
 
             let best = links.best_connected_nodes();
@@ -111,9 +111,9 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
                 .connectivity
                 .set_poorly_connected(worse_streak >= POOR_CONNECTIVITY_THRESHOLD);
             if worse_streak >= POOR_CONNECTIVITY_THRESHOLD {
-                let better = statuses
-                    .iter()
-                    .filter(|(node, status)| best.contains(node) && !status.is_disk_full());
+                let better = statuses.iter().filter(|(node, status)| {
+                    best.contains(node) && !status.is_disk_full() && status.is_healthy()
+                });
                 let eligible = better
                     .flat_map(|(_, status)| &status.replicas)
                     .filter(|(_, view)| !view.failed);

@@ -40,9 +40,11 @@ pub(crate) async fn handle_cluster_request(
         Ok(request) => request,
         Err(reason) => return Ok(Response::Rejected(reason).encode()),
     };
-    if matches!(request, Request::Status | Request::Hibernate(_))
-        && let Some(removed) =
-            membership::response_if_node_was_removed(context.cluster.load().as_deref(), from.node)
+    if matches!(
+        request,
+        Request::Status | Request::LegacyStatus | Request::Hibernate(_)
+    ) && let Some(removed) =
+        membership::response_if_node_was_removed(context.cluster.load().as_deref(), from.node)
     {
         return Ok(removed.encode());
     }
@@ -116,6 +118,9 @@ async fn handle_rpc_restricted_to_cluster_members(
             }
         }
         Request::Status => Response::Status(status::local_node_status(local).encode()),
+        Request::LegacyStatus => {
+            Response::LegacyStatus(status::local_node_status(local).encode_legacy())
+        }
         Request::StatusChanged => match local.request_node_status(from).await {
             Some(_) => Response::Done,
             None => {

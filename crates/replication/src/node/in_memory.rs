@@ -53,6 +53,9 @@ struct Host {
     service: PeerHandler,
     runtime: Handle,
     log: Arc<Wal>,
+    clock: Arc<dyn Clock>,
+    /// The monotonic time at which the running sync began, and the number of its records.
+    sync: Mutex<Option<(Duration, usize)>>,
     is_isolated: Arc<AtomicBool>,
     is_stopped: AtomicBool,
     received: Mutex<RequestCounts>,
@@ -64,6 +67,8 @@ pub struct Network {
     hosts: Mutex<BTreeMap<Arc<str>, Arc<Host>>>,
     /// The WAL of each storage node, by its name.
     disks: Mutex<BTreeMap<String, FaultyFiles>>,
+    /// How long a sync takes on the slow disks, by the name of their node.
+    sync_times: Mutex<BTreeMap<String, Duration>>,
 }
 
 impl Network {
@@ -80,14 +85,26 @@ impl Network {
         network
     }
 
-    /// Completes one sync of each WAL that waits for it.
+    /// Completes the sync of each WAL that has waited long enough for it.
     pub fn sync_disks(&self) {
-        let hosts = Vec::from_iter(self.hosts.lock().values().cloned());
-        for host in hosts {
-            if !host.is_stopped.load(Ordering::Relaxed) && host.log.has_queued_records() {
-                host.log.flush_next_batch();
+        let hosts = self.hosts.lock().clone();
+        for (name, host) in hosts {
+            if host.is_stopped.load(Ordering::Relaxed) || !host.log.has_queued_records() {
+                continue;
+            }
+            let (now, mut sync) = (host.clock.monotonic_time(), host.sync.lock());
+            let (started, records) = *sync.get_or_insert((now, host.log.queued_record_count()));
+            let takes = self.sync_times.lock().get(&*name).copied();
+            if now.saturating_sub(started) >= takes.unwrap_or_default() {
+                *sync = None;
+                host.log.flush_oldest_records(records);
             }
         }
+    }
+
+    /// Sets how long each sync takes on the node called `name`, also after a restart.
+    pub fn set_sync_time(&self, name: &str, time: Duration) {
+        self.sync_times.lock().insert(name.to_owned(), time);
     }
 
     /// Starts a node on the current runtime. A storage node continues from its last run, if any.
@@ -136,6 +153,7 @@ impl Network {
                 peers: Mutex::default(),
             }),
             full_disks: Arc::default(),
+            health: Arc::default(),
             started_at: Instant::now(),
             control_runtime: Handle::current(),
             data_runtime: Handle::current(),
@@ -159,6 +177,8 @@ impl Network {
             service: PeerHandler::new(&parts, Arc::clone(&fragment_runner)),
             runtime: Handle::current(),
             log,
+            clock: Arc::clone(&parts.context.clock),
+            sync: Mutex::default(),
             is_isolated,
             is_stopped: AtomicBool::new(false),
             received: Mutex::default(),
@@ -206,6 +226,11 @@ impl Network {
     /// Returns the requests that `node` has received since the last call.
     pub fn take_received_requests(&self, node: &Replication) -> RequestCounts {
         std::mem::take(&mut self.host(node).received.lock())
+    }
+
+    /// Whether `node` leads the meta group or a shard.
+    pub fn leads_any_group(node: &Replication) -> bool {
+        node.parts.context.leads_any_group()
     }
 
     /// Returns the index of the last entry of the meta group that `node` has applied.

@@ -137,6 +137,7 @@ impl NodeParts {
             repair::start_corruption_repair_task(membership);
             cluster_time::start_clock_sync(context, &task_clock);
             coordination::start_coordination_task(&task_coordinator);
+            crate::health::monitor::spawn_monitor(context, &task_coordinator);
         };
 
         let membership = Membership::new(&local, Box::new(start_tasks));
@@ -270,6 +271,7 @@ impl Replication {
             pool: ApplyPool::start(config.apply_threads)?,
             peers,
             full_disks: Arc::default(),
+            health: Arc::default(),
             started_at: tokio::time::Instant::now(),
             control_runtime: raft_runtime.handle().clone(),
             data_runtime: data_runtime.handle().clone(),

@@ -131,9 +131,9 @@ impl MoveScheduler {
             && self.last_balanced.is_none_or(has_waited)
     }
 
-    /// Marks a storage node as lost after it was unreachable for too long. Because this node itself
-    /// may be cut off, more than half of the storage nodes must respond, and no responding node may
-    /// reach it.
+    /// Marks a storage node as lost after it was unreachable or out of service for too long.
+    /// Because this node itself may be cut off, more than half of the storage nodes must respond, and
+    /// no responding node may reach a node that seems unreachable.
     pub(super) async fn mark_node_lost_if_peers_confirm(
         &mut self,
         local: &LocalShards,
@@ -162,7 +162,9 @@ impl MoveScheduler {
                 .as_ref()
                 .is_some_and(|reached| reached.contains(&node))
         });
-        if is_reached || responding * 2 <= cluster.storage_members().count() {
+        let is_out_of_service =
+            statuses.contains_key(&node) && context.has_been_out_of_service_too_long(node);
+        if is_reached && !is_out_of_service || responding * 2 <= cluster.storage_members().count() {
             return Ok(());
         }
 
@@ -170,13 +172,22 @@ impl MoveScheduler {
         tracing::warn!(
             node = member.name,
             after = ?context.config.repair_after,
-            "a node was unreachable for too long and is considered lost; rebuilding its replicas on other nodes, if there are \
-             enough"
+            "a node was {} for too long and is considered lost; rebuilding its replicas on other nodes, if there are \
+             enough",
+            if is_out_of_service { "without working storage" } else { "unreachable" }
         );
         context
             .commit_meta_command(&meta::mark_node_lost(node, member))
             .await
             .map(|_| ())
+    }
+}
+
+impl Context {
+    /// Whether `node` last reported that its storage has been failed or hung for as long as a dead
+    /// node gets to return.
+    pub(super) fn has_been_out_of_service_too_long(&self, node: NodeId) -> bool {
+        self.health().of(node).out_of_service_for > self.config.repair_after
     }
 }
 

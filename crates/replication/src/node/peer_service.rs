@@ -86,10 +86,22 @@ impl LocalShards {
                 let is_deferred = group
                     .lazy_commit
                     .try_defer_commit_notification(&mut request);
-                let response = raft
-                    .append_entries(request)
-                    .await
-                    .map_err(|error| failed(&error))?;
+                let (is_heartbeat, vote, previous) = (
+                    request.entries.is_empty(),
+                    request.vote,
+                    request.prev_log_id,
+                );
+                let is_delayed_by_disk = async {
+                    tokio::time::sleep(self.context.raft.timeouts.heartbeat / 2).await;
+                    self.context.log.sync_progress().1
+                        && !self.context.health().of(self.context.node).is_hung()
+                        && group.can_acknowledge_heartbeat(&vote, previous.as_ref())
+                };
+                let response = tokio::select! {
+                    biased;
+                    response = raft.append_entries(request) => response.map_err(|error| failed(&error))?,
+                    true = is_delayed_by_disk, if is_heartbeat => AppendEntriesResponse::Success,
+                };
                 // If this follower defers applying the leader's commit index, do not record that
                 // index. Bounded-staleness reads wait until the recorded index is applied, so they
                 // would hang if the leader were never heard from again.
@@ -245,7 +257,7 @@ impl PeerService for PeerHandler {
                 ReadRequirement::Applied(index) => {
                     handle
                         .group
-                        .wait_applied(index, parts.context.config.leader_wait)
+                        .wait_applied(index, parts.context.leader_wait())
                         .await?
                 }
                 ReadRequirement::MaxStaleness(age) => {

@@ -84,7 +84,9 @@ pub(crate) fn spawn_raft_group_reconciler(local: &Arc<LocalShards>) {
             let now = local.context.clock.monotonic_time();
             if now.saturating_sub(last_balanced) >= BALANCE_INTERVAL {
                 last_balanced = now;
+                // An election stops the writes to a shard for several fsyncs.
                 if !local.context.disk_guard.is_full()
+                    && local.context.health().disk_allowance().is_zero()
                     && let Err(failure) = rebalance_shard_leadership_across_nodes(&local).await
                 {
                     tracing::info!(error = %failure, "failed to transfer leadership");
@@ -95,8 +97,8 @@ pub(crate) fn spawn_raft_group_reconciler(local: &Arc<LocalShards>) {
 }
 
 /// Counts for each cluster member the consecutive checks in which it has been unreachable for
-/// longer than its timeout. Requiring several checks keeps this process from declaring peers lost
-/// right after it was frozen itself.
+/// longer than its timeout, or its storage failed or hung. Requiring several checks keeps this
+/// process from declaring peers lost right after it was frozen itself.
 fn count_consecutive_unreachable_checks_per_node(
     context: &Context,
     cluster: &Cluster,
@@ -117,6 +119,7 @@ fn count_consecutive_unreachable_checks_per_node(
     members
         .filter(|(node, member)| {
             context.peers.time_since_last_response(**node) >= timeout(member.is_storage_node())
+                || member.is_storage_node() && context.has_been_out_of_service_too_long(**node)
         })
         .map(|(node, _)| (*node, previous.get(node).map_or(1, |count| count + 1)))
         .collect()
@@ -400,6 +403,7 @@ async fn rebalance_shard_leadership_across_nodes(local: &LocalShards) -> Result<
                 && !placed.leaving
                 && !status.is_disk_full()
                 && !status.is_poorly_connected()
+                && status.is_healthy()
             {
                 eligible.insert((shard, node));
             }
@@ -461,15 +465,15 @@ async fn transfer_raft_leaderships_to_eligible_replicas(
 }
 
 impl LocalShards {
-    /// Returns the replicas, of shards and of the meta group, that can lead: their nodes respond
-    /// and do not report them as failed. With `require_space`, the nodes must also have free disk
-    /// space.
+    /// Returns the replicas, of shards and of the meta group, that can lead: their nodes respond,
+    /// are not slow, and do not report them as failed. With `require_space`, the nodes must also
+    /// have free disk space.
     async fn replicas_eligible_to_lead(&self, require_space: bool) -> BTreeSet<u64> {
         let statuses = self
             .request_all_node_statuses()
             .await
             .into_values()
-            .filter(|status| !(require_space && status.is_disk_full()));
+            .filter(|status| status.is_healthy() && !(require_space && status.is_disk_full()));
         statuses
             .flat_map(|status| status.replicas)
             .filter(|(_, view)| !view.failed)

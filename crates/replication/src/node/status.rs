@@ -139,6 +139,8 @@ impl ClusterView for Replication {
         });
         quorum_note
             .into_iter()
+            .chain(self.parts.context.describe_stalled_nodes())
+            .chain(self.describe_failing_work())
             .chain(component_notes)
             .chain(membership::collect_cluster_status_messages(
                 &self.parts.membership,
@@ -275,6 +277,10 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
                 .get(node)
                 .and_then(Option::as_ref)
                 .is_some_and(NodeStatus::is_disk_full),
+            is_stalled: (statuses
+                .get(node)
+                .and_then(|status| status.as_ref()?.progress.as_ref()))
+            .is_some_and(|it| it.is_stalled),
             drift: context.settings_differing_from_cluster(&cluster, *node, &member.node_config),
             cold_storage: statuses
                 .get(node)

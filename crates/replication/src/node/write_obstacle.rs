@@ -1,7 +1,7 @@
 //! Determines from the last status of each node whether disks keep a shard from accepting writes.
 //!
 //! Rules keep evaluating until their node knows of the obstacle. The regular exchange of statuses
-//! can take a minute, so a node announces at once when its ability to store changes.
+//! can take a minute, so a node announces at once when its ability to store or its health changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,16 +65,19 @@ fn can_commit(voters: &[Voter]) -> bool {
     voters.contains(&Voter::Healthy) && accepting.count() * 2 > voters.len()
 }
 
-/// The state of this node's storage that each member has acknowledged.
+/// The state of this node's storage and health that each member has acknowledged.
 #[derive(Default)]
-pub(crate) struct Announcer(BTreeMap<NodeId, Voter>);
+pub(crate) struct Announcer(BTreeMap<NodeId, (Voter, [bool; 4])>);
 
 impl Announcer {
     /// Notifies the reachable members that know another state. Returns how many those were.
     pub(crate) async fn announce_change(&mut self, context: &Context) -> usize {
-        let state = Voter::of_local_storage(context);
+        let state = (
+            Voter::of_local_storage(context),
+            context.health().of(context.node).states(),
+        );
         let mut nodes = context.reachable_members();
-        nodes.retain(|node| *self.0.get(node).unwrap_or(&Voter::Healthy) != state);
+        nodes.retain(|node| *self.0.get(node).unwrap_or(&(Voter::Healthy, [false; 4])) != state);
 
         // The member sends a request of its own before it responds.
         let timeout = 2 * context.raft.timeouts.rpc_timeout;

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
@@ -42,10 +43,18 @@ pub(crate) struct ApplyFailure {
     pub(crate) remaining: Option<(AppliedMark, Entries)>,
 }
 
+/// What an apply thread has done.
+#[derive(Default)]
+struct ThreadProgress {
+    applied_entries: AtomicU64,
+    is_busy: AtomicBool,
+}
+
 /// The pool of threads that apply committed entries.
 pub(crate) struct ApplyPool {
     senders: Mutex<Vec<Sender<ApplyJob>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
+    progress: Vec<Arc<ThreadProgress>>,
     /// Whether apply jobs run on the calling thread instead of a pool thread.
     runs_inline: bool,
 }
@@ -54,11 +63,13 @@ impl ApplyPool {
     pub(crate) fn start(threads: usize) -> Result<Arc<Self>, ReplicationError> {
         let mut senders = Vec::new();
         let mut handles = Vec::new();
-        for thread_index in 0..threads.max(1) {
+        let progress =
+            Vec::from_iter((0..threads.max(1)).map(|_| Arc::<ThreadProgress>::default()));
+        for (thread_index, progress) in progress.iter().cloned().enumerate() {
             let (sender, receiver) = channel();
             let thread = std::thread::Builder::new()
                 .name(format!("apply-{thread_index}"))
-                .spawn(move || run_raft_apply_thread(&receiver))
+                .spawn(move || run_raft_apply_thread(&receiver, &progress))
                 .map_err(ReplicationError::io("apply", "start thread"))?;
             senders.push(sender);
             handles.push(thread);
@@ -66,6 +77,7 @@ impl ApplyPool {
         Ok(Arc::new(Self {
             senders: Mutex::new(senders),
             threads: Mutex::new(handles),
+            progress,
             runs_inline: false,
         }))
     }
@@ -75,8 +87,19 @@ impl ApplyPool {
         Arc::new(Self {
             senders: Mutex::default(),
             threads: Mutex::default(),
+            progress: Vec::new(),
             runs_inline: true,
         })
+    }
+
+    /// Returns for each thread how many entries it has applied, and whether it is applying another.
+    pub(crate) fn progress_of_threads(&self) -> Vec<(u64, bool)> {
+        Vec::from_iter(self.progress.iter().map(|it| {
+            (
+                it.applied_entries.load(Ordering::Relaxed),
+                it.is_busy.load(Ordering::Relaxed),
+            )
+        }))
     }
 
     /// Runs `work` on a thread for blocking work. Fails if it panics.
@@ -96,7 +119,7 @@ impl ApplyPool {
     /// After `stop`, the job is dropped, which closes its `done` channel.
     pub(crate) fn submit_apply_job(&self, group_id: u64, job: ApplyJob) {
         if self.runs_inline {
-            return run_raft_apply_job(job);
+            return run_raft_apply_job(job, &AtomicU64::new(0));
         }
         let senders = self.senders.lock();
         if senders.is_empty() {
@@ -134,14 +157,16 @@ impl ApplyPool {
     }
 }
 
-fn run_raft_apply_thread(jobs: &Receiver<ApplyJob>) {
+fn run_raft_apply_thread(jobs: &Receiver<ApplyJob>, progress: &ThreadProgress) {
     storage::scheduling::request_short_time_slices();
     while let Ok(job) = jobs.recv() {
-        run_raft_apply_job(job);
+        progress.is_busy.store(true, Ordering::Relaxed);
+        run_raft_apply_job(job, &progress.applied_entries);
+        progress.is_busy.store(false, Ordering::Relaxed);
     }
 }
 
-fn run_raft_apply_job(job: ApplyJob) {
+fn run_raft_apply_job(job: ApplyJob, applied_entries: &AtomicU64) {
     let ApplyJob {
         target,
         mut mark,
@@ -149,7 +174,7 @@ fn run_raft_apply_job(job: ApplyJob) {
         done,
     } = job;
     let result = match catch_unwind(AssertUnwindSafe(|| {
-        apply_committed_raft_entries(&target, &mut mark, &mut entries)
+        apply_committed_raft_entries(&target, &mut mark, &mut entries, applied_entries)
     })) {
         Ok(Ok(())) => Ok(mark),
         Ok(Err(error)) => {
@@ -182,6 +207,7 @@ fn apply_committed_raft_entries(
     target: &Target,
     mark: &mut AppliedMark,
     entries: &mut Entries,
+    applied_entries: &AtomicU64,
 ) -> Result<(), StorageError> {
     while let Some((entry, _)) = entries.front() {
         let id = entry.log_id();
@@ -205,6 +231,7 @@ fn apply_committed_raft_entries(
 
         match applied {
             Ok(applied) => {
+                applied_entries.fetch_add(1, Ordering::Relaxed);
                 if let Some((_, Some(responder))) = entries.pop_front() {
                     responder.send(applied);
                 }

@@ -21,6 +21,7 @@ use super::lazy_replication::LazyReplication;
 use super::leader::serve_read_index_requests;
 use crate::ReplicationError;
 use crate::error::RETRY_AFTER;
+use crate::health::Health;
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
 use crate::raft::apply::ApplyPool;
@@ -29,6 +30,7 @@ use crate::raft::hibernate::Hibernation;
 use crate::raft::lazy_commit::LazyCommit;
 use crate::raft::log_store::{GroupLog, to_wal_log_id};
 use crate::raft::network::Network;
+use crate::raft::participation::Participation;
 use crate::raft::purge::ForcedPurges;
 use crate::raft::state_machine::{Raft, StateMachine, last_applied_raft_term};
 use crate::raft::target::Target;
@@ -85,6 +87,7 @@ pub(crate) struct GroupContext {
     pub(crate) pool: Arc<ApplyPool>,
     pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) full_disks: Arc<FullDisks>,
+    pub(crate) health: Arc<Health>,
     /// The Tokio runtime that runs openraft's own tasks.
     pub(crate) control_runtime: Handle,
     /// The Tokio runtime that runs the proposer tasks and the leadership probes of reads.
@@ -115,6 +118,7 @@ pub(crate) struct Group {
     pub(crate) commit_announcements: Arc<CommitAnnouncements>,
     /// Whether the group is hibernating, which means that its Raft timers are stopped.
     pub(crate) hibernation: Hibernation,
+    pub(crate) participation: Arc<Participation>,
     /// The term in which this leader began a leadership transfer; 0 = none. It proposes nothing
     /// more in that term, whether or not the successor received the request.
     pub(super) transfer_term: AtomicU64,
@@ -185,6 +189,7 @@ impl Group {
         )?;
         let log = GroupLog::new(Arc::clone(&context.log), id);
 
+        let participation = Arc::clone(&log.participation);
         let timeouts = context.timeouts;
         let config = raft_config(&name, &timeouts)?;
         let forced_purges: Arc<ForcedPurges> = Arc::default();
@@ -196,6 +201,8 @@ impl Group {
             forced_purges: Arc::clone(&forced_purges),
             lazy_replication: Arc::clone(&lazy_replication),
             commit_announcements: Arc::clone(&commit_announcements),
+            participation: Arc::clone(&participation),
+            health: Arc::clone(&context.health),
             timeouts,
             from: id.0,
         };
@@ -260,6 +267,7 @@ impl Group {
             lazy_replication,
             commit_announcements,
             hibernation: Hibernation::default(),
+            participation,
             transfer_term: AtomicU64::new(0),
         });
         context
@@ -288,7 +296,7 @@ impl Group {
         // After a restart, the persisted Raft vote still names this replica as leader, so check
         // openraft's server state to see whether it really leads. Neither is updated after a panic
         // of the Raft core, so also check that it has not stopped.
-        if !self.raft.is_leader() || self.has_stopped() {
+        if !self.raft.is_leader() || self.is_out_of_touch() {
             return None;
         }
         let term = self.raft.as_leader().ok()?.term();
@@ -296,12 +304,10 @@ impl Group {
     }
 
     /// Returns the last known leader and its node. A dead leader is returned until another one is
-    /// elected. Returns `None` during elections, before any leader has made contact, and once the
-    /// local Raft core has stopped.
+    /// elected. Returns `None` during elections, before any leader has made contact, and while
+    /// the replica is stopped or bypassed.
     pub(crate) fn known_leader(&self) -> Option<(ReplicaId, NodeId)> {
-        if self.has_stopped() {
-            // A stopped Raft core would report its last known leader forever, possibly this replica
-            // itself.
+        if self.is_out_of_touch() {
             return None;
         }
         let metrics = self.raft.server_metrics();
@@ -313,6 +319,12 @@ impl Group {
             .get_node(&leader)?
             .node;
         Some((ReplicaId(leader), NodeId(node)))
+    }
+
+    /// Whether the Raft core is stopped or bypassed. It may then report its last known leader
+    /// forever, possibly this replica itself.
+    pub(crate) fn is_out_of_touch(&self) -> bool {
+        self.has_stopped() || self.participation.is_bypassed()
     }
 
     /// Returns the newest term that this replica has seen.
@@ -378,6 +390,7 @@ impl Group {
         let mut applied = self.applied.clone();
         let mut server = self.raft.server_metrics();
         let mut data = self.raft.data_metrics();
+        let mut bypassed = self.participation.bypassed.subscribe();
         loop {
             if let Some(found) = check() {
                 return Ok(found);
@@ -387,6 +400,7 @@ impl Group {
                 changed = applied.changed() => changed.is_ok(),
                 changed = server.changed() => changed.is_ok(),
                 changed = data.changed() => changed.is_ok(),
+                changed = bypassed.changed() => changed.is_ok(),
             };
             if !changed {
                 return Err(self.group_stopped_error());

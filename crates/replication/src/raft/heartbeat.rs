@@ -1,4 +1,4 @@
-//! Sends a leader's heartbeats.
+//! Sends a leader's heartbeats, and acknowledges them on a follower whose disk is slow.
 //!
 //! openraft's own timer is not used, because its interval is also the timeout of a heartbeat. On a
 //! node that is short of CPU, all heartbeats would then fail, and leaders would reject every write.
@@ -11,8 +11,11 @@ use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::rt::WatchReceiver as _;
+use storage::log::Vote;
 use tokio::time::Instant;
 
+use super::log_store::to_wal_log_id;
+use super::types::{RaftLogId, RaftVote};
 use crate::raft::group::Group;
 
 /// Returns the task that sends heartbeats whenever `group` leads and is awake, at whole intervals
@@ -55,6 +58,27 @@ fn time_to_next_interval(origin: Instant, interval: Duration) -> Duration {
 }
 
 impl Group {
+    /// Whether this follower can acknowledge an append without entries from its WAL alone: it follows
+    /// the leader with `vote`, and has stored the entry `previous`.
+    ///
+    /// openraft also waits until all later entries are stored. With slow disks, a leader would then
+    /// hear from no quorum for most of the time, and reject writes and reads.
+    pub(crate) fn can_acknowledge_heartbeat(
+        &self,
+        vote: &RaftVote,
+        previous: Option<&RaftLogId>,
+    ) -> bool {
+        let leader = vote.leader_id();
+        let expected = Vote {
+            term: leader.term,
+            voted_for: leader.voted_for,
+            committed: true,
+        };
+        !self.is_out_of_touch()
+            && (self.log.group_state(self.id)).is_ok_and(|state| state.vote == Some(expected))
+            && previous.is_some_and(|id| self.log.is_entry_durable(self.id, to_wal_log_id(id)))
+    }
+
     /// Whether some follower has acknowledged nothing that was sent since the previous heartbeat.
     fn needs_heartbeat(&self) -> bool {
         // Slightly less than an interval, so that the previous heartbeat itself does not count.

@@ -16,6 +16,7 @@ use openraft::{EntryPayload, OptionalSend};
 use storage::log::{FlushCallback, GroupId, LogEntry, LogError, LogId, Vote, Wal};
 
 use super::encoding::{self, decode_membership, encode_membership, raft_term_of_log_id};
+use super::participation::Participation;
 use crate::raft::types::{Peer, Proposal, RaftEntry, RaftLogId, RaftVote, Types};
 
 /// The tags that identify the payload type of a Raft entry in the WAL.
@@ -31,11 +32,19 @@ const READ_BATCH_BYTES: usize = 1 << 20;
 pub(crate) struct GroupLog {
     log: Arc<Wal>,
     group: GroupId,
+    pub(super) participation: Arc<Participation>,
+    /// The term and the candidate of the last vote whose fsync was awaited.
+    durable_vote: Option<(u64, u64)>,
 }
 
 impl GroupLog {
     pub(crate) fn new(log: Arc<Wal>, group: GroupId) -> Self {
-        Self { log, group }
+        Self {
+            log,
+            group,
+            participation: Arc::default(),
+            durable_vote: None,
+        }
     }
 
     fn read_entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
@@ -234,7 +243,16 @@ impl RaftLogStorage<Types> for GroupLog {
         self.log
             .save_vote(self.group, vote, callback)
             .map_err(to_io_error)?;
-        wait.await
+        // That the candidate has won is no promise, and precedes its first entry in the WAL. The Raft
+        // core does nothing else while it waits, so the new leader would seem dead.
+        let promise = Some((leader.term, leader.voted_for));
+        if self.durable_vote != promise {
+            let started = tokio::time::Instant::now();
+            wait.await?;
+            self.durable_vote = promise;
+            self.participation.record_stored_vote(started.elapsed());
+        }
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {

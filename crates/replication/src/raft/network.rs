@@ -27,6 +27,9 @@ use tokio::time::Instant;
 
 use super::commit_announcement::CommitAnnouncements;
 use super::lazy_replication::LazyReplication;
+use super::participation::Participation;
+use super::runtime::VOTE_TIMEOUT;
+use crate::health::Health;
 use crate::peer_calls::PeerCalls;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::purge::ForcedPurges;
@@ -58,6 +61,8 @@ pub(crate) struct Network {
     pub(crate) forced_purges: Arc<ForcedPurges>,
     pub(crate) lazy_replication: Arc<LazyReplication>,
     pub(crate) commit_announcements: Arc<CommitAnnouncements>,
+    pub(crate) participation: Arc<Participation>,
+    pub(crate) health: Arc<Health>,
     pub(crate) timeouts: Timeouts,
     /// The id of the local replica, which sends the Raft messages.
     pub(crate) from: u64,
@@ -97,6 +102,9 @@ impl Connection {
         timeout: Duration,
         action: RPCTypes,
     ) -> Result<RaftResponse, RPCError<Types>> {
+        if self.network.participation.is_bypassed() {
+            return Err(self.unreachable_error(&"this node is stalled"));
+        }
         let peers = &self.network.peers;
         let response = peers
             .send_raft_message(
@@ -144,6 +152,7 @@ impl Connection {
     /// Returns the timeout for `bytes` of entries to reach the peer's disk.
     fn append_timeout(&self, bytes: usize) -> Duration {
         self.network.timeouts.append_timeout
+            + self.network.health.disk_allowance()
             + Duration::from_secs_f64(bytes as f64 / MIN_BYTES_PER_SECOND)
     }
 }
@@ -260,17 +269,11 @@ impl RaftNetworkV2<Types> for Connection {
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let message = Message::Vote(request);
         match self
-            .send_request(
-                message,
-                Lane::Control,
-                false,
-                option.soft_ttl(),
-                RPCTypes::Vote,
-            )
+            .send_request(message, Lane::Control, false, VOTE_TIMEOUT, RPCTypes::Vote)
             .await?
         {
             RaftResponse::Vote(response) => Ok(response),
@@ -283,6 +286,9 @@ impl RaftNetworkV2<Types> for Connection {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        if !self.network.participation.may_campaign() {
+            return Err(self.unreachable_error(&"the previous election still waits for disks"));
+        }
         let message = Message::PreVote(request);
         match self
             .send_request(

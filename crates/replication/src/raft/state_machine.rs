@@ -12,16 +12,17 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
+use openraft::entry::RaftEntry as _;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use storage::StorageError;
-use storage::log::Wal;
+use storage::log::{GroupId, Wal};
 use tokio::sync::watch;
 
 use super::encoding::{AppliedMark, raft_term_of_log_id};
 use crate::ReplicationError;
 use crate::raft::apply::{ApplyFailure, ApplyJob, ApplyPool};
 use crate::raft::install::FetchedSnapshot;
-use crate::raft::log_store::new_flush_callback;
+use crate::raft::log_store::{new_flush_callback, to_wal_log_id};
 use crate::raft::target::Target;
 use crate::raft::types::{RaftLogId, SnapshotMeta, StoredMembership, Types};
 
@@ -106,7 +107,10 @@ impl RaftStateMachine<Types> for StateMachine {
                 }
             }
 
-            if matches!(self.target, Target::Meta(_)) {
+            let is_durable = |(entry, _): &EntryResponder<Types>| {
+                (self.log).is_entry_durable(GroupId(self.group_id), to_wal_log_id(&entry.log_id()))
+            };
+            if matches!(self.target, Target::Meta(_)) && !chunk.back().is_none_or(is_durable) {
                 // Flushing any shard may also persist the meta table, which is in the same
                 // database. The meta group's entries must therefore be durable in the WAL before
                 // they are applied. Shards instead wait for the WAL when they are flushed.

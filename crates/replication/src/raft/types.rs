@@ -51,7 +51,7 @@ openraft::declare_raft_types!(
         Node = Peer,
         Term = u64,
         LeaderId = leader_id_std::LeaderId<Self::Term, Self::NodeId>,
-        AsyncRuntime = openraft::impls::TokioRuntime,
+        AsyncRuntime = super::runtime::RaftRuntime,
 );
 
 pub(crate) type RaftLogId = openraft::type_config::alias::LogIdOf<Types>;

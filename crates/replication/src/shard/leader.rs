@@ -241,7 +241,7 @@ pub(crate) async fn route_request_to_shard_leader(
         return Err(Failure::invalid(format!("there is no shard {shard}")));
     }
 
-    let timeout = context.config.leader_wait * 2;
+    let timeout = context.leader_wait() * 2;
     let result = local.retry_on_leader(shard, timeout, |node, remaining| async move {
         let response = if node == context.node {
             execute_shard_request_as_leader(local, request).await

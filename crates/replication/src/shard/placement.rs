@@ -133,6 +133,7 @@ pub(crate) async fn collect_replica_layout(
             .replicas
             .get(&cluster.members[node].meta_replica)
             .is_some_and(|it| it.failed)
+            || status.progress.as_ref().is_some_and(|it| it.is_stalled)
         {
             *capacity = NodeCapacity::Closed.max(*capacity);
         }

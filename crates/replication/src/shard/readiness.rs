@@ -1,10 +1,9 @@
 //! Readiness of a started node, for clients and for rolling restarts.
 //!
-//! A node is not ready while its WAL or database has failed, a group has stopped on an error, or a
-//! replica is quarantined. Nor is it ready while a replica lags far behind its leader continuously
-//! for
-//! [`MAX_LAG_DURATION`]: the next node to be stopped might be the last one with the missing
-//! entries.
+//! A node is not ready while its WAL or database has failed, a group has stopped on an error, a
+//! replica is quarantined, or other nodes do its work because it is stalled. Nor is it ready while a
+//! replica lags far behind its leader continuously for [`MAX_LAG_DURATION`]: the next node to be
+//! stopped might be the last one with the missing entries.
 //!
 //! It stays ready without a leader or quorum. It cannot know whether it alone is affected, and if
 //! all nodes were removed from a service, clients would get no response instead of a 503 that names
@@ -71,6 +70,11 @@ pub(crate) fn unready_reason(local: &LocalShards) -> Option<String> {
         return Some(reason);
     }
 
+    let progress = context.health().of(context.node);
+    if let Some(stall) = progress.describe_stall().filter(|_| progress.is_relieved) {
+        return Some(format!("this node {stall}"));
+    }
+
     let stopped = |group: &std::sync::Arc<crate::raft::group::Group>| {
         Some((group.name.clone(), group.fatal_error()?))
     };
@@ -89,6 +93,10 @@ pub(crate) fn unready_reason(local: &LocalShards) -> Option<String> {
         return Some(reason);
     }
 
+    // A stalled node lags, but is needed unless it is relieved.
+    if progress.is_stalled {
+        return None;
+    }
     let group = local
         .lagging
         .find_group_lagging_too_long(context.clock.monotonic_time())?;

@@ -105,7 +105,9 @@ impl LocalShards {
         shard: ShardId,
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        match self
+        let failing_writes = &self.context.health().failing_writes;
+        failing_writes.record_attempt(shard, self.context.clock.monotonic_time());
+        let result = match self
             .split_and_route_write_batch(shard, Arc::clone(&batch), MAX_BATCH_BYTES)
             .await
         {
@@ -114,7 +116,9 @@ impl LocalShards {
                     .await
             }
             result => result,
-        }
+        };
+        failing_writes.record_outcome(shard, result.as_ref().err());
+        result
     }
 
     async fn split_and_route_write_batch(
@@ -141,7 +145,7 @@ impl LocalShards {
         shard: ShardId,
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        let timeout = self.context.config.leader_wait;
+        let timeout = self.context.leader_wait();
         let routed = self.retry_on_leader(shard, timeout, |node, remaining| {
             let this = Arc::clone(self);
             let batch = Arc::clone(&batch);
@@ -242,7 +246,9 @@ impl LocalShards {
             Some(failure) => failure,
             None => tokio::select! {
                 biased;
-                report = self.admit_and_write_batch(&handle, batch) => return report,
+                report = handle.group.participation.unless_bypassed(self.admit_and_write_batch(&handle, batch)) => {
+                    return report.unwrap_or(Err(ShardWriteError::NotLeader { leader: None }));
+                }
                 failure = self.context.wait_for_disk_full_error(shard, &handle.group) => failure,
             },
         };
@@ -266,11 +272,16 @@ impl LocalShards {
         // Just after an election, wait until the leader has applied an entry of its own term.
         handle
             .group
-            .wait_for_leadership(self.context.config.leader_wait)
+            .wait_for_leadership(self.context.leader_wait())
             .await?;
         match self.term_checks.confirm_read_index(&handle.group).await {
             Some(index) => Ok(index),
-            None => handle.group.read_index().await,
+            None => (handle
+                .group
+                .participation
+                .unless_bypassed(handle.group.read_index())
+                .await)
+                .unwrap_or(Err(LeaderError::NotLeader(None))),
         }
     }
 
@@ -284,7 +295,7 @@ impl LocalShards {
         self.check_not_retired(shard)?;
         let source = self.choose_replica_to_read(shard, level).await;
         if source.as_ref().is_err_and(Failure::is_from_split_shard) {
-            let deadline = Instant::now() + self.context.config.leader_wait;
+            let deadline = Instant::now() + self.context.leader_wait();
             while self.check_not_retired(shard).is_ok() && Instant::now() < deadline {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -297,7 +308,7 @@ impl LocalShards {
         shard: ShardId,
         level: ReadLevel,
     ) -> Result<Arc<dyn SeriesSource>, Failure> {
-        let local_replica = self.ready_replica(shard);
+        let local_replica = self.serving_replica(shard);
         if local_replica.is_none()
             && let Some(reason) = self.corrupt.corruption_of(shard)
             && self.remote_replica_nodes(shard).is_empty()
@@ -352,7 +363,7 @@ impl LocalShards {
                 ReadRequirement::Applied(index) => {
                     handle
                         .group
-                        .wait_applied(index, self.context.config.leader_wait)
+                        .wait_applied(index, self.context.leader_wait())
                         .await?
                 }
                 ReadRequirement::MaxStaleness(age) => {
@@ -381,7 +392,7 @@ impl LocalShards {
         for shard in shards {
             // A list that mixes two maps may have both a parent and its children. Reading the parent
             // here fails, whereas a node with the older map would return its series once more.
-            let others = if self.ready_replica(*shard).is_some()
+            let others = if self.serving_replica(*shard).is_some()
                 || self.check_not_retired(*shard).is_err()
             {
                 Vec::new()
@@ -460,7 +471,7 @@ impl LocalShards {
         self: &Arc<Self>,
         shard: ShardId,
     ) -> Result<LogIndex, Failure> {
-        self.retry_on_leader(shard, self.context.config.leader_wait, |node, remaining| {
+        self.retry_on_leader(shard, self.context.leader_wait(), |node, remaining| {
             let this = Arc::clone(self);
             async move {
                 let index = if node == this.context.node {
@@ -530,7 +541,7 @@ impl LocalShards {
             let response = self
                 .context
                 .peers
-                .read_index(node, &shards, self.context.config.leader_wait)
+                .read_index(node, &shards, self.context.leader_wait())
                 .await;
 
             let index_of = |shard: ShardId| match &response {
@@ -602,7 +613,10 @@ impl LocalShards {
             let attempt_timeout = if local_replica.is_some() {
                 remaining
             } else {
-                remaining.min(self.context.raft.timeouts.leader_attempt_timeout)
+                remaining.min(
+                    self.context.raft.timeouts.leader_attempt_timeout
+                        + self.context.health().disk_allowance(),
+                )
             };
             let result = tokio::select! {
                 result = attempt(node, attempt_timeout) => result,
@@ -688,7 +702,8 @@ impl LocalShards {
 
         let mut nodes = self.context.replica_nodes(shard);
         if nodes.len() > 1
-            && (self.ready_replica(shard).is_none() || self.context.fatal_storage_error().is_some())
+            && (self.serving_replica(shard).is_none()
+                || self.context.fatal_storage_error().is_some())
         {
             // A local replica that is not ready or has lost its WAL cannot lead, and trying it
             // would only cause a wait.
@@ -700,19 +715,32 @@ impl LocalShards {
         }
     }
 
-    /// Returns the other nodes with a replica of the shard, the probable leader first.
+    /// Returns the other nodes with a replica of the shard: the probable leader first, stalled ones last.
     pub(crate) fn remote_replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
         let mut nodes = self.context.replica_nodes(shard);
         nodes.retain(|node| *node != self.context.node);
         let leader = self.probable_leader(shard, 0);
-        nodes.sort_by_key(|node| Some(*node) != leader);
+        nodes.sort_by_key(|node| {
+            (
+                self.context.health().of(*node).is_stalled,
+                Some(*node) != leader,
+            )
+        });
         nodes
     }
 
-    /// Fails with `NotLeader` if the local replica of the shard is quarantined, has stopped or has
-    /// left this node. Another replica then leads, or soon will.
+    /// Returns the local replica of the shard if it is ready, and not bypassed.
+    fn serving_replica(&self, shard: ShardId) -> Option<Arc<ShardHandle>> {
+        (self.ready_replica(shard)).filter(|it| !it.group.participation.is_bypassed())
+    }
+
+    /// Fails with `NotLeader` if the local replica of the shard is quarantined, stopped, bypassed or
+    /// has left this node. Another replica then leads, or soon will.
     fn ensure_local_replica_is_healthy(&self, shard: ShardId) -> Result<(), LeaderError> {
-        if self.context.cluster.load().is_some() && !self.shards.read().contains_key(&shard) {
+        let is_bypassed = |it: Arc<ShardHandle>| it.group.participation.is_bypassed();
+        if self.context.cluster.load().is_some() && !self.shards.read().contains_key(&shard)
+            || self.ready_replica(shard).is_some_and(is_bypassed)
+        {
             return Err(LeaderError::NotLeader(None));
         }
         if !self.quarantine.contains_shard(shard) && !self.restarts.is_shard_stopped(shard) {
@@ -756,7 +784,7 @@ impl LocalShards {
         let remaining = age.checked_sub(last_contact.elapsed()).ok_or_else(stale)?;
         handle
             .group
-            .wait_applied(committed, remaining.min(self.context.config.leader_wait))
+            .wait_applied(committed, remaining.min(self.context.leader_wait()))
             .await
     }
 }

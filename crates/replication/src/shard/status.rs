@@ -10,6 +10,7 @@ use model::seam::ReplicaView;
 use model::{NodeId, ShardId};
 use parking_lot::Mutex;
 
+use crate::messages::legacy_status::request_status;
 use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
@@ -170,6 +171,7 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
             .collect(),
         cold_storage: local.context.cold.status.lock().clone(),
         split: crate::split::local_split_report(local),
+        progress: Some(local.context.health().of(local.context.node)),
     }
 }
 
@@ -239,21 +241,16 @@ impl LocalShards {
             return Some(local_node_status(self));
         }
 
-        let status = match self
-            .context
-            .send_request(
-                node,
-                &Request::Status,
-                self.context.raft.timeouts.rpc_timeout,
-            )
-            .await
-        {
-            Ok(Response::Status(bytes)) => NodeStatus::decode(&bytes),
+        let timeout = self.context.raft.timeouts.rpc_timeout;
+        let send = |request: Request| async move {
+            self.context.send_request(node, &request, timeout).await
+        };
+        let status = match request_status(send).await {
             Ok(Response::Removed(reason)) => {
                 self.connectivity.removal.get_or_init(|| reason);
                 None
             }
-            Ok(_) => None,
+            Ok(response) => response.node_status(),
             Err(failure) => {
                 tracing::debug!(node = self.context.node_name(node), error = %failure, "failed to get the status of a node");
                 None
@@ -262,6 +259,7 @@ impl LocalShards {
 
         if let (Some(status), Some(cluster)) = (&status, &*self.context.cluster.load()) {
             self.connectivity.record_peer_status(cluster, node, status);
+            self.context.health().record(node, status.progress.clone());
         }
         status
     }

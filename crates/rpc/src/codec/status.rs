@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
-use model::{Code, Failure};
+use model::message_markers::infer_reason;
+use model::{Code, Failure, Reason};
 use prost::Message;
 use tonic::Status;
 
 use super::encoding::Malformed;
-use crate::wire;
+use crate::wire::{self, FailureReason};
 
 const CODES: [Code; 11] = [
     Code::Internal,
@@ -26,6 +27,14 @@ const CODES: [Code; 11] = [
     Code::Unimplemented,
 ];
 
+const REASONS: [(Reason, FailureReason); 5] = [
+    (Reason::NoHandler, FailureReason::NoHandler),
+    (Reason::NoLeaseHolder, FailureReason::NoLeaseHolder),
+    (Reason::ShardWasSplit, FailureReason::ShardWasSplit),
+    (Reason::ColdStorage, FailureReason::ColdStorage),
+    (Reason::IncompleteRestore, FailureReason::IncompleteRestore),
+];
+
 /// Converts `failure` to its protobuf message.
 pub(crate) fn failure_to_proto(failure: &Failure) -> wire::Failure {
     let code = CODES
@@ -35,8 +44,10 @@ pub(crate) fn failure_to_proto(failure: &Failure) -> wire::Failure {
     let retry = failure.retry_after.map_or(0, |after| {
         u64::try_from(after.as_millis()).unwrap_or(u64::MAX).max(1)
     });
+    let reason = REASONS.iter().find(|it| Some(it.0) == failure.reason);
     wire::Failure {
         code: code as u32,
+        reason: reason.map_or(FailureReason::Other, |it| it.1).into(),
         message: failure.message.clone(),
         retry_after_ms: retry,
     }
@@ -51,8 +62,13 @@ pub(crate) fn failure_from_proto(failure: wire::Failure) -> Failure {
         .unwrap_or(Code::Internal);
     let retry_after =
         (failure.retry_after_ms != 0).then(|| Duration::from_millis(failure.retry_after_ms));
+    let reason = match FailureReason::try_from(failure.reason) {
+        Ok(FailureReason::Unreported) => infer_reason(code, &failure.message),
+        sent => REASONS.iter().find(|it| Ok(it.1) == sent).map(|it| it.0),
+    };
     Failure {
         code,
+        reason,
         message: failure.message,
         retry_after,
         http_status: None,
@@ -114,10 +130,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_the_message_of_an_earlier_version_is_searched_for_a_reason() {
+        let quoted = Failure::new(Code::WrongOwner, "shard 7 has been split");
+        let mut sent = failure_to_proto(&quoted);
+        assert_eq!(failure_from_proto(sent.clone()).reason, None);
+        sent.reason = 0;
+        assert!(failure_from_proto(sent).is_from_split_shard());
+    }
+
+    #[test]
     fn failures_round_trip_through_bytes_and_status() {
-        for code in CODES {
+        for (index, code) in CODES.into_iter().enumerate() {
             let failure = Failure {
                 code,
+                reason: REASONS.get(index).map(|it| it.0),
                 message: "ein Grund".into(),
                 retry_after: Some(Duration::from_secs(2)),
                 http_status: None,
@@ -132,6 +158,7 @@ mod tests {
         assert_eq!(from_grpc_status(&Status::unavailable("h2")), None);
         let newer = wire::Failure {
             code: 99,
+            reason: 99,
             message: "x".into(),
             retry_after_ms: 0,
         };

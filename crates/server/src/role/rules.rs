@@ -343,19 +343,6 @@ impl Rules {
             RuleCoordination::new(coordinator.clone(), Arc::clone(&outages))
                 .map_err(|error| error.message)?,
         );
-        let destinations = outages::AlertDestinations {
-            alerting: alerting.alerting_api_handle(),
-            external_alertmanagers: Arc::clone(&external_alertmanagers),
-            external_url: external_url.clone(),
-            firing_alerts_file: flags.data_dir.join("firing-alerts.json"),
-        };
-        let watch = outages::start_built_in_alerts(
-            outages,
-            Box::new(alerting.clone()),
-            destinations,
-            registry,
-        );
-        tokio::spawn(alerting.stopping.clone().run_until_cancelled_owned(watch));
         let coordination_store = Arc::clone(&coordination) as _;
         let manager = ruler::Manager::new(
             settings,
@@ -366,9 +353,24 @@ impl Rules {
             clock,
             registry,
         );
+        let manager = Arc::new(manager);
+        let destinations = outages::AlertDestinations {
+            alerting: alerting.alerting_api_handle(),
+            external_alertmanagers: Arc::clone(&external_alertmanagers),
+            external_url: external_url.clone(),
+            firing_alerts_file: flags.data_dir.join("firing-alerts.json"),
+        };
+        let watch = outages::start_built_in_alerts(
+            outages,
+            Box::new(alerting.clone()),
+            Arc::downgrade(&manager),
+            destinations,
+            registry,
+        );
+        tokio::spawn(alerting.stopping.clone().run_until_cancelled_owned(watch));
 
         let running = Arc::new(RunningGroups {
-            manager: Arc::new(manager),
+            manager,
             stored: StoredRuleGroups::new(coordinator.clone(), options),
             coordinator: coordinator.clone(),
             tenant: tenant.clone(),

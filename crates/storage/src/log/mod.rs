@@ -308,9 +308,20 @@ impl Wal {
     /// Writes one batch of queued records and runs their callbacks. Only for a WAL opened with
     /// [`Wal::open_with_manual_flush`].
     pub fn flush_next_batch(&self) {
+        self.flush_oldest_records(usize::MAX);
+    }
+
+    /// Returns how many records are waiting to be written.
+    pub fn queued_record_count(&self) -> usize {
+        self.shared.state.lock().queue.len()
+    }
+
+    /// Like [`Wal::flush_next_batch`], for at most `count` records. A slow fsync does not cover the
+    /// records that arrive while it runs.
+    pub fn flush_oldest_records(&self, count: usize) {
         let mut flusher = self.flusher.lock();
         if let Flusher::Manual(writer) = &mut *flusher
-            && !writer.flush_next_batch(&self.shared)
+            && !writer.flush_next_batch(&self.shared, count)
         {
             *flusher = Flusher::Stopped;
         }
@@ -323,7 +334,9 @@ impl Wal {
             // A panic of the flusher thread is ignored here: it dropped the flush callbacks, which
             // already failed every waiting caller.
             Flusher::Thread(flusher) => drop(flusher.join()),
-            Flusher::Manual(mut writer) => while writer.flush_next_batch(&self.shared) {},
+            Flusher::Manual(mut writer) => {
+                while writer.flush_next_batch(&self.shared, usize::MAX) {}
+            }
             Flusher::Stopped => {}
         }
     }
@@ -637,6 +650,23 @@ impl Wal {
             }),
             _ => group_log.purged.filter(|purged| purged.index == index),
         }
+    }
+
+    /// Whether the log has entry `id` on disk, or has purged exactly up to it.
+    pub fn is_entry_durable(&self, group: GroupId, id: LogId) -> bool {
+        let state = self.shared.state.lock();
+        (state.groups.get(&group)).is_some_and(|log| match log.log_entry_at(id.index) {
+            Some(slot) => slot.term == id.term && matches!(slot.status, EntryStatus::Stored(_)),
+            None => log.purged == Some(id) && state.pending_removals == 0,
+        })
+    }
+
+    /// Returns the number of completed fsyncs, and whether records are waiting for another one.
+    pub fn sync_progress(&self) -> (u64, bool) {
+        let state = self.shared.state.lock();
+        let is_waiting = state.n_flushed < state.n_queued && state.fatal_error.is_none();
+        let syncs = self.shared.syncs.load(std::sync::atomic::Ordering::Relaxed);
+        (syncs, is_waiting)
     }
 
     /// Returns the size of all segments on disk in bytes, including preallocated space.

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use model::seam::Clock;
@@ -179,6 +180,8 @@ pub(crate) struct Shared {
     pub(crate) metrics: LogMetrics,
     pub(crate) state: Mutex<State>,
     pub(crate) work_available: Condvar,
+    /// The number of fsyncs that have completed.
+    pub(crate) syncs: AtomicU64,
 }
 
 impl Shared {
@@ -192,6 +195,10 @@ impl Shared {
             return Err(LogError::Closed);
         }
         Ok(state)
+    }
+
+    pub(crate) fn count_sync(&self) {
+        self.syncs.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn wake_flusher(&self) {

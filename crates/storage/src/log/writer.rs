@@ -99,6 +99,7 @@ pub(crate) fn open_wal_from_scan(
         metrics,
         state: Mutex::new(state),
         work_available: parking_lot::Condvar::new(),
+        syncs: 0.into(),
     };
 
     let mut writer = match scanned.tail {
@@ -192,10 +193,12 @@ fn create_wal_segment(shared: &Shared, seq: u64) -> Result<Arc<dyn LogFile>, Log
         .map_err(LogError::map_io_error(&path, "create"))?;
     file.sync()
         .map_err(LogError::map_io_error(&path, "fsync"))?;
+    shared.count_sync();
     shared
         .files
         .sync_dir()
         .map_err(LogError::map_io_error(shared.files.display_name(), "fsync"))?;
+    shared.count_sync();
     Ok(file)
 }
 
@@ -208,15 +211,15 @@ impl Writer {
                 shared.work_available.wait(&mut state);
             }
             drop(state);
-            if !self.flush_next_batch(shared) {
+            if !self.flush_next_batch(shared, usize::MAX) {
                 return;
             }
         }
     }
 
-    /// Writes one batch of queued records to the WAL. Returns `false` if it was the last one: the
+    /// Writes a batch of up to `max_records`. Returns `false` if it was the last one: the
     /// WAL is closed or abandoned, or a write failed.
-    pub(crate) fn flush_next_batch(&mut self, shared: &Shared) -> bool {
+    pub(crate) fn flush_next_batch(&mut self, shared: &Shared, max_records: usize) -> bool {
         let mut batch = Vec::new();
         let closing = {
             let mut state = shared.state.lock();
@@ -230,7 +233,12 @@ impl Writer {
                     .for_each(|waiter| waiter(Err(LogError::Closed)));
                 return false;
             }
-            take_batch_of_queued_wal_records(&mut state, &mut batch, shared.config.batch_bytes);
+            take_batch_of_queued_wal_records(
+                &mut state,
+                &mut batch,
+                shared.config.batch_bytes,
+                max_records,
+            );
             state.closing && state.queue.is_empty()
         };
 
@@ -416,6 +424,7 @@ impl Writer {
                 .map_err(LogError::map_io_error(path(), "fsync"))?;
         }
         self.offset += bytes.len() as u64;
+        shared.count_sync();
         shared.metrics.flushes.inc();
         shared.metrics.bytes.inc_by(bytes.len() as u64);
         Ok(())
@@ -653,10 +662,14 @@ impl Writer {
             shared.state.lock().segments.remove(&seq);
         }
 
-        if !unneeded.is_empty()
-            && let Err(error) = shared.files.sync_dir()
-        {
-            tracing::warn!(%error, "failed to fsync the WAL directory after removing segments");
+        if unneeded.is_empty() {
+            return;
+        }
+        match shared.files.sync_dir() {
+            Ok(()) => shared.count_sync(),
+            Err(error) => {
+                tracing::warn!(%error, "failed to fsync the WAL directory after removing segments")
+            }
         }
     }
 }
@@ -671,11 +684,12 @@ fn take_batch_of_queued_wal_records(
     state: &mut State,
     batch: &mut Vec<PendingRecord>,
     limit: usize,
+    max_records: usize,
 ) {
     let mut bytes = 0;
     while let Some(record) = state.queue.front() {
         bytes += record.body.len() + RECORD_HEADER_LEN;
-        if bytes > limit && !batch.is_empty() {
+        if bytes > limit && !batch.is_empty() || batch.len() == max_records {
             break;
         }
         batch.extend(state.queue.pop_front());

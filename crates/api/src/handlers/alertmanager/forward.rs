@@ -6,7 +6,7 @@ use alert::Alerting;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, Method, StatusCode, header};
-use model::message_markers::{NO_LEASE_HOLDER, NO_RESPONDER, NOT_ALERTING_LEASE_HOLDER};
+use model::Reason;
 use model::{Code, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -189,9 +189,10 @@ pub(crate) async fn send_to_lease_holder(
 
 /// Whether a request has certainly not reached a lease holder, as just after the cluster's start.
 fn was_not_executed(failure: &Failure) -> bool {
-    [NO_LEASE_HOLDER, NOT_ALERTING_LEASE_HOLDER, NO_RESPONDER]
-        .iter()
-        .any(|marker| failure.message.contains(marker))
+    matches!(
+        failure.reason,
+        Some(Reason::NoLeaseHolder | Reason::NoHandler)
+    )
 }
 
 /// Sends `request` to the lease holder. It is retried while the holder is unavailable, unless that

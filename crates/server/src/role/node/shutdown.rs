@@ -69,7 +69,7 @@ impl RunningNode {
         self.notifications
             .set_banner_active(STOPPING, true, self.clock.now_ms());
 
-        self.stop_work(started).await;
+        Box::pin(self.stop_work(started)).await;
 
         self.notifications.close_notification_streams();
         drained.cancel();

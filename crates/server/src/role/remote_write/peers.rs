@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use model::message_markers::{NO_RESPONDER, UNSENT_SAMPLES};
+use model::message_markers::UNSENT_SAMPLES;
 use model::seam::BoxFuture;
 use model::{Failure, NodeId};
 use remote::RemoteWriter;
@@ -62,7 +62,7 @@ impl remote::Peers for ClusterPeers {
                 .send_request_to_node(node, STATUS_HANDLER, request)
                 .await
             {
-                Err(failure) if failure.message.contains(NO_RESPONDER) => Ok(None),
+                Err(failure) if failure.reason == Some(model::Reason::NoHandler) => Ok(None),
                 response => response.map(Some),
             }
         })

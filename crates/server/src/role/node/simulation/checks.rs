@@ -24,6 +24,8 @@ pub(super) const EVENTS: [&str; 4] = [PAGES, PAGES_AFTER_WAIT, FILLED_SAMPLES, B
 const SENDERS_MISSING: &str = "IsobarSendersMissing";
 /// The time within which the failure of a tier pages, and the watchdog stops.
 const PAGE_LIMIT: i64 = 5 * MINUTE;
+/// How late a page and its end may be while all disks are slow.
+const SLOW_DISKS_DELAY: i64 = 2 * MINUTE;
 const LOOKBACK: i64 = 5 * MINUTE;
 
 struct Checks<'a> {
@@ -39,7 +41,7 @@ pub(super) fn check_history(scenario: &Scenario, history: &History) -> Result<Ev
     let mut checks = Checks {
         scenario,
         history,
-        reference: Reference::new(scenario, history),
+        reference: Reference::new(scenario, history, None),
         events: EventCounts::new(),
         violations: Vec::new(),
     };
@@ -52,6 +54,7 @@ pub(super) fn check_history(scenario: &Scenario, history: &History) -> Result<Ev
         checks.check_no_page_is_lost(receiver, open);
         checks.check_no_page_is_false(receiver, open);
     }
+    checks.check_pages_with_slow_disks();
     checks.check_recorded_series();
     checks.check_built_in_pages();
     checks.check_watchdog();
@@ -90,6 +93,8 @@ fn seconds(range: Range<i64>) -> impl Iterator<Item = i64> {
 fn built_in_alerts_of(fault: Fault) -> &'static [&'static str] {
     match fault {
         Fault::QuorumLost | Fault::StorageAway => &["IsobarQuorumLost"],
+        Fault::DisksHang => &["IsobarQuorumLost", "IsobarNodeStalled"],
+        Fault::OneSlowDisk | Fault::OneHungDisk => &["IsobarNodeStalled"],
         Fault::DisksFull => &["IsobarCannotStore"],
         Fault::ScrapersDie | Fault::RuleNodeDies => &["IsobarNoNodeForRole"],
         Fault::ScrapersCutOff => &["IsobarNoNodeForRole", "IsobarQuorumLost"],
@@ -260,6 +265,59 @@ impl Checks<'_> {
         }
     }
 
+    /// Slow disks make rules skip evaluations, so the reference requires nothing new meanwhile.
+    /// Incidents that last must still be paged, and resolved.
+    fn check_pages_with_slow_disks(&mut self) {
+        let slow = self
+            .scenario
+            .faults
+            .iter()
+            .filter(|(it, _)| *it == Fault::AllDisksSlow);
+        let slow = Vec::from_iter(slow.map(|(_, period)| period.clone()));
+        if slow.is_empty() {
+            return;
+        }
+        let ideal = Reference::new(self.scenario, self.history, Some(Fault::AllDisksSlow));
+        let is_only_slow = |from: i64| {
+            let is_apart =
+                |it: &Disruption| it.wait_end < from || it.period.start > from + SLOW_DISKS_DELAY;
+            slow.iter()
+                .any(|it| it.contains(&(from + SLOW_DISKS_DELAY)))
+                && ideal.disruptions.iter().all(is_apart)
+        };
+        for (labels, may_fire) in &ideal.may_fire {
+            let starts = periods_of(&ideal.must_fire, labels).iter();
+            let starts = starts
+                .filter(|it| it.start + SLOW_DISKS_DELAY < it.end)
+                .map(|it| (it.start, true));
+            let is_over = |end: &i64| {
+                *end < self.scenario.end
+                    && !may_fire
+                        .iter()
+                        .any(|it| (*end..=end + SLOW_DISKS_DELAY).contains(&it.start))
+            };
+            let ends = may_fire
+                .iter()
+                .map(|it| it.end)
+                .filter(is_over)
+                .map(|end| (end, false));
+            for (time, fires) in starts.chain(ends).filter(|(time, _)| is_only_slow(*time)) {
+                self.count("required pages and ends with slow disks");
+                let time = time + SLOW_DISKS_DELAY;
+                if periods_of(&self.history.pager, labels)
+                    .iter()
+                    .any(|it| it.contains(&time))
+                    != fires
+                {
+                    let what = if fires { "paged" } else { "resolved" };
+                    let text =
+                        format!("I32 {} is not {what} with slow disks", format_alert(labels));
+                    self.violations.push((time, text));
+                }
+            }
+        }
+    }
+
     fn check_recorded_series(&mut self) {
         for (labels, expected) in self.reference.recorded.clone() {
             let stored = self
@@ -322,7 +380,7 @@ impl Checks<'_> {
                     }
                     _ => {
                         built_in_alerts_of(it.fault).contains(&name)
-                            && (it.period.start..it.period.end + MINUTE).contains(&period.start)
+                            && (it.period.start..it.fault_end + MINUTE).contains(&period.start)
                     }
                 });
                 if !is_caused {
@@ -336,8 +394,9 @@ impl Checks<'_> {
         for it in disruptions {
             let has_no_notifier =
                 it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
-            let is_unused = it.effect == Effect::Routine && it.fault != Fault::OneWrongClock;
-            if it.period.end - it.period.start > PAGE_LIMIT && !has_no_notifier && !is_unused {
+            let is_unused = it.effect == Effect::Routine
+                && matches!(it.fault, Fault::ScrapersDie | Fault::ScrapersCutOff);
+            if it.fault_end - it.period.start > PAGE_LIMIT && !has_no_notifier && !is_unused {
                 let name = built_in_alerts_of(it.fault).first();
                 required.extend(name.map(|name| (*name, it.period.start + PAGE_LIMIT)));
             }

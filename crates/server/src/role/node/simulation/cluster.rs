@@ -68,7 +68,11 @@ pub(super) struct Machine {
 impl Machine {
     /// Returns the node if it serves requests.
     pub(super) fn ready_node(&self) -> Option<&Node> {
-        let is_ready = |node: &&Node| node.is_ready.get().is_some() && node.shutdown.is_none();
+        let is_ready = |node: &&Node| {
+            node.is_ready.get().is_some()
+                && node.shutdown.is_none()
+                && node.running.replication.unready_reason().is_none()
+        };
         (self.node.as_ref().filter(is_ready)).filter(|_| !self.is_suspended)
     }
 }
@@ -173,7 +177,7 @@ impl Cluster {
             node.become_ready(horizon_known).await.unwrap();
             note(now(), format!("n{index} is ready"));
             ready.get_or_init(|| ());
-            match node.run_background_tasks().await {}
+            match Box::pin(node.run_background_tasks()).await {}
         });
         self.machines[index].node = Some(Node {
             process,
@@ -195,7 +199,7 @@ impl Cluster {
         node.shutdown = Some(node.process.runtime.spawn(async move {
             running.readiness.set_lifecycle_state(ReadyState::Stopping);
             running.rules.stop_built_in_alerts();
-            running.stop_work(tokio::time::Instant::now()).await;
+            Box::pin(running.stop_work(tokio::time::Instant::now())).await;
             Network::hand_over(&running.replication).await;
         }));
     }
@@ -205,6 +209,51 @@ impl Cluster {
         let node = self.machines[index].node.take().unwrap();
         self.network.kill(&node.running.replication);
         node.process.kill();
+    }
+
+    pub(super) fn set_sync_time(&self, index: usize, ms: i64) {
+        (self.network).set_sync_time(
+            &format!("n{index}"),
+            Duration::from_millis(ms.unsigned_abs()),
+        );
+    }
+
+    /// Returns the index of a machine that considers itself the leader of the meta group.
+    pub(super) fn meta_leader(&self) -> Option<usize> {
+        self.machines.iter().position(|machine| {
+            let replication = machine.node.as_ref().map(|it| &it.running.replication);
+            replication.is_some_and(|it| {
+                it.meta_leader()
+                    .is_some_and(|(node, _)| node == it.node_id())
+            })
+        })
+    }
+
+    /// Returns something that a machine still does for the cluster.
+    pub(super) fn work_of(&self, index: usize) -> Option<&'static str> {
+        let node = self.machines[index].node.as_ref()?;
+        let holds_lease = |other: &Node, name| {
+            other.running.replication.coordinator().lease_holder(name)
+                == Some(node.running.replication.node_id())
+        };
+        let others = self
+            .machines
+            .iter()
+            .enumerate()
+            .filter(|(other, _)| *other != index);
+        let mut others = others.filter_map(|(_, it)| it.ready_node());
+        if self.machines[index].ready_node().is_some() {
+            Some("it is ready")
+        } else if Network::leads_any_group(&node.running.replication) {
+            Some("it leads a group")
+        } else {
+            let is_holder = others.any(|other| {
+                ["alerting", "rules"]
+                    .iter()
+                    .any(|name| holds_lease(other, *name))
+            });
+            is_holder.then_some("it holds a lease")
+        }
     }
 
     pub(super) fn is_any_node_running(&self) -> bool {

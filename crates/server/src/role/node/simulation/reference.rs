@@ -44,7 +44,10 @@ pub(super) enum Effect {
 pub(super) struct Disruption {
     pub(super) fault: Fault,
     pub(super) effect: Effect,
+    /// When the fault had its effect.
     pub(super) period: Range<i64>,
+    /// When the fault itself ended.
+    pub(super) fault_end: i64,
     /// The start of the first of the disruptions that each interrupted the wait of the one before.
     since: i64,
     /// Whether samples are missing that no backlog replaces.
@@ -85,12 +88,19 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
     let disruption = |(fault, period): &(Fault, Range<i64>)| {
         let effect = match fault {
             Fault::RollingRestart | Fault::CrashOne | Fault::OneWrongClock => Effect::Routine,
+            Fault::OneSlowDisk | Fault::OneHungDisk | Fault::AllDisksSlow => Effect::Routine,
             Fault::ScrapersDie | Fault::ScrapersCutOff if !scenario.has(Transport::Scrape) => {
                 Effect::Routine
             }
             Fault::ScrapersDie | Fault::ScrapersCutOff => Effect::Scraping,
             Fault::RuleNodeDies => Effect::Evaluating,
             _ => Effect::Storing,
+        };
+        let fault_end = period.end;
+        let period = &match fault {
+            // The others take over, and the node's return disturbs nothing.
+            Fault::OneSlowDisk | Fault::OneHungDisk => period.start..period.start + DETECTION_TIME,
+            _ => period.clone(),
         };
         let recovered_at = period.end + RECOVERY_TIME;
         let mut wait_end = recovered_at;
@@ -117,6 +127,7 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
             fault: *fault,
             effect,
             period: period.clone(),
+            fault_end,
             since: period.start,
             leaves_gap,
             wait_end,
@@ -167,10 +178,13 @@ fn parse(expr: &str) -> promql::Expr {
 }
 
 impl<'a> Reference<'a> {
-    pub(super) fn new(scenario: &'a Scenario, history: &History) -> Self {
+    /// Computes the reference as if the fault `ignored` had no effect.
+    pub(super) fn new(scenario: &'a Scenario, history: &History, ignored: Option<Fault>) -> Self {
+        let mut disruptions = find_disruptions(scenario, history);
+        disruptions.retain(|it| Some(it.fault) != ignored);
         let mut reference = Self {
             scenario,
-            disruptions: find_disruptions(scenario, history),
+            disruptions,
             recorded: Samples::new(),
             must_fire: Periods::new(),
             may_fire: Periods::new(),

@@ -48,17 +48,26 @@ pub(super) enum Fault {
     ScrapersDie,
     ScrapersCutOff,
     RuleNodeDies,
+    /// Each fsync of one node takes 5 s. Others can take over.
+    OneSlowDisk,
+    OneHungDisk,
+    /// Each fsync of every node takes up to 2 s, and one of three storage nodes crashes.
+    AllDisksSlow,
+    /// The disks of a quorum hang.
+    DisksHang,
 }
 
 impl Fault {
     fn possible_in(topology: &[&str]) -> Vec<Self> {
         let mut faults = vec![Self::StopAll, Self::CrashAll, Self::DisksFull];
+        faults.extend([Self::AllDisksSlow, Self::DisksHang]);
         if topology.len() == 1 {
             faults.extend([Self::StopAll, Self::StopAll, Self::Suspend, Self::ClockBack]);
         }
         if topology.iter().filter(|it| it.contains("store")).count() == 3 {
             faults.extend([Self::RollingRestart, Self::RollingRestart, Self::CrashOne]);
             faults.extend([Self::OneWrongClock, Self::QuorumLost, Self::QuorumLost]);
+            faults.extend([Self::OneSlowDisk, Self::OneHungDisk, Self::OneHungDisk]);
         }
         if topology.contains(&"scrape") {
             faults.extend([Self::StorageAway, Self::ScrapersDie, Self::ScrapersCutOff]);

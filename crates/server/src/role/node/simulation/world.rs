@@ -66,6 +66,11 @@ impl<'a> World<'a> {
             self.start_missing_nodes();
         }
         self.run_until(self.scenario.end);
+        for (index, machine) in self.cluster.machines.iter().enumerate() {
+            machine
+                .ready_node()
+                .ok_or(format!("n{index} is not ready at the end"))?;
+        }
 
         let stored = self.read_stored_samples()?;
         let backlogs = self.senders.iter().flat_map(|sender| {
@@ -129,6 +134,7 @@ impl<'a> World<'a> {
     fn apply_fault(&mut self, fault: Fault, period: &Range<i64>) {
         let mut victims = self.cluster.with_role(match fault {
             Fault::QuorumLost | Fault::StorageAway | Fault::DisksFull | Fault::CrashOne => "store",
+            Fault::DisksHang | Fault::OneSlowDisk | Fault::OneHungDisk => "store",
             Fault::ScrapersDie | Fault::ScrapersCutOff => "scrape",
             Fault::RuleNodeDies => "rule",
             _ => "",
@@ -136,7 +142,15 @@ impl<'a> World<'a> {
         let chosen = victims[self.random.below(victims.len())];
         match fault {
             Fault::QuorumLost => victims.retain(|index| *index != chosen),
+            Fault::DisksHang if victims.len() > 1 => victims.retain(|index| *index != chosen),
             Fault::CrashOne | Fault::OneWrongClock => victims = vec![chosen],
+            Fault::OneSlowDisk | Fault::OneHungDisk => {
+                let leader = self
+                    .cluster
+                    .meta_leader()
+                    .filter(|_| !self.random.chance_one_in(3));
+                victims = vec![leader.unwrap_or(chosen)];
+            }
             _ => {}
         }
         match fault {
@@ -151,6 +165,9 @@ impl<'a> World<'a> {
             }
             _ => {}
         }
+        if let Some(time) = self.choose_sync_time(fault) {
+            return self.slow_down_disks(&victims, time, period);
+        }
         for is_active in [true, false] {
             for index in &victims {
                 self.set_fault_of_machine(*index, fault, period, is_active);
@@ -163,6 +180,44 @@ impl<'a> World<'a> {
             }
             self.run_until(period.end);
         }
+    }
+
+    /// Returns how many ms an fsync takes, if `fault` slows down disks.
+    fn choose_sync_time(&mut self, fault: Fault) -> Option<i64> {
+        match fault {
+            Fault::OneSlowDisk => Some(5 * SECOND),
+            Fault::OneHungDisk | Fault::DisksHang => Some(i64::MAX),
+            Fault::AllDisksSlow => Some([500, 1200, 2000, 2000][self.random.below(4)]),
+            _ => None,
+        }
+    }
+
+    fn slow_down_disks(&mut self, victims: &[usize], time: i64, period: &Range<i64>) {
+        note(now(), format!("an fsync takes {time} ms on {victims:?}"));
+        victims
+            .iter()
+            .for_each(|index| self.cluster.set_sync_time(*index, time));
+        let has_three_replicas = self.cluster.with_role("store").len() == 3;
+        if time <= 2 * SECOND && has_three_replicas && now() + 2 * MINUTE < period.end {
+            self.run_until(now() + 30 * SECOND);
+            let leader = self
+                .cluster
+                .meta_leader()
+                .expect("the meta group has a leader");
+            self.cluster.kill(leader);
+            self.cluster.start(leader);
+        }
+        if let ([victim], true) = (victims, has_three_replicas) {
+            self.run_until(period.end.min(now() + 30 * SECOND));
+            while now() < period.end {
+                assert_eq!(self.cluster.work_of(*victim), None, "n{victim} is stalled");
+                self.run_until(now() + SECOND);
+            }
+        }
+        self.run_until(period.end);
+        victims
+            .iter()
+            .for_each(|index| self.cluster.set_sync_time(*index, 0));
     }
 
     fn set_fault_of_machine(
@@ -197,9 +252,7 @@ impl<'a> World<'a> {
     }
 
     fn read_stored_samples(&mut self) -> Result<Samples, String> {
-        let node = self.cluster.machines[0]
-            .ready_node()
-            .ok_or("n0 is not ready at the end")?;
+        let node = self.cluster.machines[0].ready_node().unwrap();
         let (running, stored) = (Arc::clone(&node.running), Arc::<Mutex<Samples>>::default());
         let found = Arc::clone(&stored);
         let visit = Box::new(move |_, series: &SeriesData| {
