@@ -300,8 +300,9 @@ impl Incidents {
         for incident in self.by_labels.values_mut() {
             incident.healthy_checks += 1;
         }
-        for problem in problems {
+        for mut problem in problems {
             let known = self.by_labels.remove(&problem.labels);
+            problem.is_recovering &= !known.as_ref().is_some_and(|it| it.is_firing(settings));
             let (failed_checks, sent) = known.map_or((0, None), |it| (it.failed_checks, it.sent));
             let incident = Incident {
                 problem,

@@ -115,7 +115,9 @@ fn a_stalled_leader_gives_up_its_work_is_named_and_returns() -> Result<()> {
     start_incident(&stalled)?;
     wait_for_page(&receivers, "Written")?;
     stalled.wait_for_log("this node is no longer stalled")?;
-    stalled.wait_until_ready()?;
+    stalled.wait_for_some("the node is ready again", |node| {
+        Ok((node.http_get("/-/ready")?.0 == 200).then_some(()))
+    })?;
     nodes[0].wait_for_some("the cluster is healthy", poll_healthy)
 }
 

@@ -46,7 +46,8 @@ const SIMULATION: Simulation = Simulation {
     package: "isobar",
     test: "role::node::simulation::no_page_is_lost_or_false",
     seeds: 8,
-    regression_seeds: &[300],
+    // The last three have each kind of slow disk.
+    regression_seeds: &[300, 18, 114, 242],
     simulate,
 };
 

@@ -58,7 +58,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    fn possible_in(topology: &[&str]) -> Vec<Self> {
+    fn possible_in(topology: &[&str], has_slow_disks: bool) -> Vec<Self> {
         let mut faults = vec![Self::StopAll, Self::CrashAll, Self::DisksFull];
         faults.extend([Self::AllDisksSlow, Self::DisksHang]);
         if topology.len() == 1 {
@@ -75,7 +75,15 @@ impl Fault {
         if topology.contains(&"rule,alert") {
             faults.push(Self::RuleNodeDies);
         }
+        faults.retain(|fault| has_slow_disks || !fault.slows_down_disks());
         faults
+    }
+
+    fn slows_down_disks(self) -> bool {
+        matches!(
+            self,
+            Self::OneSlowDisk | Self::OneHungDisk | Self::AllDisksSlow | Self::DisksHang
+        )
     }
 
     /// Whether time passes without any node running, which costs nothing.
@@ -116,7 +124,9 @@ impl Scenario {
         let [scrape_interval, evaluation_interval] =
             [(); 2].map(|()| random.in_range(1..3) * 15 * SECOND);
 
-        let (possible, mut faults) = (Fault::possible_in(topology), Vec::new());
+        // Half of the seeds, so that the others still combine the remaining faults often.
+        let has_slow_disks = seed % 32 >= 16;
+        let (possible, mut faults) = (Fault::possible_in(topology, has_slow_disks), Vec::new());
         let mut time = START + random.in_range(4 * MINUTE..5 * MINUTE);
         for _ in 0..random.in_range(2..4) {
             let fault = possible[random.below(possible.len())];
