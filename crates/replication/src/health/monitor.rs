@@ -38,9 +38,11 @@ pub(crate) fn spawn_monitor(context: &Arc<Context>, coordinator: &Arc<Coordinato
             let mut progress = monitor.measure(&context, &before);
             progress.is_relieved = give_up_work(&context, &coordinator, progress.is_stalled);
             monitor.probe_if_idle(&context, &progress);
-            log_change(&before, &progress);
             update_metrics(&context, &progress);
-            context.health().record(context.node, Some(progress));
+            context
+                .health()
+                .record(context.node, Some(progress.clone()));
+            log_change(&before, &progress);
             update_disk_allowance(&context);
         }
     });
