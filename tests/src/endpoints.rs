@@ -21,6 +21,8 @@ pub struct Endpoint {
     pub code: u16,
     /// Whether the response is an endless stream of server-sent events.
     pub is_event_stream: bool,
+    /// What bounds the work of its requests, such as `query`.
+    pub bound: String,
 }
 
 /// A parameter of an endpoint.
@@ -46,6 +48,8 @@ struct Document {
 struct Operation {
     #[serde(rename = "operationId")]
     id: String,
+    #[serde(rename = "x-bound")]
+    bound: String,
     #[serde(default)]
     parameters: Vec<Parameter>,
     responses: BTreeMap<String, Value>,
@@ -73,6 +77,7 @@ pub fn fetch_endpoints(node: &Node, headers: &[(&str, &str)]) -> Result<Vec<Endp
                 path: path.clone(),
                 parameters: operation.parameters,
                 code,
+                bound: operation.bound,
                 is_event_stream: response["content"]["text/event-stream"].is_object(),
             };
             endpoints.push((text.find(&format!("\"{}\"", operation.id)), endpoint));

@@ -12,6 +12,7 @@ use http::{HeaderValue, header};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::access::{self, AccessScope};
 use crate::http::connection_shares::limit_to_share;
+use crate::http::work_bounds::{RouteBounds, WorkBound};
 use crate::state::ApiState;
 
 /// The part of a request that carries a parameter.
@@ -120,6 +121,8 @@ pub struct Endpoint {
     /// The HTTP status with which the endpoint responds to a valid request when the server has no
     /// data. It is 501 for an unimplemented endpoint.
     pub code: u16,
+    /// What bounds the work of its requests.
+    pub bound: WorkBound,
     /// The purpose of the endpoint, in one sentence without a full stop.
     pub summary: &'static str,
 }
@@ -169,16 +172,20 @@ impl RouteTable {
     }
 
     /// Adds an endpoint that responds with 200 on success.
+    #[allow(clippy::too_many_arguments, reason = "a row of a table")]
     pub(crate) fn add_route(
         self,
         path: &str,
         methods: &'static [&'static str],
         parameters: &'static [Parameter],
         media: ResponseMedia,
+        bound: WorkBound,
         summary: &'static str,
         handler: MethodRouter<Arc<ApiState>>,
     ) -> Self {
-        self.add_route_with_status(200, path, methods, parameters, media, summary, handler)
+        self.add_route_with_status(
+            200, path, methods, parameters, media, bound, summary, handler,
+        )
     }
 
     /// Adds an endpoint that responds with `code` on success.
@@ -190,6 +197,7 @@ impl RouteTable {
         methods: &'static [&'static str],
         parameters: &'static [Parameter],
         media: ResponseMedia,
+        bound: WorkBound,
         summary: &'static str,
         handler: MethodRouter<Arc<ApiState>>,
     ) -> Self {
@@ -200,6 +208,7 @@ impl RouteTable {
             parameters,
             media,
             code,
+            bound,
             summary,
         });
 
@@ -213,7 +222,9 @@ impl RouteTable {
         let check = middleware::from_fn(move |request, next| {
             access::authorize_request(scope, request, next)
         });
-        let mut handler = handler.fallback(reject);
+        let bounds = RouteBounds::new(bound, scope);
+        let bounds = middleware::from_fn(move |request, next| bounds.clone().serve(request, next));
+        let mut handler = handler.layer(bounds).fallback(reject);
         if self.is_within_share {
             handler = handler.layer(middleware::from_fn(move |request, next| {
                 limit_to_share(scope, request, next)
@@ -279,9 +290,10 @@ pub(crate) fn render_openapi(endpoints: &[Endpoint], version: &str) -> String {
                 .collect();
             let method = method.to_ascii_lowercase();
             out.push_str(&format!(
-                "    {method}:\n      operationId: {}\n      summary: {}\n",
+                "    {method}:\n      operationId: {}\n      summary: {}\n      x-bound: {}\n",
                 quoted(&format!("{method}{id}")),
-                quoted(endpoint.summary)
+                quoted(endpoint.summary),
+                endpoint.bound.as_str()
             ));
 
             if !endpoint.parameters.is_empty() {
@@ -324,8 +336,9 @@ pub(crate) fn render_openapi(endpoints: &[Endpoint], version: &str) -> String {
 
 /// Renders the endpoints as the Markdown table of `docs/reference/api.md`.
 pub fn render_markdown_table(endpoints: &[Endpoint]) -> String {
-    let mut out =
-        String::from("| path | methods | parameters | description |\n|---|---|---|---|\n");
+    let mut out = String::from(
+        "| path | methods | parameters | bound | description |\n|---|---|---|---|---|\n",
+    );
     for endpoint in endpoints {
         let parameters: Vec<String> = endpoint
             .parameters
@@ -345,7 +358,7 @@ pub fn render_markdown_table(endpoints: &[Endpoint]) -> String {
             format!(" ({})", endpoint.code)
         };
         out.push_str(&format!(
-            "| `{}` | {} | {} | {}{code} |\n",
+            "| `{}` | {} | {} | {} | {}{code} |\n",
             endpoint.path,
             endpoint.methods.join(" "),
             if parameters.is_empty() {
@@ -353,6 +366,7 @@ pub fn render_markdown_table(endpoints: &[Endpoint]) -> String {
             } else {
                 parameters.join(" ")
             },
+            endpoint.bound.as_str(),
             endpoint.summary
         ));
     }

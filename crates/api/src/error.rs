@@ -148,7 +148,9 @@ impl ApiError {
                 let factor = RequestLimits::MAX_EXPANSION;
                 Self::new(
                     ErrorKind::TooLarge,
-                    format!("{error} ({factor} times {WRITE_SIZE_FLAG})"),
+                    format!(
+                        "{error} ({factor} times {WRITE_SIZE_FLAG}, and at most an eighth of the node's memory)"
+                    ),
                 )
             }
             DecodeError::TooLarge { .. } => Self::new(ErrorKind::TooLarge, error.to_string()),
@@ -207,6 +209,14 @@ fn set_retry_after(response: &mut Response, after: Option<Duration>) {
             .insert(header::RETRY_AFTER, HeaderValue::from(seconds));
     }
 }
+
+impl std::fmt::Display for ApiError {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for ApiError {}
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {

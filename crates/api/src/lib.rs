@@ -48,6 +48,7 @@ mod write_protocol;
 
 pub use self::http::listen::{ClientAddress, ListenLimits, serve_listeners};
 pub use self::http::operator_token::OperatorToken;
+pub use self::http::work_bounds::WorkBound;
 pub use self::http::{listen, web};
 pub use banner::{Notification, Notifications};
 pub use endpoints::{Endpoint, Parameter, ParameterLocation, ResponseMedia, render_markdown_table};

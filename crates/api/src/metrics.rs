@@ -51,6 +51,8 @@ pub struct ApiMetrics {
     pub(crate) write_failures: Family<ReasonLabel, Counter>,
     pub(crate) rejected_requests: Family<ProtocolLabel, Counter>,
     pub(crate) writes_held_bytes: Gauge,
+    pub(crate) request_bytes: Gauge,
+    pub(crate) requests_refused: Family<ReasonLabel, Counter>,
     pub(crate) web_config: Gauge,
     pub(crate) authentication_failures: Family<ReasonLabel, Counter>,
     pub(crate) jwt_key_fetch_failures: Counter,
@@ -78,6 +80,8 @@ impl ApiMetrics {
             write_failures: Family::default(),
             rejected_requests: Family::default(),
             writes_held_bytes: Gauge::default(),
+            request_bytes: Gauge::default(),
+            requests_refused: Family::default(),
             web_config: Gauge::default(),
             authentication_failures: Family::default(),
             jwt_key_fetch_failures: Counter::default(),
@@ -163,8 +167,18 @@ impl ApiMetrics {
         );
         registry.register(
             "isobar_remote_write_held_bytes",
-            "Decompressed write requests in memory",
+            "Memory that write requests in progress have reserved",
             metrics.writes_held_bytes.clone(),
+        );
+        registry.register(
+            "isobar_http_request_memory_bytes",
+            "Memory that other requests in progress have reserved for their input and their lists",
+            metrics.request_bytes.clone(),
+        );
+        registry.register(
+            "isobar_http_requests_refused",
+            "Requests other than writes for which there was no memory or permit",
+            metrics.requests_refused.clone(),
         );
         metrics
     }

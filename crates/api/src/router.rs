@@ -29,6 +29,7 @@ use crate::handlers::{
 use crate::http::access::AccessScope;
 use crate::http::audit::AccessLog;
 use crate::http::raw_urls::query_string;
+use crate::http::work_bounds::{RequestMemory, WorkBound};
 use crate::http::{admission, layers};
 use crate::state::{ApiState, Settings};
 use crate::write_protocol::OTLP_GRPC_PATH;
@@ -73,6 +74,10 @@ pub fn build_router(state: ApiState) -> Router {
     prefixed
         .merge(grpc_routes().into_parts().1.layer(gate))
         .fallback(redirect_to_clean_path_or_404)
+        .layer(axum::Extension(Arc::new(RequestMemory::new(
+            &state.settings,
+            state.metrics.clone(),
+        ))))
         .layer(middleware::from_fn_with_state(
             Arc::clone(&state),
             region::validate_frontend_request_and_add_cluster_id_header,
@@ -186,6 +191,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             INSTANT,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Evaluates an instant query",
             route_get_or_post(query::serve_instant_query),
         )
@@ -194,6 +200,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             RANGE,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Evaluates a range query",
             route_get_or_post(query::serve_range_query),
         )
@@ -202,6 +209,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             EXEMPLARS,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Exemplars of the series that an expression selects",
             route_get_or_post(query::query_exemplars),
         )
@@ -210,6 +218,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             EXPLAIN,
             ResponseMedia::Json,
+            WorkBound::Query,
             "The execution plan of a query, and its cost by step, shard and region",
             route_get_or_post(explain::query_explain),
         )
@@ -218,6 +227,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             CHANGES,
             ResponseMedia::Json,
+            WorkBound::Query,
             "What changed in a period, compared with a baseline",
             route_get_or_post(changes::find_changes),
         )
@@ -226,6 +236,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             NO_PARAMETERS,
             ResponseMedia::Bytes,
+            WorkBound::Query,
             "Internal endpoint that a multi-region frontend queries",
             post(region::serve_query_from_multi_region_frontend).get(region::probe_region),
         )
@@ -234,6 +245,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             EXPRESSION,
             ResponseMedia::Json,
+            WorkBound::Input,
             "An expression in canonical form",
             route_get_or_post(query::format_query),
         )
@@ -242,6 +254,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             EXPRESSION,
             ResponseMedia::Json,
+            WorkBound::Input,
             "The syntax tree of an expression",
             route_get_or_post(query::parse_query),
         )
@@ -250,6 +263,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             SERIES,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Label sets of series",
             route_get_or_post(query::list_series),
         )
@@ -258,6 +272,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             LABEL_NAMES,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Label names",
             route_get_or_post(query::list_label_names),
         )
@@ -266,6 +281,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET,
             LABEL_VALUES,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Values of a label",
             get(query::list_label_values),
         )
@@ -274,6 +290,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET,
             METADATA,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Type, help and unit of metric families",
             get(query::list_metadata),
         )
@@ -282,6 +299,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             SEARCH,
             ResponseMedia::JsonLines,
+            WorkBound::Query,
             "Metric names that match a search",
             route_get_or_post(search::search_metric_names),
         )
@@ -290,6 +308,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             SEARCH,
             ResponseMedia::JsonLines,
+            WorkBound::Query,
             "Label names that match a search",
             route_get_or_post(search::search_label_names),
         )
@@ -298,6 +317,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             SEARCH_VALUES,
             ResponseMedia::JsonLines,
+            WorkBound::Query,
             "Values of a label that match a search",
             route_get_or_post(search::search_label_values),
         )
@@ -306,6 +326,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             POST,
             OWN_REGION_ONLY,
             ResponseMedia::Protobuf,
+            WorkBound::Query,
             "Remote read: raw samples, or a stream of chunks",
             post(remote_read::serve_remote_read),
         )
@@ -314,6 +335,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             GET,
             FEDERATE,
             ResponseMedia::Text,
+            WorkBound::Query,
             "The latest samples of series, for a federating Prometheus",
             get(federate::serve_federate),
         )
@@ -328,6 +350,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Empty,
+            WorkBound::Write,
             "Remote write",
             post(remote_write::receive_remote_write),
         )
@@ -337,6 +360,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Empty,
+            WorkBound::Write,
             "Remote write, at Mimir's path",
             post(remote_write::receive_remote_write),
         )
@@ -346,6 +370,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Empty,
+            WorkBound::Write,
             "Remote write, at Thanos's path",
             post(remote_write::receive_remote_write),
         )
@@ -354,6 +379,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Protobuf,
+            WorkBound::Write,
             "OTLP metrics receiver",
             post(otlp::receive_otlp_metrics),
         )
@@ -362,6 +388,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Protobuf,
+            WorkBound::Write,
             "OTLP metrics receiver, at Mimir's path",
             post(otlp::receive_otlp_metrics),
         )
@@ -370,6 +397,7 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Protobuf,
+            WorkBound::Write,
             "OTLP metrics receiver, at the path that SDKs append to an endpoint",
             post(otlp::receive_otlp_metrics),
         )
@@ -387,6 +415,7 @@ fn grpc_routes() -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Protobuf,
+            WorkBound::Write,
             summary,
             handler,
         )
@@ -400,6 +429,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             TARGETS,
             ResponseMedia::Json,
+            WorkBound::List,
             "Scrape targets",
             get(region::lists::list_targets),
         )
@@ -408,6 +438,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             TARGETS_METADATA,
             ResponseMedia::Json,
+            WorkBound::List,
             "Metric metadata by target",
             get(targets::list_target_metadata),
         )
@@ -416,6 +447,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             RELABEL,
             ResponseMedia::Json,
+            WorkBound::List,
             "The labels after each relabeling rule of a scrape pool",
             get(targets::get_relabel_steps),
         )
@@ -424,6 +456,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             OWN_REGION_ONLY,
             ResponseMedia::Json,
+            WorkBound::List,
             "Names of the scrape pools",
             get(region::lists::list_scrape_pools),
         )
@@ -432,6 +465,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             POOL,
             ResponseMedia::Json,
+            WorkBound::List,
             "The configuration of a scrape pool",
             get(targets::get_scrape_pool_config),
         )
@@ -440,6 +474,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Region names for the parameter region[]",
             get(region::list_region_names),
         )
@@ -448,6 +483,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Features that this server supports",
             get(features::list_features),
         )
@@ -456,6 +492,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Yaml,
+            WorkBound::List,
             "This table as an OpenAPI document",
             get(serve_openapi_yaml),
         )
@@ -465,6 +502,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::List,
             "The active configuration, with secrets masked",
             get(status::get_config),
         )
@@ -474,6 +512,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Runtime information",
             get(status::get_runtime_info),
         )
@@ -482,6 +521,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Versions",
             get(status::get_build_info),
         )
@@ -491,6 +531,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::List,
             "Region status; probes every endpoint",
             get(region::get_region_status),
         )
@@ -499,6 +540,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Flags with their values",
             get(status::get_flags),
         )
@@ -507,6 +549,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Configured settings that have no effect in this version",
             get(status::list_inactive_settings),
         )
@@ -516,6 +559,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             LIMIT,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Cardinality of the series in memory",
             get(status::get_tsdb_status),
         )
@@ -524,6 +568,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             const { &[optional_query_param("all_tenants", "true")] },
             ResponseMedia::Json,
+            WorkBound::List,
             "Rejected writes and interleaved samples, of all nodes",
             get(crate::handlers::rejected_writes::list_rejected_writes),
         )
@@ -532,6 +577,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             const { &[optional_query_param("all_tenants", "true")] },
             ResponseMedia::Json,
+            WorkBound::List,
             "HA pairs with their active replica and last failover",
             get(crate::handlers::ha::list_ha_pairs),
         )
@@ -540,6 +586,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::List,
             "The limits of the tenant, and its usage of them",
             get(crate::handlers::limits::get_tenant_limits),
         )
@@ -548,6 +595,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "TSDB blocks: always empty",
             get(unimplemented::serve_empty_tsdb_block_list),
         )
@@ -556,6 +604,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "The node's own metrics as JSON: always empty, see /metrics",
             get(unimplemented::serve_empty_json_list),
         )
@@ -564,6 +613,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             GET,
             const { &[optional_query_param("all_tenants", "true")] },
             ResponseMedia::Json,
+            WorkBound::List,
             "Active queries",
             get(query::list_active_queries),
         )
@@ -573,6 +623,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             &["DELETE"],
             ID,
             ResponseMedia::Empty,
+            WorkBound::Input,
             "Cancels a query",
             delete(query::cancel_query),
         )
@@ -585,6 +636,7 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
             GET,
             RULES,
             ResponseMedia::Json,
+            WorkBound::List,
             "Rules with their health and their alerts",
             get(region::lists::list_rules),
         )
@@ -593,6 +645,7 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
             &["GET", "POST", "DELETE"],
             OWN_REGION_ONLY,
             ResponseMedia::Json,
+            WorkBound::List,
             "Pending and firing alerts; also the tenant's Alertmanager configuration, as in Mimir",
             get(tenant_config::serve_alertmanager_config_or_alert_list)
                 .post(tenant_config::set_tenant_config)
@@ -603,6 +656,7 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
             POST,
             BACKFILL,
             ResponseMedia::Json,
+            WorkBound::Query,
             "Backfills recording rules over a time range",
             post(backfill::backfill_rules),
         )
@@ -611,6 +665,7 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "External Alertmanagers that this node sends alerts to",
             get(rules::list_alertmanagers),
         );
@@ -627,6 +682,7 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
             POST_OR_PUT,
             DELETE_SERIES,
             ResponseMedia::Empty,
+            WorkBound::Operation,
             "Deletes samples (--web.enable-admin-api)",
             route_post_or_put(admin::delete_series),
         )
@@ -637,6 +693,7 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
             POST_OR_PUT,
             NO_PARAMETERS,
             ResponseMedia::Empty,
+            WorkBound::Operation,
             "Immediately frees the disk space of deleted samples on this node (--web.enable-admin-api)",
             route_post_or_put(admin::clean_tombstones),
         )
@@ -645,6 +702,7 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
             POST_OR_PUT,
             SNAPSHOT,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Creates a snapshot of the whole cluster, which can start as a single node, under snapshots/ in this node's data \
              directory (--web.enable-admin-api)",
             route_post_or_put(admin::create_snapshot),
@@ -661,6 +719,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Members, settings and shards of the cluster",
             get(cluster::get_cluster_status),
         )
@@ -669,6 +728,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             SETTINGS,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Changes cluster-wide settings, one parameter per setting (--web.enable-admin-api or the operator token)",
             post(cluster::change_cluster_settings),
         )
@@ -677,6 +737,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             TRANSFER,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Transfers the leadership of a shard to a node (--web.enable-admin-api or the operator token)",
             post(cluster::transfer_leader),
         )
@@ -685,6 +746,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             MOVE,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Moves a shard replica from one node to another (--web.enable-admin-api or the operator token)",
             post(cluster::move_replica),
         )
@@ -693,6 +755,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             DRAIN,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Moves all replicas off a node and assigns it no new ones (--web.enable-admin-api or the operator token)",
             post(cluster::drain_node),
         )
@@ -701,6 +764,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             NODE,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Allows replicas on a drained node again (--web.enable-admin-api or the operator token)",
             post(cluster::undrain_node),
         )
@@ -709,6 +773,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             REBALANCE,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Rebalances replicas now, or lists the planned moves (--web.enable-admin-api or the operator token)",
             post(cluster::rebalance_replicas),
         )
@@ -717,6 +782,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             RECOVER,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Removes lost nodes and recovers shards without a quorum (--web.enable-admin-api or the operator token)",
             post(cluster::recover_cluster),
         )
@@ -725,6 +791,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             NODE,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Removes a node from the cluster (--web.enable-admin-api or the operator token)",
             post(cluster::remove_node),
         )
@@ -733,6 +800,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             NODE,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Allows an empty node with the same name to replace a lost node (--web.enable-admin-api or the operator token)",
             post(cluster::replace_node),
         )
@@ -741,6 +809,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             POST,
             RELEASE_SNAPSHOT,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Stops keeping objects in cold storage for a discarded snapshot (--web.enable-admin-api)",
             post(cluster::release_snapshot),
         )
@@ -755,6 +824,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "WAL replay progress",
             get(status::get_wal_replay_status),
         )
@@ -763,6 +833,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Notifications shown at the top of the web UI",
             get(notifications::list_notifications),
         )
@@ -771,6 +842,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Events,
+            WorkBound::Input,
             "Live stream of web UI notifications",
             get(notifications::stream_notifications),
         )
@@ -779,6 +851,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Text,
+            WorkBound::Input,
             "Health check",
             get(management::health_check),
         )
@@ -787,6 +860,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Text,
+            WorkBound::Input,
             "Readiness check",
             get(management::readiness_check),
         )
@@ -796,6 +870,7 @@ fn routes_served_before_ready() -> RouteTable {
             POST_OR_PUT,
             NO_PARAMETERS,
             ResponseMedia::Empty,
+            WorkBound::Operation,
             "Reloads the configuration (--web.enable-lifecycle)",
             route_post_or_put(management::reload_config)
                 .get(management::reject_method_other_than_post_or_put),
@@ -805,6 +880,7 @@ fn routes_served_before_ready() -> RouteTable {
             POST_OR_PUT,
             NO_PARAMETERS,
             ResponseMedia::Text,
+            WorkBound::Operation,
             "Shuts the node down gracefully (--web.enable-lifecycle)",
             route_post_or_put(management::request_shutdown)
                 .get(management::reject_method_other_than_post_or_put),
@@ -814,6 +890,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Text,
+            WorkBound::Input,
             "The node's own metrics",
             get(management::serve_own_metrics),
         )
@@ -823,6 +900,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Version information, without the response envelope",
             get(management::get_version),
         )
@@ -832,6 +910,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             PROFILE,
             ResponseMedia::Protobuf,
+            WorkBound::Operation,
             "CPU and heap profiles for pprof, for administrators",
             get(profiles::serve_profile),
         )
@@ -841,6 +920,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Html,
+            WorkBound::Input,
             "Redirects to the web UI",
             get(ui::redirect_to_home),
         )
@@ -849,6 +929,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Html,
+            WorkBound::Input,
             "Redirects to the web UI",
             get(ui::redirect_to_query_page),
         );
@@ -858,6 +939,7 @@ fn routes_served_before_ready() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Html,
+            WorkBound::Input,
             summary,
             get(ui::serve_web_ui_html),
         )

@@ -35,7 +35,6 @@ pub use rules::{
 pub use saved_records::SavedRecords;
 pub use service_mapping::{ServiceMapping, normalize_selector};
 pub use ui::{DashboardFile, DashboardSummary, UiSource};
-pub(crate) use writes::MemoryReservation;
 pub use writes::WritePermits;
 
 /// A callback that checks whether there is space to import the given number of additional bytes.
@@ -206,9 +205,11 @@ pub struct Settings {
     pub max_read_frame_bytes: usize,
     /// The maximum size in bytes of a request body for the Alertmanager API. Default 32 MiB.
     pub max_alertmanager_body_bytes: usize,
-    /// The maximum bytes of decompressed and decoded write requests in memory. Further requests are
-    /// rejected with 503. Default 512 MiB.
+    /// The memory in bytes that write requests share. Further requests are rejected with 503.
+    /// Default 512 MiB.
     pub max_writes_held_bytes: u64,
+    /// The memory of the node in bytes, of which other requests share an eighth. Default 1 TiB.
+    pub memory_bytes: u64,
     /// The maximum size in bytes of a form-encoded request body. Default 4 MiB.
     pub max_form_bytes: usize,
     /// The timeout for reading a request body. Default 30 s.
@@ -238,6 +239,7 @@ impl Default for Settings {
             max_read_frame_bytes: 1 << 20,
             max_alertmanager_body_bytes: 32 << 20,
             max_writes_held_bytes: 512 << 20,
+            memory_bytes: 1 << 40,
             max_form_bytes: 4 << 20,
             body_timeout: Duration::from_secs(30),
             type_and_unit_labels: false,

@@ -40,7 +40,6 @@ use model::{Failure, LimitTable, LogLimit, NodeId, ShardId, TenantId};
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::Replication;
 use replication::coordination::Responder;
@@ -85,11 +84,10 @@ pub struct Limiter {
     replication: Weak<Replication>,
     clock: Arc<dyn Clock>,
     limits: ArcSwap<LimitTable>,
-    memory_limit: u64,
     led_shards: Mutex<HashMap<ShardId, leader::LedShard>>,
     pressure_allowance: Mutex<reserves::PressureAllowance>,
     growth_sketches: Mutex<HashMap<TenantId, growth::GrowthSketch>>,
-    memory_pressure: Mutex<HashMap<NodeId, memory::MemoryPressure>>,
+    memory: memory::MemoryState,
     failed_scrapes: Arc<Mutex<failed_scrapes::FailedScrapes>>,
     ledger: Mutex<Ledger>,
     listed_ledger_nodes: ArcSwapOption<LedgerNodes>,
@@ -101,27 +99,23 @@ pub struct Limiter {
     fallbacks: (Counter, LogLimit),
     lone_staleness_markers: Counter,
     metadata_log: LogLimit,
-    is_over_memory: Gauge,
 }
 
 impl Limiter {
-    /// Starts enforcing `limits`. New series are rejected while the process uses more than
-    /// `memory_limit` bytes, excluding queries. Must be called within a Tokio runtime.
+    /// Starts enforcing `limits` and the node's memory limits. Must be called within a Tokio runtime.
     pub fn start_limiter(
         replication: &Arc<Replication>,
         limits: Arc<LimitTable>,
-        memory_limit: u64,
         registry: &mut Registry,
     ) -> Arc<Self> {
         let limiter = Arc::new(Self {
             replication: Arc::downgrade(replication),
             clock: replication.cluster_wall_clock(),
             limits: ArcSwap::new(limits),
-            memory_limit,
             led_shards: Mutex::default(),
             pressure_allowance: Mutex::default(),
             growth_sketches: Mutex::default(),
-            memory_pressure: Mutex::default(),
+            memory: memory::MemoryState::default(),
             failed_scrapes: Arc::default(),
             ledger: Mutex::default(),
             listed_ledger_nodes: ArcSwapOption::empty(),
@@ -131,7 +125,6 @@ impl Limiter {
             fallbacks: Default::default(),
             lone_staleness_markers: Counter::default(),
             metadata_log: LogLimit::default(),
-            is_over_memory: Gauge::default(),
         });
 
         let help =
@@ -153,12 +146,7 @@ impl Limiter {
             help,
             limiter.lone_staleness_markers.clone(),
         );
-        let help = "Whether this node is above --ingest.memory-limit";
-        registry.register(
-            "isobar_ingest_memory_limit_exceeded",
-            help,
-            limiter.is_over_memory.clone(),
-        );
+        limiter.memory.register_metrics(registry);
         registry.register_collector(Box::new(metrics::UsageCollector(Arc::downgrade(&limiter))));
 
         replication
@@ -167,6 +155,10 @@ impl Limiter {
         replication.coordinator().register_peer_request_handler(
             status::TOPIC,
             Arc::new(status::UsageResponder(Arc::downgrade(&limiter))),
+        );
+        replication.coordinator().register_peer_request_handler(
+            memory::EXHAUSTION_TOPIC,
+            Arc::new(memory::ExhaustionResponder(Arc::downgrade(&limiter))),
         );
         replication.set_series_admission_control(Arc::clone(&limiter) as _);
 
@@ -196,7 +188,7 @@ impl Limiter {
     fn check_memory_and_report_shard_usage(self: &Arc<Self>) -> Result<(), Failure> {
         let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let now = self.clock.monotonic_time();
-        self.check_memory_limit(&replication)?;
+        self.check_memory(&replication)?;
         self.share_failed_scrapes(&replication)?;
         self.growth_sketches
             .lock()
@@ -218,6 +210,12 @@ impl Limiter {
                 )
                 .await;
                 let Ok(account) = account else { return };
+                if limiter.is_memory_exhausted(shard.id())
+                    && let Some(replication) = limiter.replication.upgrade()
+                    && let Err(error) = replication.close_open_tiles(shard.id()).await
+                {
+                    tracing::warn!(shard = shard.id().0, %error, "failed to free the memory of recent samples");
+                }
                 if let Err(error) = limiter
                     .report_shard_usage(account, &led.known, &shard, term)
                     .await
@@ -272,22 +270,17 @@ impl Limiter {
         }
     }
 
-    /// Sends `notification` to all nodes in the background.
-    fn notify_all_nodes(
-        replication: &Arc<Replication>,
-        notification: &Request,
-    ) -> Result<(), Failure> {
-        let message = encode_json_message(notification)?;
+    /// Sends `message` to all nodes in the background.
+    fn notify_all_nodes(replication: &Arc<Replication>, topic: &'static str, message: &[u8]) {
         for (node, name) in replication.member_names() {
-            let (coordinator, message) = (replication.coordinator(), message.clone());
+            let (coordinator, message) = (replication.coordinator(), message.to_vec());
             tokio::spawn(async move {
                 // This is routine for a node that is down, and such a node leads no shards.
-                if let Err(error) = coordinator.send_request_to_node(node, TOPIC, message).await {
+                if let Err(error) = coordinator.send_request_to_node(node, topic, message).await {
                     tracing::debug!(node = name, %error, "failed to notify a node about limits");
                 }
             });
         }
-        Ok(())
     }
 
     async fn send_request_to_ledger_of_tenant(
@@ -390,7 +383,7 @@ impl Limiter {
                 return Ok(wait.into_iter().collect());
             }
             Request::Memory(node, description) => {
-                self.record_memory_pressure(NodeId(node), description)
+                (self.memory.above_limit).record(NodeId(node), description, now)
             }
         }
         Ok(Vec::new())

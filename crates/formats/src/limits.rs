@@ -10,17 +10,28 @@ use crate::DecodeError;
 pub struct RequestLimits {
     /// The maximum size of the body in bytes, both before and after decompression.
     pub max_bytes: usize,
+    /// The most memory that the node can give one decoded request, in bytes.
+    pub memory_bytes: usize,
 }
 
 impl RequestLimits {
     /// The maximum size of a decoded request, as a multiple of [`Self::max_bytes`].
     pub const MAX_EXPANSION: usize = 8;
 
+    /// Creates the limits for a body of `max_bytes` on a node with enough memory.
+    pub const fn for_body(max_bytes: usize) -> Self {
+        Self {
+            max_bytes,
+            memory_bytes: usize::MAX,
+        }
+    }
+
     /// Returns the maximum size in bytes of a decoded request with all labels expanded, capped to
     /// fit 32-bit offsets.
     pub fn max_decoded_bytes(&self) -> usize {
         self.max_bytes
             .saturating_mul(Self::MAX_EXPANSION)
+            .min(self.memory_bytes)
             .min(i32::MAX as usize)
     }
 }
@@ -28,9 +39,7 @@ impl RequestLimits {
 impl Default for RequestLimits {
     /// Returns the default limit on the size of a request body, 32 MiB.
     fn default() -> Self {
-        Self {
-            max_bytes: 32 << 20,
-        }
+        Self::for_body(32 << 20)
     }
 }
 

@@ -9,6 +9,7 @@
 //!
 //! Replacement templates are in `relabel` and `engine`.
 
+mod allowance;
 mod cache;
 mod fold;
 mod plan;
@@ -21,6 +22,7 @@ mod tests;
 
 use std::sync::{Arc, LazyLock};
 
+pub use allowance::{Allowance, current_allowance, with_allowance};
 use plan::Plan;
 
 /// The maximum size of a compiled regular expression in bytes.
@@ -63,16 +65,37 @@ enum Engine {
     Text(regex::Regex),
 }
 
+/// Builds the engine of `pattern` with the lowest size limit that it fits, and reserves that much.
+/// The `regex` crate does not tell the size otherwise. Returns the engine and the limit.
+fn build_within_allowance<T>(
+    pattern: &str,
+    mut build: impl FnMut(usize) -> Result<T, regex::Error>,
+) -> Result<(T, usize), RegexError> {
+    let mut size = cache::SIZE_LIMIT;
+    // After a refusal, a parser that collects errors must not go on compiling.
+    while allowance::reserve(0) {
+        match build(size) {
+            Ok(engine) if allowance::reserve(size) => return Ok((engine, size)),
+            Ok(_) => break,
+            Err(regex::Error::CompiledTooBig(_)) if size < SIZE_LIMIT => {
+                size = SIZE_LIMIT.min(size * 8)
+            }
+            Err(error) => return Err(convert_regex_compile_error(&error, pattern)),
+        }
+    }
+    Err(RegexError::new("no memory for the expression", pattern))
+}
+
 impl Regex {
     /// Compiles `pattern` anchored at both ends, for matching and captures.
     pub fn compile_anchored(pattern: &str) -> Result<Self, RegexError> {
         let tree = syntax::parse_go_regex(pattern)?;
-        let engine = regex::RegexBuilder::new(&translate::to_anchored_regex_pattern(&tree, false))
-            .size_limit(SIZE_LIMIT)
+        let mut builder =
+            regex::RegexBuilder::new(&translate::to_anchored_regex_pattern(&tree, false));
+        builder
             .dfa_size_limit(DFA_SIZE_LIMIT)
-            .nest_limit(NEST_LIMIT)
-            .build()
-            .map_err(|error| convert_regex_compile_error(&error, pattern))?;
+            .nest_limit(NEST_LIMIT);
+        let (engine, _) = build_within_allowance(pattern, |size| builder.size_limit(size).build())?;
         Ok(Self {
             plan: Arc::new(plan::choose_regex_matching_strategy(&tree)),
             engine: Arc::new(Engine::Text(engine)),
@@ -98,26 +121,25 @@ impl Regex {
 
         let mut builder =
             regex::bytes::RegexBuilder::new(&translate::to_anchored_regex_pattern(&tree, true));
-        let mut build = |size, dfa_size| {
-            let engine = builder
+        let is_cacheable =
+            |size| size == cache::SIZE_LIMIT && pattern.len() <= cache::MAX_PATTERN_BYTES;
+        let (engine, size) = build_within_allowance(pattern, |size| {
+            let dfa_size = match is_cacheable(size) {
+                true => cache::DFA_SIZE_LIMIT,
+                false => DFA_SIZE_LIMIT,
+            };
+            (builder
                 .size_limit(size)
                 .dfa_size_limit(dfa_size)
-                .nest_limit(NEST_LIMIT)
-                .build()?;
-            Ok(Self {
-                plan: Arc::clone(&plan),
-                engine: Arc::new(Engine::Bytes(engine)),
-            })
-        };
-
-        if pattern.len() <= cache::MAX_PATTERN_BYTES
-            && let Ok(small) = build(cache::SIZE_LIMIT, cache::DFA_SIZE_LIMIT)
-        {
-            cache::insert_regex_into_cache(pattern, &small);
-            return Ok(small);
+                .nest_limit(NEST_LIMIT))
+            .build()
+        })?;
+        let engine = Arc::new(Engine::Bytes(engine));
+        let regex = Self { plan, engine };
+        if is_cacheable(size) {
+            cache::insert_regex_into_cache(pattern, &regex);
         }
-        build(SIZE_LIMIT, DFA_SIZE_LIMIT)
-            .map_err(|error| convert_regex_compile_error(&error, pattern))
+        Ok(regex)
     }
 
     /// Compiles `pattern` like Go's `regexp.Compile`: it matches anywhere in a text, and `.` does

@@ -59,6 +59,15 @@ pub fn format_byte_size(bytes: u64) -> String {
     format!("{}{}", bytes >> (10 * step), units[step])
 }
 
+/// Returns the anonymous resident memory of this process, which the kernel cannot reclaim.
+pub fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))?;
+    Some(kib.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

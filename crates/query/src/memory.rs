@@ -69,19 +69,6 @@ struct State {
     turnover: u64,
 }
 
-/// Returns the anonymous resident memory of this process in bytes, which the kernel cannot reclaim.
-fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status
-        .lines()
-        .find_map(|line| line.strip_prefix("RssAnon:"))?;
-    kib.trim_end_matches("kB")
-        .trim()
-        .parse::<u64>()
-        .ok()
-        .map(|kib| kib << 10)
-}
-
 /// The default query memory budget is unlimited.
 impl Default for QueryMemory {
     fn default() -> Self {
@@ -94,7 +81,12 @@ impl QueryMemory {
     /// would take the process above 90 % of `node_bytes`. `purge` returns the allocator's unused
     /// pages to the kernel.
     pub fn new(budget: u64, node_bytes: u64, purge: fn()) -> Self {
-        Self::with_memory_probe(budget, node_bytes / 10 * 9, resident_bytes, purge)
+        Self::with_memory_probe(
+            budget,
+            node_bytes / 10 * 9,
+            model::size::resident_bytes,
+            purge,
+        )
     }
 
     fn with_memory_probe(

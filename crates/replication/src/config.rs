@@ -131,8 +131,8 @@ pub struct ReplicationConfig {
     pub balance_after: Duration,
     /// The free disk space in bytes below which writes are rejected; `None` = min(5 %, 5 GiB).
     pub min_free_bytes: Option<u64>,
-    /// `--ingest.memory-limit` in bytes, which placement respects. Default none.
-    pub memory_limit: Option<u64>,
+    /// The memory thresholds, which admission and placement respect. Default none.
+    pub memory_limits: Option<crate::MemoryLimits>,
     /// How many bytes of batches may wait to be proposed or committed before writes are rejected.
     /// Default 128 MiB.
     pub max_waiting_bytes: usize,
@@ -225,7 +225,7 @@ impl Default for ReplicationConfig {
             repair_after: Duration::from_secs(900),
             balance_after: Duration::from_secs(60),
             min_free_bytes: None,
-            memory_limit: None,
+            memory_limits: None,
             max_waiting_bytes: 128 << 20,
             leader_wait: Duration::from_secs(5),
             round_trip: Duration::from_millis(150),

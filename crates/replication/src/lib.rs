@@ -133,7 +133,7 @@ pub use data_dir::DataDir;
 pub use error::ReplicationError;
 pub use health::Evaluations;
 pub use maintenance::retention_rules::new_minimum_retention_rule;
-pub use memory::MemoryUsage;
+pub use memory::{MemoryLimits, NodeMemory, SeriesRoom};
 pub use meta::settings::{RestoreMode, SizeLimit};
 pub use node::{
     BackupTrigger, ClusterOutline, ColdUsage, DiskRoom, Operator, Progress, RecoveryOptions,

@@ -56,8 +56,8 @@ pub(crate) mod wire;
 /// The messages of `proto/peer.proto` that callers encode themselves.
 pub mod control {
     pub use crate::wire::{
-        ColdStorageStatus, DiskSpace, IncomingSnapshot, MemoryUsage, NodeStatus, Progress,
-        ReplicaStatus, SplitStatus,
+        ColdStorageStatus, DiskSpace, IncomingSnapshot, MemoryExhaustion, MemoryUsage, NodeStatus,
+        Progress, ReplicaStatus, SplitStatus,
     };
 }
 

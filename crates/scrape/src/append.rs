@@ -23,7 +23,7 @@ use model::{
     TYPE_LABEL, UNIT_LABEL,
 };
 
-use crate::cache::{MAX_LABEL_BYTES, SeriesCache, SeriesResolution};
+use crate::cache::{MAX_LABEL_BYTES, NoRoom, SeriesCache, SeriesResolution};
 use crate::config::JobConfig;
 use crate::fast_path::{CachedBody, SampleLines};
 use crate::options::Features;
@@ -97,6 +97,32 @@ pub(crate) struct AppendStats {
     pub(crate) duplicates: u64,
     /// The number of samples skipped because their timestamp is too far in the future.
     pub(crate) out_of_bounds: u64,
+    /// The number of samples skipped because the scraper has no memory for their new series.
+    pub(crate) without_memory: u64,
+}
+
+/// The samples of a successful scrape that are not sent to storage, as in [`AppendStats`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Skipped {
+    pub(crate) duplicates: u64,
+    pub(crate) out_of_bounds: u64,
+    pub(crate) without_memory: u64,
+}
+
+impl Skipped {
+    pub(crate) fn total(self) -> u64 {
+        self.duplicates + self.out_of_bounds + self.without_memory
+    }
+}
+
+impl AppendStats {
+    pub(crate) fn skipped(&self) -> Skipped {
+        Skipped {
+            duplicates: self.duplicates,
+            out_of_bounds: self.out_of_bounds,
+            without_memory: self.without_memory,
+        }
+    }
 }
 
 /// A scraped body and the settings of the target that it came from.
@@ -171,7 +197,8 @@ pub(crate) fn parse_scrape_into_samples(
         out.histogram_starts = Vec::new();
     }
 
-    if let Some(lines) = reader.lines.filter(|_| result.is_ok()) {
+    // Series without memory must be tried again, which the fast path would not do.
+    if let Some(lines) = (reader.lines).filter(|_| result.is_ok() && out.without_memory == 0) {
         out.cached_body = CachedBody::new(input, lines, &out);
     }
     (out, result)
@@ -474,12 +501,14 @@ impl BodyReader<'_> {
             Some(_) => None,
             None => match self.build_series_labels(sample.series, sample.kind)? {
                 Some(labels) => Some(labels),
-                None => {
-                    self.cache
-                        .insert(key, sample.kind, None)
-                        .ok_or(AppendError::LabelBytes)?;
-                    return Ok(());
-                }
+                // Without room, the series is only relabelled again in the next scrape.
+                None => match self.cache.insert(key, sample.kind, None, 0) {
+                    Ok(_) => return Ok(()),
+                    Err(_) => {
+                        self.lines = None;
+                        return Ok(());
+                    }
+                },
             },
         };
 
@@ -504,10 +533,27 @@ impl BodyReader<'_> {
         let labels = match (labels, new_labels) {
             (Some(labels), _) => labels,
             (None, new) => {
-                self.out.series_added += 1;
-                self.cache
-                    .insert(key, sample.kind, new.as_ref())
-                    .ok_or(AppendError::LabelBytes)?
+                let histogram_bytes = match &value {
+                    Value::Float(_) => 0,
+                    Value::Histogram(histogram) => histogram.memory_bytes(),
+                };
+                // After the first miss, shorter series are not tried: they would be arbitrary parts
+                // of classic histograms.
+                let inserted = match self.out.without_memory {
+                    0 => (self.cache).insert(key, sample.kind, new.as_ref(), histogram_bytes),
+                    _ => Err(NoRoom::InBudget),
+                };
+                match inserted {
+                    Ok(labels) => {
+                        self.out.series_added += 1;
+                        labels
+                    }
+                    Err(NoRoom::InTarget) => return Err(AppendError::LabelBytes),
+                    Err(NoRoom::InBudget) => {
+                        self.out.without_memory += 1;
+                        return Ok(());
+                    }
+                }
             }
         };
 

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use crate::fast_path::{CachedBody, FastPathTemplate};
 use crate::metadata_pool::MetadataPool;
+use crate::series_budget::{BudgetShare, SeriesBudget};
 use crate::start_synthesis::StartSynthesis;
 
 /// The maximum total size in bytes of the labels of one target's series. Target labels are added to
@@ -49,8 +50,29 @@ struct Entry {
     text: Box<str>,
     kind: u8,
     dropped: bool,
+    /// The size of the series' first histogram, up to the maximum of the type.
+    histogram_bytes: u16,
     labels: Range<u32>,
     last_scrape: u64,
+}
+
+impl Entry {
+    /// Returns the memory that the series takes from the budget. Its text is also in the template
+    /// of the fast path, and its labels and histogram in a batch on its way to storage.
+    fn memory_bytes(&self) -> u64 {
+        const FIXED_BYTES: usize = 160;
+        let copied = self.text.len() + usize::from(self.histogram_bytes);
+        (FIXED_BYTES + 2 * copied + self.labels.len() * 3 / 2) as u64
+    }
+}
+
+/// The reason why a series is not cached.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum NoRoom {
+    /// The labels of the target's series would exceed [`MAX_LABEL_BYTES`].
+    InTarget,
+    /// The series of all targets would exceed their budget.
+    InBudget,
 }
 
 /// The cache of one target's series labels and metric metadata.
@@ -82,6 +104,7 @@ pub(crate) struct SeriesCache {
     previous_scrape_for_fast_parsing: Option<FastPathTemplate>,
     /// The synthesized start timestamps; empty unless that feature is enabled.
     pub(crate) start_synthesis: StartSynthesis,
+    share: BudgetShare,
 }
 
 struct Metadata {
@@ -102,8 +125,9 @@ fn le_or_quantile_normalisation_class(kind: MetricKind) -> u8 {
 
 impl SeriesCache {
     /// Creates an empty scrape cache whose buffer of encoded labels begins with `prefix`.
-    pub(crate) fn new(prefix: &[u8]) -> Self {
+    pub(crate) fn new(prefix: &[u8], budget: &SeriesBudget) -> Self {
         Self {
+            share: budget.new_share(),
             label_bytes: prefix.to_vec().into(),
             prefix_len: prefix.len(),
             ..Self::default()
@@ -217,32 +241,36 @@ impl SeriesCache {
     }
 
     /// Caches the relabelled `labels` of the series exposed as `text`, or marks the series as
-    /// dropped if they are `None`. Returns their byte range in the cache's label buffer, or `None`
-    /// if it would exceed `MAX_LABEL_BYTES`.
+    /// dropped if they are `None`. Returns their byte range in the cache's label buffer.
     pub(crate) fn insert(
         &mut self,
         text: &str,
         kind: MetricKind,
         labels: Option<&Labels>,
-    ) -> Option<Range<u32>> {
+        histogram_bytes: usize,
+    ) -> Result<Range<u32>, NoRoom> {
         let bytes = labels.map_or(&[][..], Labels::as_bytes);
-        if self.label_bytes.len() + bytes.len() > MAX_LABEL_BYTES {
-            return None;
+        let end = self.label_bytes.len() + bytes.len();
+        if end > MAX_LABEL_BYTES {
+            return Err(NoRoom::InTarget);
         }
 
-        let start = self.label_bytes.len() as u32;
-        self.label_bytes.extend_from_slice(bytes);
-        let range = start..self.label_bytes.len() as u32;
-
+        let range = self.label_bytes.len() as u32..end as u32;
         let slot = self.entries.len() as u32;
         let class = le_or_quantile_normalisation_class(kind);
-        self.entries.push(Entry {
+        let entry = Entry {
             text: text.into(),
             kind: class,
             dropped: labels.is_none(),
+            histogram_bytes: histogram_bytes.try_into().unwrap_or(u16::MAX),
             labels: range.clone(),
             last_scrape: self.scrape_number,
-        });
+        };
+        if !self.share.try_grow(entry.memory_bytes()) {
+            return Err(NoRoom::InBudget);
+        }
+        self.label_bytes.extend_from_slice(bytes);
+        self.entries.push(entry);
 
         let entries = &self.entries;
         let hasher = &self.hasher;
@@ -254,7 +282,7 @@ impl SeriesCache {
 
         self.seen_count += 1;
         self.new_order.push(slot);
-        Some(range)
+        Ok(range)
     }
 
     /// Ends the current scrape, if any, and evicts the cached series that it did not expose: always
@@ -313,6 +341,7 @@ impl SeriesCache {
             self.entries.push(entry);
         }
         self.label_bytes = bytes.into();
+        (self.share).shrink_to(self.entries.iter().map(Entry::memory_bytes).sum());
 
         let entries = &self.entries;
         let hasher = &self.hasher;
@@ -449,7 +478,7 @@ mod tests {
                 None => {
                     let labels = Labels::from_pairs([(model::METRIC_NAME, *text)]).unwrap();
                     cache
-                        .insert(text, KIND, (!text.starts_with('d')).then_some(&labels))
+                        .insert(text, KIND, (!text.starts_with('d')).then_some(&labels), 0)
                         .unwrap();
                     out.push("new".to_owned());
                 }
@@ -497,7 +526,7 @@ mod tests {
             for i in 0..100 {
                 let text = format!("m{round}_{i}");
                 let labels = Labels::from_pairs([(model::METRIC_NAME, &text)]).unwrap();
-                cache.insert(&text, KIND, Some(&labels)).unwrap();
+                cache.insert(&text, KIND, Some(&labels), 0).unwrap();
             }
             forced += usize::from(cache.finish_scrape(false));
         }

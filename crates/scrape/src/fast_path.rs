@@ -153,7 +153,7 @@ mod tests {
             Self {
                 job,
                 target,
-                cache: labels.new_series_cache(),
+                cache: labels.new_series_cache(&crate::SeriesBudget::default()),
                 labels,
                 fast_path_scrapes: 0,
             }

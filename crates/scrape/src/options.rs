@@ -9,9 +9,12 @@ use model::seam::SampleSink;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::self_scrape::OwnMetrics;
+use crate::series_budget::SeriesBudget;
 
 /// The default memory limit for scrapes that wait for storage: about 15 million samples.
 const DEFAULT_BUFFER_BYTES: usize = 256 << 20;
+/// The default memory limit for bodies larger than 1 MiB that are being read or parsed.
+const DEFAULT_BODY_BYTES: usize = 512 << 20;
 
 /// The scraper settings that are fixed at startup.
 #[derive(Clone)]
@@ -33,7 +36,11 @@ pub struct Options {
     pub forward: Option<Arc<dyn SampleSink>>,
     /// The memory limit in bytes for scrapes that wait for storage.
     pub buffer_bytes: usize,
-    /// The directory in which those scrapes and the lists of targets outlive a restart.
+    /// The memory limit in bytes for large bodies that are being read or parsed.
+    pub body_bytes: usize,
+    /// The memory for the series of all targets.
+    pub series_budget: SeriesBudget,
+    /// The directory in which waiting scrapes and the lists of targets outlive a restart.
     pub state_dir: Option<PathBuf>,
 }
 
@@ -72,6 +79,8 @@ impl Default for Options {
             own_metrics: None,
             forward: None,
             buffer_bytes: DEFAULT_BUFFER_BYTES,
+            body_bytes: DEFAULT_BODY_BYTES,
+            series_budget: SeriesBudget::default(),
             state_dir: None,
         }
     }

@@ -68,8 +68,8 @@ impl ReportLabels {
 
     /// Creates a target's series cache that contains only the labels of the report series (`up` and
     /// others).
-    pub(crate) fn new_series_cache(&self) -> SeriesCache {
-        SeriesCache::new(&self.bytes)
+    pub(crate) fn new_series_cache(&self, budget: &crate::SeriesBudget) -> SeriesCache {
+        SeriesCache::new(&self.bytes, budget)
     }
 }
 

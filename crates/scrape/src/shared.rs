@@ -16,9 +16,6 @@ use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::sharding::{CoordinationStore, TargetShare};
 
-/// The total memory budget for bodies larger than 1 MiB that are being read or parsed.
-const BODY_BUDGET: usize = 512 << 20;
-
 /// The state shared by all scrape pools and scrape loops of a node.
 pub(crate) struct Shared {
     pub(crate) options: Options,
@@ -67,7 +64,7 @@ impl Shared {
                 firewall: http_client::Firewall::default(),
                 clock: Arc::clone(&clock),
             },
-            budget: Arc::new(BodyBudget::new(BODY_BUDGET)),
+            budget: Arc::new(BodyBudget::new(options.body_bytes)),
         };
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
 

@@ -20,7 +20,7 @@ use model::seam::{FencingToken, RejectReason, ScrapeMark, WriteReport};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::append::{AppendError, AppendStats, ScrapeInput, parse_scrape_into_samples};
+use crate::append::{AppendError, AppendStats, ScrapeInput, Skipped, parse_scrape_into_samples};
 use crate::buffer::{Delivery, store_and_forward_scraped_samples};
 use crate::cache::SeriesCache;
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
@@ -268,7 +268,7 @@ impl TargetLoop {
                 self.shared.metrics.failures.inc();
                 tracing::error!(job = %self.pool.name, url = %self.target.redacted_url(), "a scrape panicked; its cache is dropped");
                 self.health.lock().error = "internal error: the scrape panicked".into();
-                scraper.cache = scraper.report_labels.new_series_cache();
+                scraper.cache = scraper.new_series_cache();
             }
         }
 
@@ -387,13 +387,17 @@ impl Scraper {
             health: Arc::clone(&target_loop.health),
             url: Url::parse(&target_loop.target.url),
             headers: build_scrape_request_headers(&runtime.job, target_loop.target.timeout)?,
-            cache: report_labels.new_series_cache(),
+            cache: report_labels.new_series_cache(&target_loop.shared.options.series_budget),
             report_labels,
             oversize_backoff: OversizeBackoff::default(),
             last_reject_reasons: Vec::new(),
             metadata_entries: GaugeShare::new(&target_loop.pool.metadata_entries),
             runtime,
         })
+    }
+
+    fn new_series_cache(&self) -> SeriesCache {
+        (self.report_labels).new_series_cache(&self.shared.options.series_budget)
     }
 
     /// Performs one scrape: fetches and parses the body, adds the report series such as `up`, and
@@ -408,12 +412,12 @@ impl Scraper {
         shared.metrics.scrapes.inc();
         shared.metrics.duration.observe(duration);
         let skipped = match outcome.error {
-            None => (outcome.appended.duplicates, outcome.appended.out_of_bounds),
-            Some(_) => (0, 0),
+            None => outcome.appended.skipped(),
+            Some(_) => Skipped::default(),
         };
-        shared.metrics.duplicates.inc_by(skipped.0);
-        shared.metrics.out_of_bounds.inc_by(skipped.1);
-        shared.metrics.rejected.inc_by(skipped.0 + skipped.1);
+        shared.metrics.duplicates.inc_by(skipped.duplicates);
+        shared.metrics.out_of_bounds.inc_by(skipped.out_of_bounds);
+        shared.metrics.rejected.inc_by(skipped.total());
 
         let job = &self.runtime.job;
         let report = Report {
@@ -539,7 +543,7 @@ impl Scraper {
 
         self.cache.force_full_parse_of_next_scrape();
         if !scrape_configs_yield_same_series_labels(&runtime.job, &self.runtime.job) {
-            self.cache = self.report_labels.new_series_cache();
+            self.cache = self.new_series_cache();
         }
         if runtime.job.body_size_limit != self.runtime.job.body_size_limit {
             self.oversize_backoff = OversizeBackoff::default();
@@ -699,7 +703,7 @@ impl Scraper {
         let (cache, outcome) = match work.await {
             Ok((cache, outcome)) => (cache, Ok(outcome)),
             Err(error) => (
-                self.report_labels.new_series_cache(),
+                self.new_series_cache(),
                 Err(format!("internal error: {error}")),
             ),
         };
@@ -708,27 +712,38 @@ impl Scraper {
     }
 
     /// Returns the warning for the targets page about samples that were not stored; empty if all
-    /// were. `sent` samples went to the sink, and `skipped` counts those skipped before
-    /// (duplicates, too far ahead). Logs the warning when the reasons change. Exemplars are
+    /// were. `sent` samples went to the sink, and `skipped` counts those skipped before. Logs the warning when the reasons change. Exemplars are
     /// ignored, since targets keep exposing old ones.
     fn report_rejected_samples(
         &mut self,
         written: WriteReport,
         sent: u64,
-        skipped: (u64, u64),
+        skipped: Skipped,
     ) -> String {
         let mut rejected = written.rejected;
         let mut texts = written.first_reasons;
+        let no_memory = match skipped.without_memory {
+            0 => String::new(),
+            _ => format!(
+                "the series of all targets have used up the {}MiB that this node has for scraping; give it more memory",
+                self.shared.options.series_budget.limit() >> 20
+            ),
+        };
         for (reason, count, text) in [
             (
                 RejectReason::DuplicateTimestamp,
-                skipped.0,
+                skipped.duplicates,
                 "a series appears more than once in the scrape",
             ),
             (
                 RejectReason::TooFarAhead,
-                skipped.1,
+                skipped.out_of_bounds,
                 "a timestamp is more than 10 minutes ahead",
+            ),
+            (
+                RejectReason::SeriesLimit,
+                skipped.without_memory,
+                &no_memory,
             ),
         ] {
             if count > 0 {
@@ -745,7 +760,7 @@ impl Scraper {
         }
 
         let lost = rejected.values().sum::<u64>();
-        let total = sent + skipped.0 + skipped.1;
+        let total = sent + skipped.total();
         let names: Vec<&str> = reasons.iter().map(|reason| reason.as_str()).collect();
         let first = texts
             .iter()

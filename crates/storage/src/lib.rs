@@ -89,6 +89,7 @@ pub use day_file::{FileId, format_day_as_date};
 pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
+pub use shard::memory_need::memory_need_of_series;
 pub use shard::{
     CheckedUpTo, ChildShard, ChildStart, CleanupStats, ColdFile, ColdInventory, CorruptDayFile,
     DayFileHandle, Digest, DigestBuilder, FlushStats, MaintenanceProgress, Plan, PlannedBatch,

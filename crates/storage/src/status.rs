@@ -94,6 +94,14 @@ impl StatusSum {
         Ok(())
     }
 
+    /// Returns the most memory in bytes that the sum takes until it is turned into a status.
+    pub fn memory_bytes(&self) -> u64 {
+        /// An entry of a table that is being doubled, and one of the list that is sorted.
+        const PAIR_BYTES: usize = 160;
+        let values = self.labels.values().flat_map(HashMap::keys);
+        values.map(|value| (PAIR_BYTES + value.len()) as u64).sum()
+    }
+
     /// Returns the merged status, with each list truncated to `limit` entries.
     pub fn into_tsdb_status(self, limit: usize) -> StorageStatus {
         let Totals {

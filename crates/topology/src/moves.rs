@@ -9,6 +9,7 @@ mod outlook;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{NodeId, ShardId};
@@ -90,6 +91,9 @@ pub struct Layout {
     pub space: Option<Space>,
     /// The same for memory.
     pub memory: Option<Space>,
+    /// The memory that nodes have requested, where that is below their limit. It decides among the
+    /// nodes that have room, and prevents no repair or drain.
+    pub memory_requests: BTreeMap<NodeId, u64>,
     /// The nodes whose day files still hold the series of other shards. Moving such a replica would
     /// transfer both, so these nodes take no part in balancing unless they are full.
     pub trimming: BTreeSet<NodeId>,
@@ -173,6 +177,27 @@ impl Layout {
                 || (self.space.iter().chain(&self.memory)).all(|it| it.replica_fits(shard, node)))
     }
 
+    /// Whether `node` is above its memory request with `extra` more bytes.
+    fn exceeds_request(&self, node: NodeId, extra: u64) -> bool {
+        let space = self.memory.as_ref().and_then(|it| it.nodes.get(&node));
+        (space.zip(self.memory_requests.get(&node)))
+            .is_some_and(|(space, request)| space.used + extra > *request)
+    }
+
+    /// Whether a replica of `shard` would take `node` above its memory request.
+    fn would_exceed_request(&self, shard: ShardId, node: NodeId) -> bool {
+        let bytes = self.memory.as_ref().and_then(|it| it.shards.get(&shard));
+        self.exceeds_request(node, bytes.copied().unwrap_or(0))
+    }
+
+    /// Orders nodes by how well they suit a new replica of `shard`, the best first.
+    fn compare_targets(&self, shard: ShardId, loads: &Loads, a: NodeId, b: NodeId) -> Ordering {
+        (self
+            .would_exceed_request(shard, a)
+            .cmp(&self.would_exceed_request(shard, b)))
+        .then(loads[&a].total_cmp(&loads[&b]))
+    }
+
     /// Returns the candidate nodes for a replica that joins the replicas on `current`, or replaces
     /// the one on `from`: those in the zones with the fewest other replicas of the shard. Includes
     /// nodes that cannot accept the replica right now.
@@ -214,7 +239,7 @@ impl Layout {
             .min_by(|a, b| {
                 needs_transfer(a)
                     .cmp(&needs_transfer(b))
-                    .then(loads[a].total_cmp(&loads[b]))
+                    .then_with(|| self.compare_targets(shard, loads, *a, *b))
             })
     }
 
@@ -245,7 +270,7 @@ impl Layout {
                 .candidates_in_best_zones(&nodes, None)
                 .into_iter()
                 .filter(|node| self.can_accept_replica(shard, *node));
-            let target = accepting.min_by(|a, b| loads[a].total_cmp(&loads[b]))?;
+            let target = accepting.min_by(|a, b| self.compare_targets(shard, &loads, *a, *b))?;
             nodes.insert(target);
             targets.push(target);
         }

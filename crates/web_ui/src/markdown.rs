@@ -7,6 +7,8 @@ use pulldown_cmark::{Options, Parser};
 use regex::Regex;
 
 const MAX_BYTES: usize = 1 << 20;
+/// Each byte of Markdown can open a block, which takes a node of the parser and two tags.
+const PARSED_BYTES_PER_BYTE: usize = 128;
 /// Parsing HTML takes quadratic time in the depth of its elements.
 const MAX_TAGS: usize = 20_000;
 /// HTML reopens the formatting tags that are not closed in each later block.
@@ -29,13 +31,19 @@ const ATTRIBUTES: [&str; 8] = [
 ];
 
 /// Returns `text`, which is Markdown unless `is_html`, as HTML without scripts, styles or resources.
+/// Calls `reserve` with the bytes that each step can need at most, before it takes them.
 ///
 /// # Errors
-/// The text is too large.
-pub fn to_safe_html(text: &str, is_html: bool) -> Result<String, String> {
+/// The outer error is that of `reserve`, and the inner one says why the text is too large.
+pub fn to_safe_html<E>(
+    text: &str,
+    is_html: bool,
+    reserve: impl Fn(usize) -> Result<(), E>,
+) -> Result<Result<String, String>, E> {
     if text.len() > MAX_BYTES {
-        return Err(format!("longer than {MAX_BYTES} bytes"));
+        return Ok(Err(format!("longer than {MAX_BYTES} bytes")));
     }
+    reserve(text.len() * PARSED_BYTES_PER_BYTE)?;
     let html = if is_html {
         text.to_owned()
     } else {
@@ -43,18 +51,21 @@ pub fn to_safe_html(text: &str, is_html: bool) -> Result<String, String> {
     };
     let tags = html.matches('<').count();
     if tags > MAX_TAGS {
-        return Err(format!("more than {MAX_TAGS} tags"));
+        return Ok(Err(format!("more than {MAX_TAGS} tags")));
     }
-    if bytes_reopened_by_one_tag(&html) * tags > MAX_REOPENED_BYTES {
-        return Err("too many different formatting tags for a text of this length".to_owned());
+    let reopened = bytes_reopened_by_one_tag(&html) * tags;
+    if reopened > MAX_REOPENED_BYTES {
+        let reason = "too many different formatting tags for a text of this length";
+        return Ok(Err(reason.to_owned()));
     }
+    reserve(reopened)?;
     let mut sanitiser = ammonia::Builder::default();
     sanitiser
         .tags(TAGS.split_whitespace().collect())
         .tag_attributes(HashMap::new())
         .generic_attributes(HashSet::from(ATTRIBUTES))
         .link_rel(None);
-    Ok(sanitiser.clean(&html).to_string())
+    Ok(Ok(sanitiser.clean(&html).to_string()))
 }
 
 /// Returns the most memory that the parser can need to reopen the formatting tags of `html` once.
@@ -91,6 +102,10 @@ fn render(markdown: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn to_safe_html(text: &str, is_html: bool) -> Result<String, String> {
+        super::to_safe_html(text, is_html, |_| Ok::<_, ()>(())).unwrap()
+    }
 
     #[test]
     fn scripts_styles_and_resources_are_removed() {

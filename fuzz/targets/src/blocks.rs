@@ -168,7 +168,7 @@ pub(crate) fn fuzz_remote_read_frame(data: &[u8]) {
 /// Fuzzes decompressed import requests. The first series also serves as the stored samples to
 /// compare with.
 pub(crate) fn fuzz_import_request(data: &[u8]) {
-    let Ok(all_series) = import::decode_import_request(data, &RequestLimits { max_bytes: 8 << 10 })
+    let Ok(all_series) = import::decode_import_request(data, &RequestLimits::for_body(8 << 10))
     else {
         return;
     };

@@ -10,7 +10,7 @@ use model::seam::WriteBatch;
 use model::{Histogram, LabelsBuilder, TenantId};
 
 /// Low request limits, so that small inputs can reach them.
-const LIMITS: RequestLimits = RequestLimits { max_bytes: 8 << 10 };
+const LIMITS: RequestLimits = RequestLimits::for_body(8 << 10);
 /// The maximum decompressed size of an input in bytes.
 const MAX_DECOMPRESSED: usize = 1 << 20;
 

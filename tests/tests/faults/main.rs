@@ -5,6 +5,8 @@ mod failover;
 mod faults;
 mod full_logs;
 mod heal;
+mod largest_requests;
 mod production;
 mod query_memory;
+mod series_memory;
 mod zones;

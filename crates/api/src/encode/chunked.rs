@@ -147,6 +147,8 @@ impl ChunkedEncoder for ResultEncoder {
 pub(crate) struct ListEncoder<I, F> {
     remaining: I,
     push_item: F,
+    /// The beginning of the response, up to the first list element.
+    head: &'static str,
     has_started: bool,
     /// The end of the response, which follows the last list element: the missing regions and
     /// warnings as JSON.
@@ -169,9 +171,15 @@ impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ListEncoder<I, F> {
         Self {
             remaining: items.into_iter(),
             push_item,
+            head: r#"{"status":"success","data":["#,
             has_started: false,
             tail,
         }
+    }
+
+    /// Replaces the beginning of the response.
+    pub(crate) fn with_head(self, head: &'static str) -> Self {
+        Self { head, ..self }
     }
 }
 
@@ -183,7 +191,7 @@ impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ChunkedEncoder for List
     fn encode_next_chunk(&mut self, out: &mut String, target: usize) -> bool {
         if !self.has_started {
             out.reserve((self.remaining.len() * ELEMENT_BYTES).min(target));
-            out.push_str(r#"{"status":"success","data":["#);
+            out.push_str(self.head);
         }
 
         for element in &mut self.remaining {

@@ -15,6 +15,7 @@ use crate::endpoints::{POST, Parameter, ResponseMedia, RouteTable, required_quer
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
 use crate::http::body::{read_body_limited, success_response};
+use crate::http::work_bounds::WorkBound;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
@@ -32,6 +33,7 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
             POST,
             &[],
             ResponseMedia::Json,
+            WorkBound::Operation,
             "The Raft groups that a backup exports (--web.enable-admin-api)",
             post(serve_raft_groups_to_back_up),
         )
@@ -40,6 +42,7 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
             POST,
             GROUP,
             ResponseMedia::Bytes,
+            WorkBound::Operation,
             "Exports a Raft group for a backup (--web.enable-admin-api)",
             post(export_raft_group),
         )
@@ -49,6 +52,7 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
             POST,
             &[],
             ResponseMedia::Empty,
+            WorkBound::Operation,
             "Records that a backup is complete (--web.enable-admin-api)",
             post(record_backup_completion),
         )

@@ -17,6 +17,7 @@ use crate::endpoints::{
 };
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
+use crate::http::work_bounds::WorkBound;
 use crate::params::Params;
 use crate::state::ApiState;
 
@@ -96,6 +97,7 @@ pub(crate) fn add_cardinality_routes(table: RouteTable) -> RouteTable {
                 GET_OR_POST,
                 parameters,
                 ResponseMedia::Json,
+                WorkBound::List,
                 summary,
                 handler,
             )

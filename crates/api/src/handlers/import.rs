@@ -21,8 +21,10 @@ use crate::endpoints::{GET, POST, ResponseMedia, RouteTable};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::access::AccessScope;
 use crate::http::body::{read_write_request, success_response};
+use crate::http::memory_pool::Reservation;
+use crate::http::work_bounds::WorkBound;
 use crate::params::{Params, resolve_request_tenant};
-use crate::state::{ApiState, MemoryReservation, SharedState};
+use crate::state::{ApiState, SharedState};
 
 /// The approximate number of imported samples per write. They fit into one Raft log entry, so that
 /// live writes can proceed in between.
@@ -37,6 +39,7 @@ pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
             POST,
             &[],
             json,
+            WorkBound::Write,
             "Stores a batch of `isobar tsdb import`",
             post(import_samples),
         )
@@ -46,6 +49,7 @@ pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
             GET,
             &[],
             json,
+            WorkBound::Input,
             "The oldest timestamp and the largest batch of an import",
             get(get_import_limits),
         )
@@ -54,6 +58,7 @@ pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
             POST,
             &[],
             json,
+            WorkBound::Write,
             "Counts and checksums of the stored samples of a batch's series",
             post(compute_stored_sample_checksums),
         )
@@ -62,6 +67,7 @@ pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
             POST,
             &[],
             json,
+            WorkBound::Write,
             "Compares a batch with the stored samples",
             post(compare_imported_with_stored_samples),
         )
@@ -238,16 +244,12 @@ async fn compare_imported_with_stored_samples(
 async fn read_import_batch(
     state: &ApiState,
     request: Request,
-) -> Result<(TenantId, Vec<Series>, MemoryReservation<'_>), ApiError> {
+) -> Result<(TenantId, Vec<Series>, Reservation), ApiError> {
     let (parts, body) = request.into_parts();
     let tenant = resolve_request_tenant(&parts, state)?;
     let limits = state.settings.write_limits;
-    let compressed = read_write_request(body, &state.settings).await?;
-    let mut memory = state.write_permits.reserve_write_memory(
-        compressed.len() as u64,
-        state.settings.max_writes_held_bytes,
-        &state.metrics,
-    )?;
+    let mut memory = state.reserve_write_memory(&tenant);
+    let compressed = read_write_request(body, &state.settings, &mut memory).await?;
 
     let decode = move || {
         let body = snappy::decompress_snappy_block(&compressed, limits.max_bytes);
@@ -258,7 +260,7 @@ async fn read_import_batch(
         .write_permits
         .decode_on_blocking_thread(decode)
         .await?;
-    memory.grow_memory_reservation(
+    memory.grow(
         series
             .iter()
             .map(|imported| import::estimate_memory_bytes(&imported.data) as u64)

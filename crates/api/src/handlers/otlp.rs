@@ -25,6 +25,7 @@ use model::text::truncate_for_message;
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
+use crate::http::memory_pool::Reservation;
 use crate::metrics::ReasonLabel;
 use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
@@ -57,10 +58,12 @@ pub(crate) async fn receive_otlp_metrics(State(state): SharedState, request: Req
     let export = async {
         let is_gzip = is_gzip_encoded(&parts.headers, &header::CONTENT_ENCODING)?;
         let tenant = resolve_request_tenant(&parts, &state)?;
-        let body = read_write_request(body, &state.settings).await?;
+        let mut reservation = state.reserve_write_memory(&tenant);
+        let body = read_write_request(body, &state.settings, &mut reservation).await?;
         store_otlp_message(
             &sender,
             tenant,
+            reservation,
             OtlpMessage {
                 body,
                 is_gzip,
@@ -149,6 +152,7 @@ impl OtlpMessage {
 async fn store_otlp_message(
     sender: &Sender<'_>,
     tenant: TenantId,
+    mut reservation: Reservation,
     message: OtlpMessage,
 ) -> Result<Vec<u8>, ApiError> {
     let state = sender.state;
@@ -180,15 +184,11 @@ async fn store_otlp_message(
         .filter(|_| message.is_gzip)
         .unwrap_or(0);
     let expected = (declared as usize).max(received).min(largest);
-    let mut reservation = state.write_permits.reserve_write_memory(
-        expected as u64,
-        state.settings.max_writes_held_bytes,
-        &state.metrics,
-    )?;
+    reservation.grow(expected as u64)?;
 
     let mut translated = decode(expected).await?;
     if translated.is_none() && expected < largest {
-        reservation.grow_memory_reservation((largest - expected) as u64)?;
+        reservation.grow((largest - expected) as u64)?;
         translated = decode(largest).await?;
     }
     let TranslatedRequest {
@@ -200,7 +200,7 @@ async fn store_otlp_message(
         skipped,
         bytes,
     } = translated.ok_or_else(|| ApiError::write_too_large(limits))?;
-    reservation.grow_memory_reservation(bytes as u64)?;
+    reservation.grow(bytes as u64)?;
 
     let write = async |batch: WriteBatch| match batch.series.is_empty() && batch.metadata.is_empty()
     {

@@ -24,10 +24,11 @@ use model::{LabelsBuilder, TenantId};
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
+use crate::http::memory_pool::Reservation;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
-use crate::state::{ApiState, MemoryReservation, SharedState};
+use crate::state::{ApiState, SharedState};
 use crate::write_protocol::Protocol;
 
 /// A body of more than this many decompressed bytes is decoded on a blocking thread, so that it
@@ -113,17 +114,13 @@ async fn decode_and_store_write(
 ) -> Result<WriteReport, ApiError> {
     let settings = &state.settings;
     let tenant = resolve_request_tenant(parts, state)?;
-    let compressed = read_write_request(body, settings).await?;
+    let mut reservation = state.reserve_write_memory(&tenant);
+    let compressed = read_write_request(body, settings, &mut reservation).await?;
 
     let limits = settings.write_limits;
     let type_and_unit_labels = settings.type_and_unit_labels;
     let decode =
         move |body| decode_write_request(protocol, body, tenant, &limits, type_and_unit_labels);
-    let mut reservation = state.write_permits.reserve_write_memory(
-        0,
-        settings.max_writes_held_bytes,
-        &state.metrics,
-    )?;
 
     // The body decides, not `Content-Encoding`: after a change of its protocol, some versions of
     // vmagent send the blocks that they have queued on disk with the header of the new one.
@@ -135,7 +132,7 @@ async fn decode_and_store_write(
         if declared > limits.max_bytes as u64 {
             return Err(ApiError::write_too_large(limits));
         }
-        reservation.grow_memory_reservation(declared)?;
+        reservation.grow(declared)?;
         run_decoder(state, declared as usize, move || {
             let body = snappy::decompress_snappy_block(&compressed, limits.max_bytes);
             decode(body.map_err(|error| ApiError::from_decode_error(&error))?)
@@ -147,7 +144,7 @@ async fn decode_and_store_write(
         skipped,
         bytes,
     } = decoded;
-    reservation.grow_memory_reservation(bytes as u64)?;
+    reservation.grow(bytes as u64)?;
 
     batch.is_remote_write = true;
     let is_empty = batch.series.is_empty() && batch.metadata.is_empty();
@@ -193,13 +190,13 @@ async fn run_decoder<T: Send + 'static>(
 async fn decompress_zstd_body(
     state: &ApiState,
     compressed: Bytes,
-    reservation: &mut MemoryReservation<'_>,
+    reservation: &mut Reservation,
 ) -> Result<Vec<u8>, ApiError> {
     let limits = state.settings.write_limits;
     let mut capacity = zstd::estimate_capacity(&compressed).min(limits.max_bytes);
     let mut reserved = 0;
     loop {
-        reservation.grow_memory_reservation((capacity - reserved) as u64)?;
+        reservation.grow((capacity - reserved) as u64)?;
         reserved = capacity;
         let body = compressed.clone();
         let work = capacity.max(body.len());

@@ -12,6 +12,7 @@ use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, path_param};
 use crate::error::ApiError;
 use crate::http::audit::AuditedParams;
 use crate::http::body::read_body_limited;
+use crate::http::work_bounds::WorkBound;
 use crate::params::resolve_request_tenant;
 use crate::state::{ApiState, Namespaces, RuleStore, SharedState};
 
@@ -35,6 +36,7 @@ pub(crate) fn add_rule_group_routes(table: RouteTable) -> RouteTable {
                     GET,
                     &[],
                     ResponseMedia::Yaml,
+                    WorkBound::List,
                     "Rule groups stored through the API, by namespace, as in Mimir",
                     get(list_rule_groups),
                 )
@@ -43,6 +45,7 @@ pub(crate) fn add_rule_group_routes(table: RouteTable) -> RouteTable {
                     &["GET", "POST", "DELETE"],
                     NAMESPACE,
                     ResponseMedia::Yaml,
+                    WorkBound::List,
                     "The rule groups of a namespace; POST stores one group, DELETE removes all",
                     get(get_rule_namespace)
                         .post(set_rule_group)
@@ -53,6 +56,7 @@ pub(crate) fn add_rule_group_routes(table: RouteTable) -> RouteTable {
                     &["GET", "DELETE"],
                     GROUP,
                     ResponseMedia::Yaml,
+                    WorkBound::List,
                     "A rule group stored through the API; DELETE removes it",
                     get(get_rule_group).delete(remove_rule_group),
                 )

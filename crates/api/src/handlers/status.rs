@@ -1,10 +1,11 @@
 //! The status endpoints of a node: `status/…`.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use model::seam::NamedCount;
+use model::seam::{NamedCount, QueryBudget};
 use model::text::mask_url_passwords;
 use model::time;
 use serde_json::json;
@@ -157,10 +158,15 @@ pub(crate) async fn get_tsdb_status(
         )));
     }
 
-    let status = state
-        .storage
-        .storage_status(&params.tenant(), limit as usize)
-        .await?;
+    let (storage, tenant) = (Arc::clone(&state.storage), params.tenant());
+    let runtime = tokio::runtime::Handle::current();
+    let collect = move |budget: &QueryBudget| {
+        runtime.block_on(storage.storage_status(&tenant, limit as usize, budget))
+    };
+    let options = query::Options::for_tenant(params.tenant());
+    let status =
+        (state.local_frontend).run_as_query("status", "TSDB status".to_owned(), &options, collect);
+    let status = status.await?;
     Ok(success_with_warnings(&status.warnings, |out| {
         out.push_str(&format!(
             r#"{{"headStats":{{"numSeries":{},"numLabelPairs":{},"chunkCount":{},"minTime":{},"maxTime":{}}}"#,

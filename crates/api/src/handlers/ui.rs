@@ -7,6 +7,7 @@ use axum::extract::{RawQuery, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use http::{StatusCode, header};
+use model::seam::QueryBudget;
 
 use super::{
     dashboards, rules_preview, saved_dashboards, saved_mappings, status, stored_rules, top_queries,
@@ -19,7 +20,7 @@ use crate::endpoints::{
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
 use crate::http::body::success_response;
-use crate::http::offload::run_on_query_thread;
+use crate::http::work_bounds::WorkBound;
 use crate::params::{Params, ReadParams};
 use crate::state::{ApiState, SharedState};
 
@@ -96,6 +97,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             &["GET", "POST", "DELETE"],
             DASHBOARD,
             json,
+            WorkBound::List,
             "The list of dashboards, or one of them; POST saves one, DELETE removes a saved one",
             get(dashboards::list_dashboards_or_get_by_uid)
                 .post(saved_dashboards::save_dashboard)
@@ -106,6 +108,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             &["GET", "POST", "DELETE"],
             MAPPING,
             json,
+            WorkBound::List,
             "The saved mappings of services; POST saves one, DELETE removes one",
             get(saved_mappings::list_mappings)
                 .post(saved_mappings::save_mapping)
@@ -117,6 +120,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             GET,
             &[],
             json,
+            WorkBound::List,
             "The names of the stored rule groups, and the stored SLOs",
             get(stored_rules::list_stored_rules),
         )
@@ -125,6 +129,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             &["POST", "DELETE"],
             SLO,
             json,
+            WorkBound::Input,
             "POST stores a file with one SLO; DELETE removes a stored SLO",
             post(stored_rules::store_slo).delete(stored_rules::delete_slo),
         )
@@ -133,6 +138,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             POST,
             &[],
             json,
+            WorkBound::Input,
             "Ends the wait of the tenant's rules after an outage",
             post(super::rules::end_wait),
         )
@@ -142,6 +148,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             POST,
             MARKDOWN,
             json,
+            WorkBound::Query,
             "Markdown or HTML as sanitised HTML",
             post(render_markdown),
         )
@@ -150,6 +157,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             POST,
             PREVIEW,
             json,
+            WorkBound::Query,
             "The alerts that a rule group or an SLO would have produced in a time range",
             post(rules_preview::preview_rules),
         )
@@ -158,6 +166,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             GET,
             MANUAL,
             json,
+            WorkBound::Input,
             "A page of the documentation, as Markdown",
             get(get_documentation_page),
         )
@@ -166,6 +175,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             GET,
             &[],
             json,
+            WorkBound::Input,
             "Settings of the web UI",
             get(dashboards::get_ui_settings),
         )
@@ -174,6 +184,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             GET,
             &[],
             json,
+            WorkBound::Input,
             "The name of the user, and the tenants of each of their roles",
             get(user::get_user),
         )
@@ -182,6 +193,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             GET,
             TENANTS,
             json,
+            WorkBound::List,
             "The slowest and most frequent recent queries",
             get(top_queries::list_slowest_and_most_frequent_queries),
         )
@@ -191,6 +203,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             GET,
             &[],
             json,
+            WorkBound::List,
             "Disk use and ingestion rate of each node",
             get(status::get_node_usage),
         )
@@ -199,6 +212,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             GET,
             &[],
             json,
+            WorkBound::Input,
             "The error of the last reload",
             get(status::get_reload_error),
         )
@@ -224,7 +238,11 @@ async fn render_markdown(
         .clone()
         .ok_or_else(|| ApiError::not_implemented("the web UI"))?;
     let is_html = params.parse_bool_flag("html")?;
-    let html = run_on_query_thread(move || ui.to_safe_html(params.get("text"), is_html)).await?;
+    let options = query::Options::for_tenant(params.tenant());
+    let render = move |budget: &QueryBudget| ui.to_safe_html(params.get("text"), is_html, budget);
+    let html =
+        (state.local_frontend).run_as_query("markdown", "Markdown".to_owned(), &options, render);
+    let html = html.await?;
     let html = html.map_err(|reason| ApiError::invalid_parameter("text", reason))?;
     Ok(success_response(|out| push_json_string(out, &html)))
 }

@@ -15,6 +15,7 @@ use http::{HeaderValue, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 
+use super::memory_pool::Reservation;
 use super::offload::ComputedBody;
 use crate::encode::chunked::ChunkedEncoder;
 use crate::encode::push_warnings_and_infos;
@@ -35,9 +36,30 @@ const GZIP_STEP_BYTES: usize = 16 << 10;
 
 /// Reads a whole body: at most `limit` bytes within `timeout`.
 pub(crate) async fn read_body_limited(
+    body: Body,
+    limit: usize,
+    timeout: Duration,
+) -> Result<Bytes, ApiError> {
+    read_body(body, limit, timeout, None).await
+}
+
+/// Returns the refusal with which a middleware has ended a body, or else describes `error`.
+fn body_error(error: axum::Error) -> ApiError {
+    let cause = match error.into_inner().downcast::<ApiError>() {
+        Ok(refusal) => return *refusal,
+        Err(cause) => cause,
+    };
+    match cause.downcast::<axum::Error>() {
+        Ok(nested) => body_error(*nested),
+        Err(cause) => ApiError::bad_data(format!("error reading request body: {cause}")),
+    }
+}
+
+async fn read_body(
     mut body: Body,
     limit: usize,
     timeout: Duration,
+    mut reservation: Option<&mut Reservation>,
 ) -> Result<Bytes, ApiError> {
     if HttpBody::size_hint(&body).lower() > limit as u64 {
         return Err(ApiError::body_too_large(limit));
@@ -46,14 +68,16 @@ pub(crate) async fn read_body_limited(
         let mut first: Option<Bytes> = None;
         let mut buffer: Vec<u8> = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame
-                .map_err(|e| ApiError::bad_data(format!("error reading request body: {e}")))?;
+            let frame = frame.map_err(body_error)?;
             let Ok(data) = frame.into_data() else {
                 continue;
             };
             let received = buffer.len() + first.as_ref().map_or(0, Bytes::len);
             if received + data.len() > limit {
                 return Err(ApiError::body_too_large(limit));
+            }
+            if let Some(reservation) = &mut reservation {
+                reservation.grow(data.len() as u64)?;
             }
             match first.take() {
                 None if buffer.is_empty() => first = Some(data),
@@ -80,10 +104,14 @@ pub(crate) async fn read_body_limited(
     }
 }
 
-/// Reads the body of a write request. A slow or aborted body is a retryable error.
-pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Result<Bytes, ApiError> {
-    let read =
-        read_body_limited(body, settings.write_limits.max_bytes, settings.body_timeout).await;
+/// Reads the body of a write request into `reservation`. A slow or aborted body is a retryable error.
+pub(crate) async fn read_write_request(
+    body: Body,
+    settings: &Settings,
+    reservation: &mut Reservation,
+) -> Result<Bytes, ApiError> {
+    let limit = settings.write_limits.max_bytes;
+    let read = read_body(body, limit, settings.body_timeout, Some(reservation)).await;
     read.map_err(|error| match error.kind {
         ErrorKind::TooLarge => ApiError::write_too_large(settings.write_limits),
         _ => error.into_retryable(),

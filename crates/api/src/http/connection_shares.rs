@@ -24,10 +24,10 @@ use crate::rejections::sender::record_write_failed_before_handler;
 
 /// A user may hold this many connections for each one that is free, so at most three quarters of
 /// those that the others leave.
-const HELD_PER_FREE: usize = 3;
+pub(super) const HELD_PER_FREE: usize = 3;
 
 /// A tenant, and whether these are its queries. They must not keep out its own writes either.
-type User = (TenantId, bool);
+pub(crate) type User = (TenantId, bool);
 
 pub(crate) struct ConnectionShares {
     /// The connections that are shared. The rest is for health checks and the cluster's status.
@@ -87,7 +87,7 @@ impl Drop for Share {
 }
 
 /// Returns the tenant that a request is counted for. Its handler rejects a wrong one.
-fn tenant_of(request: &Parts) -> TenantId {
+pub(super) fn tenant_of(request: &Parts) -> TenantId {
     let (named, default) = (tenant_from_headers(&request.headers), TenantId::anonymous());
     let caller = request.extensions.get::<Caller>();
     let resolved = caller.and_then(|it| it.resolve_tenant(named.ok()?, &default).ok());

@@ -21,6 +21,7 @@ use crate::handlers::alertmanager::{audit, post_alerts, silences};
 use crate::handlers::region::alerting as all_regions;
 use crate::handlers::{alertmanager, region, rules};
 use crate::http::access::AccessScope;
+use crate::http::work_bounds::WorkBound;
 use crate::state::ApiState;
 
 const ALERTS_PARAMS: &[Parameter] = &[
@@ -71,6 +72,7 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             GET,
             &[],
             ResponseMedia::Json,
+            WorkBound::List,
             "The active Alertmanager configuration",
             get(alertmanager::get_alertmanager_status),
         )
@@ -79,6 +81,7 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             GET,
             RECEIVERS_PARAMS,
             ResponseMedia::Json,
+            WorkBound::List,
             "Receivers",
             get(alertmanager::list_receivers),
         )
@@ -88,6 +91,7 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             GET_OR_POST,
             SILENCES_PARAMS,
             ResponseMedia::Json,
+            WorkBound::List,
             "Silences; POST creates or updates one",
             serve_and_attribute_changes(
                 GET_OR_POST_FILTER,
@@ -100,6 +104,7 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             &["GET", "DELETE"],
             SILENCE_ID_PARAMS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "A silence; DELETE expires it. An unknown ID is not found",
             serve_and_attribute_changes(
                 MethodFilter::GET.or(MethodFilter::DELETE),
@@ -112,6 +117,7 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             GET,
             GROUPS_PARAMS,
             ResponseMedia::Json,
+            WorkBound::List,
             "Alerts by group and receiver",
             serve_on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
         )
@@ -121,6 +127,7 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             GET_OR_POST,
             ALERTS_PARAMS,
             ResponseMedia::Json,
+            WorkBound::List,
             "Firing alerts; POST accepts alerts, including those of Prometheus",
             serve_and_attribute_changes(
                 GET_OR_POST_FILTER,
@@ -139,6 +146,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             POST,
             RECEIVER,
             ResponseMedia::Json,
+            WorkBound::Operation,
             "Sends a test notification to a receiver",
             serve_on_lease_holder(MethodFilter::POST, post(alertmanager::receiver_test::test_receiver)),
         )
@@ -148,6 +156,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             GET,
             ROUTES,
             ResponseMedia::Json,
+            WorkBound::List,
             "The routing tree, and the routes that match labels",
             serve_on_lease_holder(MethodFilter::GET, get(alertmanager::routes::get_routing_tree)),
         )
@@ -156,6 +165,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             GET,
             NOTIFICATION_LOG,
             ResponseMedia::Json,
+            WorkBound::List,
             "The notification log, latest first",
             serve_on_lease_holder(MethodFilter::GET, get(rules::get_notification_log)),
         )
@@ -164,6 +174,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::List,
             "Internal endpoint for regions that evaluate the same global rules",
             serve_on_lease_holder(MethodFilter::GET, get(region::get_alerting_state)),
         )
@@ -172,6 +183,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             GET_OR_POST,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::List,
             "Internal endpoint by which a frontend delivers the changes of silences that a region has missed",
             serve_on_lease_holder(
                 MethodFilter::GET.or(MethodFilter::POST),

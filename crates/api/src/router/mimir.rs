@@ -16,6 +16,7 @@ use crate::endpoints::{GET, POST, ResponseMedia, RouteTable};
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{cardinality, otlp, region, remote_write, rule_files, status};
 use crate::http::access::AccessScope;
+use crate::http::work_bounds::WorkBound;
 
 /// Returns the query API under `/prometheus`, and under `/mimir` what Mimir serves at its root.
 pub(super) fn mimir_routes() -> Routes {
@@ -34,6 +35,7 @@ fn table_with_build_info() -> RouteTable {
             GET,
             NO_PARAMETERS,
             ResponseMedia::Json,
+            WorkBound::Input,
             "Versions, and the features that Mimir's clients look for",
             get(status::get_mimir_build_info),
         )
@@ -47,6 +49,7 @@ fn prometheus_prefix_routes() -> RouteTable {
             GET,
             RULES,
             ResponseMedia::Json,
+            WorkBound::List,
             "Rules with their health and their alerts",
             get(region::lists::list_rules),
         )
@@ -55,6 +58,7 @@ fn prometheus_prefix_routes() -> RouteTable {
             GET,
             OWN_REGION_ONLY,
             ResponseMedia::Json,
+            WorkBound::List,
             "Pending and firing alerts",
             get(region::lists::list_alerts),
         )
@@ -68,6 +72,7 @@ fn mimir_root_routes() -> RouteTable {
             &["GET", "POST", "DELETE"],
             NO_PARAMETERS,
             ResponseMedia::Yaml,
+            WorkBound::List,
             "The tenant's Alertmanager configuration",
             get(tenant_config::get_tenant_config)
                 .post(tenant_config::set_tenant_config)
@@ -80,6 +85,7 @@ fn mimir_root_routes() -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Empty,
+            WorkBound::Write,
             "Remote write",
             post(remote_write::receive_remote_write),
         )
@@ -88,6 +94,7 @@ fn mimir_root_routes() -> RouteTable {
             POST,
             NO_PARAMETERS,
             ResponseMedia::Protobuf,
+            WorkBound::Write,
             "OTLP metrics receiver",
             post(otlp::receive_otlp_metrics),
         );

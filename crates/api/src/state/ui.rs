@@ -17,8 +17,14 @@ pub trait UiSource: Send + Sync {
     fn static_assets(&self) -> &'static [(&'static str, &'static str, &'static str)];
     /// Returns the text that identifies these assets in the paths of the document.
     fn assets_version(&self) -> &'static str;
-    /// Returns Markdown or HTML as sanitised HTML. Fails if it is too large.
-    fn to_safe_html(&self, text: &str, is_html: bool) -> Result<String, String>;
+    /// Returns Markdown or HTML as sanitised HTML, or why it is too large. Fails if `budget` has no
+    /// memory for it.
+    fn to_safe_html(
+        &self,
+        text: &str,
+        is_html: bool,
+        budget: &model::seam::QueryBudget,
+    ) -> Result<Result<String, String>, Failure>;
     /// Returns the settings of the web UI as JSON: the mappings of service metrics and the URL
     /// template for links to traces.
     fn ui_settings(&self) -> Value;

@@ -1,19 +1,17 @@
 //! Limits the memory and the decoding threads that all write endpoints share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
+use model::TenantId;
 use tokio::sync::Semaphore;
 
 use crate::error::{ApiError, ErrorKind};
-use crate::metrics::ApiMetrics;
+use crate::http::memory_pool::{MemoryPool, PoolSize, Reservation};
 
 /// The memory budget and the decoding threads that all write endpoints share.
 #[derive(Clone, Debug)]
 pub struct WritePermits {
-    /// The total memory in bytes that in-flight write requests have reserved.
-    bytes: Arc<AtomicU64>,
+    memory: Arc<MemoryPool>,
     /// Limits concurrent decoding, because the decoded size of a request is only accounted for
     /// afterwards.
     decoders: Arc<Semaphore>,
@@ -23,39 +21,25 @@ impl Default for WritePermits {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
-            bytes: Arc::default(),
+            memory: Arc::default(),
             decoders: Arc::new(Semaphore::new(cores.max(2))),
         }
     }
 }
 
-/// Bytes reserved from the memory budget of write requests, released on drop.
-pub(crate) struct MemoryReservation<'a> {
-    permits: &'a WritePermits,
-    metrics: &'a ApiMetrics,
-    bytes: u64,
-    limit: u64,
+impl super::ApiState {
+    /// Returns an empty reservation from the memory of writes.
+    pub(crate) fn reserve_write_memory(&self, tenant: &TenantId) -> Reservation {
+        let size = PoolSize {
+            shared: self.settings.max_writes_held_bytes,
+            node: self.settings.memory_bytes,
+        };
+        let user = (tenant.clone(), false);
+        (self.write_permits.memory).reserve(size, user, &self.metrics.writes_held_bytes)
+    }
 }
 
 impl WritePermits {
-    /// Reserves `bytes` of memory for a write request. Fails if the total would exceed `limit`,
-    /// unless this is the only request in flight.
-    pub(crate) fn reserve_write_memory<'a>(
-        &'a self,
-        bytes: u64,
-        limit: u64,
-        metrics: &'a ApiMetrics,
-    ) -> Result<MemoryReservation<'a>, ApiError> {
-        let mut reservation = MemoryReservation {
-            permits: self,
-            metrics,
-            bytes: 0,
-            limit,
-        };
-        reservation.grow_memory_reservation(bytes)?;
-        Ok(reservation)
-    }
-
     /// Decodes a large request on a blocking thread, so that it does not delay other requests.
     pub(crate) async fn decode_on_blocking_thread<T: Send + 'static>(
         &self,
@@ -75,30 +59,5 @@ impl WritePermits {
                 "internal error while decoding the request",
             )
         })?
-    }
-}
-
-impl MemoryReservation<'_> {
-    /// Adds `bytes` to this memory reservation. Fails if the total exceeds the limit, unless this
-    /// is the only request in flight.
-    pub(crate) fn grow_memory_reservation(&mut self, bytes: u64) -> Result<(), ApiError> {
-        let others = self.permits.bytes.fetch_add(bytes, Ordering::Relaxed) - self.bytes;
-        self.metrics.writes_held_bytes.inc_by(bytes as i64);
-        self.bytes += bytes;
-        if others > 0 && others + self.bytes > self.limit {
-            let message = format!(
-                "too many write requests in flight: limit {} bytes of memory",
-                self.limit
-            );
-            return Err(ApiError::unavailable(message, Duration::from_secs(1)));
-        }
-        Ok(())
-    }
-}
-
-impl Drop for MemoryReservation<'_> {
-    fn drop(&mut self) {
-        self.permits.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.metrics.writes_held_bytes.dec_by(self.bytes as i64);
     }
 }

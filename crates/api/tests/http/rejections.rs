@@ -293,7 +293,7 @@ async fn aborted_body_and_rate_limit_are_retryable() {
 
 #[tokio::test]
 async fn oversized_request_error_names_the_flag() {
-    let write_limits = formats::RequestLimits { max_bytes: 1_000 };
+    let write_limits = formats::RequestLimits::for_body(1_000);
     let server = build_test_server_with_settings(
         Settings {
             write_limits,

@@ -311,6 +311,7 @@ impl StorageView for Storage {
         &'a self,
         tenant: &'a TenantId,
         limit: usize,
+        _: &'a model::seam::QueryBudget,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
         if *tenant != TenantId::anonymous() {
             return Box::pin(async { Ok(StorageStatus::default()) });
@@ -575,8 +576,13 @@ impl UiSource for Ui {
         "1"
     }
 
-    fn to_safe_html(&self, text: &str, _: bool) -> Result<String, String> {
-        Ok(text.to_owned())
+    fn to_safe_html(
+        &self,
+        text: &str,
+        _: bool,
+        _: &model::seam::QueryBudget,
+    ) -> Result<Result<String, String>, Failure> {
+        Ok(Ok(text.to_owned()))
     }
 
     fn ui_settings(&self) -> serde_json::Value {

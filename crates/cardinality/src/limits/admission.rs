@@ -7,7 +7,7 @@ use hashbrown::{HashMap, HashSet};
 use model::limits::ACTIVE_MS;
 use model::seam::{BoxFuture, ShardBatch, WriteOrigin};
 use model::{Failure, TenantId};
-use replication::{Exclusions, RejectedSeries, SeriesAdmission};
+use replication::{Exclusions, RejectedSeries, SeriesAdmission, SeriesRoom};
 use storage::Shard;
 
 use super::Limiter;
@@ -15,6 +15,8 @@ use super::backlog::{BacklogBatch, delivery_lag};
 use super::candidates::{Candidate, ResolvedBatch};
 use super::claims::Scope;
 use super::growth::GrowthSketch;
+use super::memory::describe_need;
+use crate::upgrade_weak_ref_unless_node_is_stopping;
 
 /// The memory pressure of a shard: `Some` if one of its replicas is above its memory limit, with
 /// either the reason for rejecting new series and metadata, or a retryable failure.
@@ -29,6 +31,29 @@ struct Rejections {
     metric: Option<String>,
 }
 
+/// Takes room for as many of `new_series` as fit, and returns the others. The series of a classic
+/// histogram or summary fit together or not at all.
+fn take_room<'a>(
+    room: &mut SeriesRoom,
+    resolved: &ResolvedBatch<'_>,
+    new_series: &'a [Candidate],
+) -> Vec<&'a Candidate> {
+    if room.try_take(new_series.iter().map(|it| resolved.memory_need(it)).sum()) {
+        return Vec::new();
+    }
+    let mut needs = HashMap::<u64, u64>::new();
+    for series in new_series {
+        *needs.entry(series.key).or_default() += resolved.memory_need(series);
+    }
+    let mut fits = HashMap::new();
+    let mut has_room = |key| {
+        *fits
+            .entry(key)
+            .or_insert_with(|| room.try_take(needs[&key]))
+    };
+    Vec::from_iter(new_series.iter().filter(|series| !has_room(series.key)))
+}
+
 impl Limiter {
     async fn enforce_limits_on_write_batch(
         &self,
@@ -36,21 +61,36 @@ impl Limiter {
         term: u64,
         batch: &ShardBatch,
     ) -> Result<Exclusions, Failure> {
-        let pressure = self.shard_memory_pressure(shard.id());
-        let is_limited = self.needs_admission_for_existing_series(batch);
-        let Some(tenant) = batch
-            .tenant
-            .as_ref()
-            .filter(|_| is_limited || pressure.is_some())
-        else {
+        let Some(tenant) = &batch.tenant else {
             return Ok(Exclusions::default());
         };
+        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
+        let mut room = replication.memory().room_for_series();
+        let pressure = self.shard_memory_pressure(shard.id());
+        let is_limited = self.has_series_limits(batch);
+
+        let resolved = ResolvedBatch::new(shard, tenant, batch);
+        self.check_memory_for_existing_series(shard.id(), batch, &resolved)?;
+        let (new_series, mut marker_only_series) = resolved.find_new_series();
+        let memory_limit = replication.memory().limits().map_or(0, |it| it.ingest);
+        let (without_memory, reason) = match (&pressure, &mut room) {
+            (Some(reason), _) => (Vec::from_iter(&new_series), reason.clone()),
+            (None, Some(room)) => (
+                take_room(room, &resolved, &new_series),
+                Ok(describe_need(&replication, memory_limit)),
+            ),
+            (None, None) => (Vec::new(), Ok(String::new())),
+        };
+        if !is_limited && pressure.is_none() && without_memory.is_empty() {
+            return Ok(Exclusions {
+                room,
+                ..Exclusions::default()
+            });
+        }
 
         let metadata = self.find_metadata_over_limits(shard, tenant, batch, &pressure)?;
-        let resolved = ResolvedBatch::new(shard, tenant, batch);
-        let (new_series, mut marker_only_series) = resolved.find_new_series();
         let mut rejections =
-            self.reject_series_under_memory_pressure(tenant, &new_series, pressure)?;
+            self.reject_series_without_memory(tenant, &without_memory, memory_limit, reason)?;
 
         if is_limited {
             let led = self.get_or_create_shard_leader_state(shard.id());
@@ -104,25 +144,30 @@ impl Limiter {
             rejected: self.track_new_series_and_explain_rejections(tenant, &new_series, rejections),
             stale_marker_only_series: lone_markers,
             metadata,
+            room,
         })
     }
 
-    fn reject_series_under_memory_pressure(
+    fn has_series_limits(&self, batch: &ShardBatch) -> bool {
+        let limits = self.limits.load();
+        (batch.tenant.as_ref()).is_some_and(|it| limits.for_tenant(it.as_str()).has_series_limits())
+    }
+
+    /// Rejects `new_series` with `reason`, except for those that the reserves have room for.
+    fn reject_series_without_memory(
         &self,
         tenant: &TenantId,
-        new_series: &[Candidate],
-        pressure: ShardMemoryPressure,
+        new_series: &[&Candidate],
+        memory_limit: u64,
+        reason: Result<String, Failure>,
     ) -> Result<Rejections, Failure> {
-        let Some(reason) = pressure else {
-            return Ok(Rejections::default());
-        };
         let mut allowance = self.pressure_allowance.lock();
         let mut is_allowed = |series: &Candidate| {
             series
                 .reserved_series_quota_category()
                 .is_some_and(|reserve| {
                     allowance.try_admit_reserved_series(
-                        self.memory_limit,
+                        memory_limit,
                         tenant,
                         reserve,
                         &series.labels,
@@ -277,12 +322,7 @@ impl Limiter {
 
 impl SeriesAdmission for Limiter {
     fn needs_admission_for_existing_series(&self, batch: &ShardBatch) -> bool {
-        batch.tenant.as_ref().is_some_and(|tenant| {
-            self.limits
-                .load()
-                .for_tenant(tenant.as_str())
-                .has_series_limits()
-        })
+        self.has_series_limits(batch) || self.may_defer_existing_series(batch)
     }
 
     fn find_inadmissible_series_and_metadata<'a>(

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use hashbrown::{HashMap, HashSet};
 use model::limits::ACTIVE_MS;
 use model::seam::{ShardBatch, ShardSeries, WriteOrigin};
-use model::{Labels, METRIC_NAME, SCRAPE_REPORT_NAMES, TenantId, is_stale};
+use model::{Histogram, Labels, METRIC_NAME, SCRAPE_REPORT_NAMES, TenantId, is_stale};
 use parking_lot::Mutex;
 use roaring::RoaringTreemap;
 use storage::Shard;
@@ -111,6 +111,29 @@ impl<'a> ResolvedBatch<'a> {
             .iter()
             .enumerate()
             .filter_map(|(position, reference)| Some((position, (*reference)?)))
+    }
+
+    /// Returns the histograms of the series at `position`.
+    fn histograms_at(&self, position: usize) -> impl Iterator<Item = &Histogram> {
+        let end = |position: usize| self.batch.ends.get(position).map_or(0, |it| it.1 as usize);
+        let range = position.checked_sub(1).map_or(0, end)..end(position);
+        let histograms = self.batch.histograms.get(range).unwrap_or_default();
+        histograms.iter().map(|(_, histogram)| &**histogram)
+    }
+
+    /// Returns the memory in bytes that a new series will need.
+    pub(super) fn memory_need(&self, series: &Candidate) -> u64 {
+        let largest = (self.histograms_at(series.position)).max_by_key(|it| it.memory_bytes());
+        storage::memory_need_of_series(&series.labels, largest)
+    }
+
+    /// Whether the batch has a histogram that is larger than the newest sample of its series.
+    pub(super) fn grows_histogram(&self) -> bool {
+        self.existing_series_positions_and_refs()
+            .any(|(position, series)| {
+                (self.histograms_at(position))
+                    .any(|histogram| self.shard.is_larger_than_newest_sample(series, histogram))
+            })
     }
 
     /// Yields (timestamp, is staleness marker) for each sample of a series that is within the

@@ -75,7 +75,9 @@ impl Limiter {
         if keys.is_empty() {
             return Ok(());
         }
-        Self::notify_all_nodes(replication, &Request::FailedScrapes(keys))
+        let message = crate::encode_json_message(&Request::FailedScrapes(keys))?;
+        Self::notify_all_nodes(replication, super::TOPIC, &message);
+        Ok(())
     }
 }
 

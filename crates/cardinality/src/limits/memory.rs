@@ -1,103 +1,241 @@
-//! Rejects new series before a storage node runs out of memory. A follower cannot reject what its
-//! leader has committed, so the node notifies all leaders.
+//! Keeps storage nodes from running out of memory.
+//!
+//! A follower cannot reject what its leader has committed, so a node that is short of memory
+//! notifies all leaders. Above its limit, its shards create no series. Once its memory is exhausted,
+//! their writes pause and their tiles are closed, which frees the memory of the samples.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use model::{Failure, NodeId, ShardId, size};
+use hashbrown::HashMap;
+use model::seam::{BoxFuture, ShardBatch, WriteOrigin};
+use model::{Failure, LogLimit, NodeId, ShardId, size};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use prost::Message as _;
 use replication::Replication;
+use replication::coordination::Responder;
+use rpc::control::MemoryExhaustion;
 
-use super::{Limiter, Request};
-use crate::{RETRY_AFTER, upgrade_weak_ref_unless_node_is_stopping};
+use super::candidates::ResolvedBatch;
+use super::{Limiter, Request, TOPIC};
+use crate::{RETRY_AFTER, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
 
-/// A memory pressure notification expires after this long unless it is repeated.
-const PRESSURE_TTL: Duration = Duration::from_secs(3);
+/// The topic of [`MemoryExhaustion`]. Earlier versions do not know it.
+pub(super) const EXHAUSTION_TOPIC: &str = "memory-exhaustion";
+/// A notice expires after this long unless it is repeated.
+const NOTICE_TTL: Duration = Duration::from_secs(3);
 /// How long after a node exceeds its memory limit writes with new series fail with a retryable
 /// error instead of being rejected, since a flush or compaction may be about to end. The period is
 /// short because the other samples of such a write are delayed too.
 const GRACE_PERIOD: Duration = Duration::from_secs(15);
 
-/// A record that a node is above its memory limit.
-#[derive(Debug)]
-pub(super) struct MemoryPressure {
+/// What a node has last said about its lack of memory.
+#[derive(Clone, Debug)]
+struct Notice {
     since: Duration,
     renewed_at: Duration,
     description: String,
 }
 
+/// The current notices of one kind, by node.
+#[derive(Default)]
+pub(super) struct Notices(Mutex<HashMap<NodeId, Notice>>);
+
+impl Notices {
+    pub(super) fn record(&self, node: NodeId, description: String, now: Duration) {
+        let mut by_node = self.0.lock();
+        let ongoing = (by_node.get(&node)).filter(|it| now < it.renewed_at + NOTICE_TTL);
+        let notice = Notice {
+            since: ongoing.map_or(now, |it| it.since),
+            renewed_at: now,
+            description,
+        };
+        by_node.insert(node, notice);
+    }
+}
+
+/// The memory of this node and of the others, as far as it is short.
+#[derive(Default)]
+pub(super) struct MemoryState {
+    pub(super) above_limit: Notices,
+    exhausted: Notices,
+    /// Whether this node's present use is above a limit that also counts the need.
+    stops_growth: AtomicBool,
+    is_above_limit: Gauge,
+    need: Gauge,
+    deferred_writes: Counter,
+    deferral_log: LogLimit,
+}
+
+impl MemoryState {
+    pub(super) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "Whether this node is above --ingest.memory-limit";
+        let gauge = self.is_above_limit.clone();
+        registry.register("isobar_ingest_memory_limit_exceeded", help, gauge);
+        let help = "Memory that this node's series will need, or 0 if --ingest.memory-limit is set";
+        registry.register("isobar_ingest_memory_need_bytes", help, self.need.clone());
+        let help = "Writes to shards that got a retryable error because a node was short of memory";
+        let counter = self.deferred_writes.clone();
+        registry.register("isobar_ingest_memory_deferred_writes", help, counter);
+    }
+}
+
+fn describe_node(replication: &Replication) -> String {
+    (replication.node_name_if_clustered())
+        .map_or("the node".to_owned(), |name| format!("node {name}"))
+}
+
+/// Describes a node whose series will need all of `limit`.
+pub(super) fn describe_need(replication: &Replication, limit: u64) -> String {
+    format!(
+        "the series of {} will need all of its --ingest.memory-limit of {}",
+        describe_node(replication),
+        size::format_byte_size(limit)
+    )
+}
+
 impl Limiter {
-    /// Compares this node's memory usage with its limit, and notifies all nodes while it is
-    /// exceeded.
-    pub(super) fn check_memory_limit(&self, replication: &Arc<Replication>) -> Result<(), Failure> {
-        let used = replication.memory_usage().map_or(0, |usage| usage.used);
-        let is_over =
-            used > self.memory_limit && replication.is_storage_node(replication.node_id());
-        let was_over = self.is_over_memory.set(is_over.into()) == 1;
-        if !is_over {
-            if was_over {
+    /// Compares this node's memory with its limits, and notifies all nodes while one is exceeded.
+    pub(super) fn check_memory(&self, replication: &Arc<Replication>) -> Result<(), Failure> {
+        let (memory, node) = (replication.memory(), replication.node_id());
+        let Some(limits) = memory
+            .limits()
+            .filter(|_| replication.is_storage_node(node))
+        else {
+            self.memory.is_above_limit.set(0);
+            return Ok(());
+        };
+        let (used, need) = (memory.present_use().unwrap_or(0), memory.need());
+        self.memory.need.set(need.cast_signed());
+        let stops_growth = limits.counts_need && used > limits.ingest;
+        (self.memory.stops_growth).store(stops_growth, Ordering::Relaxed);
+
+        let uses = || {
+            let (node, used) = (describe_node(replication), used.div_ceil(1 << 20));
+            format!("{node} uses {used}MiB of memory without queries")
+        };
+        if used > limits.exhausted_above {
+            let description = format!("{} and is about to run out of it", uses());
+            let node = node.0;
+            let message = MemoryExhaustion { node, description }.encode_to_vec();
+            Self::notify_all_nodes(replication, EXHAUSTION_TOPIC, &message);
+        }
+
+        // Admission keeps the need just below the limit, so the last thousandth counts as full.
+        let description = if need > limits.ingest - limits.ingest / 1000 {
+            describe_need(replication, limits.ingest)
+        } else if used > limits.ingest {
+            let limit = size::format_byte_size(limits.ingest);
+            format!("{}, above its --ingest.memory-limit of {limit}", uses())
+        } else {
+            if self.memory.is_above_limit.set(0) == 1 {
                 tracing::info!("memory use is below --ingest.memory-limit again");
             }
             return Ok(());
-        }
-
-        let node = replication
-            .node_name_if_clustered()
-            .map_or("the node".to_owned(), |name| format!("node {name}"));
-        let used = used.div_ceil(1 << 20);
-        let limit = size::format_byte_size(self.memory_limit);
-        let description = format!(
-            "{node} uses {used}MiB of memory without queries, above its --ingest.memory-limit of {limit}"
-        );
-        if !was_over {
+        };
+        if self.memory.is_above_limit.set(1) == 0 {
             tracing::warn!("{description}; its shards accept no new series");
         }
-
-        let notification = Request::Memory(replication.node_id().0, description);
-        Self::notify_all_nodes(replication, &notification)
+        let message = encode_json_message(&Request::Memory(node.0, description))?;
+        Self::notify_all_nodes(replication, TOPIC, &message);
+        Ok(())
     }
 
-    pub(super) fn record_memory_pressure(&self, node: NodeId, description: String) {
-        let now = self.clock.monotonic_time();
-        let mut by_node = self.memory_pressure.lock();
-        let ongoing = by_node
-            .get(&node)
-            .filter(|pressure| now.saturating_sub(pressure.renewed_at) < PRESSURE_TTL);
-        let since = ongoing.map_or(now, |pressure| pressure.since);
-        by_node.insert(
-            node,
-            MemoryPressure {
-                since,
-                renewed_at: now,
-                description,
-            },
-        );
+    /// Returns the oldest of the `notices` of the nodes that have a replica of `shard`.
+    fn notice_for_shard(&self, notices: &Notices, shard: ShardId) -> Option<Notice> {
+        let mut by_node = notices.0.lock();
+        by_node.retain(|_, it| self.clock.monotonic_time() < it.renewed_at + NOTICE_TTL);
+        if by_node.is_empty() {
+            return None;
+        }
+        let nodes = self.replication.upgrade()?.replica_nodes(shard);
+        let of_shard = nodes.iter().filter_map(|node| by_node.get(node));
+        of_shard.min_by_key(|notice| notice.since).cloned()
     }
 
     /// Returns `Some` if a replica of `shard` is above its memory limit: a retryable failure during
     /// the grace period, and afterwards the reason for rejecting new series.
     pub(super) fn shard_memory_pressure(&self, shard: ShardId) -> Option<Result<String, Failure>> {
-        let now = self.clock.monotonic_time();
-        let mut by_node = self.memory_pressure.lock();
-        by_node.retain(|_, pressure| now.saturating_sub(pressure.renewed_at) < PRESSURE_TTL);
-        if by_node.is_empty() {
-            return None;
+        let notice = self.notice_for_shard(&self.memory.above_limit, shard)?;
+        // Unlike present use, the need does not fall within seconds.
+        let replication = self.replication.upgrade()?;
+        let limit = replication
+            .memory()
+            .limits()
+            .map_or(u64::MAX, |it| it.ingest);
+        if replication.memory().need() > limit - limit / 1000 {
+            return Some(Ok(describe_need(&replication, limit)));
         }
-
-        let nodes = upgrade_weak_ref_unless_node_is_stopping(&self.replication)
-            .ok()?
-            .replica_nodes(shard);
-        let MemoryPressure {
-            since,
-            renewed_at,
-            description,
-        } = nodes
-            .iter()
-            .filter_map(|node| by_node.get(node))
-            .min_by_key(|pressure| pressure.since)?;
-        Some(if renewed_at.saturating_sub(*since) < GRACE_PERIOD {
-            Err(Failure::unavailable(description, RETRY_AFTER))
+        Some(if notice.renewed_at < notice.since + GRACE_PERIOD {
+            Err(Failure::unavailable(notice.description, RETRY_AFTER))
         } else {
-            Ok(description.clone())
+            Ok(notice.description)
+        })
+    }
+
+    pub(super) fn is_memory_exhausted(&self, shard: ShardId) -> bool {
+        (self.notice_for_shard(&self.memory.exhausted, shard)).is_some()
+    }
+
+    /// Whether [`Self::check_memory_for_existing_series`] can fail for `batch`.
+    pub(super) fn may_defer_existing_series(&self, batch: &ShardBatch) -> bool {
+        !self.memory.exhausted.0.lock().is_empty()
+            || !batch.histograms.is_empty() && self.memory.stops_growth.load(Ordering::Relaxed)
+    }
+
+    /// Fails with a retryable error if there is no memory for the samples of `batch`. The output of
+    /// rules is exempt, because alerts depend on it.
+    pub(super) fn check_memory_for_existing_series(
+        &self,
+        shard: ShardId,
+        batch: &ShardBatch,
+        resolved: &ResolvedBatch<'_>,
+    ) -> Result<(), Failure> {
+        if batch.origin == WriteOrigin::Rule {
+            return Ok(());
+        }
+        let reason = if let Some(notice) = self.notice_for_shard(&self.memory.exhausted, shard) {
+            format!(
+                "{}, so writes pause until it has freed some",
+                notice.description
+            )
+        } else if self.memory.stops_growth.load(Ordering::Relaxed) && resolved.grows_histogram() {
+            // Closing a tile does not free the newest histogram of a series.
+            let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
+            let node = describe_node(&replication);
+            format!(
+                "{node} is above its --ingest.memory-limit, so native histograms cannot gain buckets"
+            )
+        } else {
+            return Ok(());
+        };
+
+        self.memory.deferred_writes.inc();
+        let now = tokio::time::Instant::now().into_std();
+        if let Some(writes) = (self.memory.deferral_log).record_events_and_take_count_to_log(1, now)
+        {
+            tracing::warn!(writes, "{reason}");
+        }
+        Err(Failure::unavailable(reason, RETRY_AFTER))
+    }
+}
+
+/// Receives [`MemoryExhaustion`].
+pub(super) struct ExhaustionResponder(pub(super) Weak<Limiter>);
+
+impl Responder for ExhaustionResponder {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move {
+            let MemoryExhaustion { node, description } = MemoryExhaustion::decode(&*request)
+                .map_err(|error| Failure::invalid(error.to_string()))?;
+            let limiter = upgrade_weak_ref_unless_node_is_stopping(&self.0)?;
+            let now = limiter.clock.monotonic_time();
+            (limiter.memory.exhausted).record(NodeId(node), description, now);
+            Ok(Vec::new())
         })
     }
 }

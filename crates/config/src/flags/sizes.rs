@@ -18,8 +18,8 @@ pub struct SizeFlags {
     /// of the memory].
     #[arg(long = "ingest.series-cache-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub series_cache: Option<Bytes>,
-    /// Memory use above which a storage node's shards accept no new series [default: 80 % of the
-    /// memory].
+    /// Present memory use above which a storage node's shards accept no new series [default: 80 %
+    /// of the memory, which then also limits what the series will need].
     #[arg(long = "ingest.memory-limit", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub memory_limit: Option<Bytes>,
     /// Memory that all queries of the node share, including their unsent results [default: 40 % of
@@ -132,6 +132,17 @@ impl SizeFlags {
 }
 
 impl NodeSizes {
+    /// Returns the size of a buffer that has `usual` bytes, but at most `1 / divisor` of the memory.
+    pub fn buffer_size(&self, usual: usize, divisor: u64) -> usize {
+        usual.min(usize::try_from(self.memory / divisor).unwrap_or(usize::MAX))
+    }
+
+    /// Returns the present use above which a storage node pauses writes: 90 % of the memory, or
+    /// halfway between a higher `memory_limit` and all of it.
+    pub fn exhaustion_threshold(&self) -> u64 {
+        (self.memory / 10 * 9).max(self.memory.midpoint(self.memory_limit))
+    }
+
     /// Returns the cache, buffer and thread pool sizes as (flag name, value) pairs.
     pub fn size_flag_values(&self) -> [(&'static str, String); 10] {
         [

@@ -826,7 +826,7 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
         ),
     );
     let small = Context {
-        limits: RequestLimits { max_bytes: 2 << 20 },
+        limits: RequestLimits::for_body(2 << 20),
         ..otlp_translation_test_context()
     };
     let error = translate_otlp_request(

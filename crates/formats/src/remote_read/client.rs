@@ -80,8 +80,6 @@ pub fn decode_remote_read_response(
     }
 
     // A query result encodes its series like a remote write 1.0 request.
-    let limits = RequestLimits {
-        max_bytes: usize::MAX,
-    };
+    let limits = RequestLimits::for_body(usize::MAX);
     decode_remote_write_v1_with_limits(result.to_vec(), TenantId::anonymous(), &limits)
 }

@@ -519,7 +519,7 @@ fn write_requests_are_limited_by_size_not_by_series_count() {
     );
 
     // Small bodies that expand beyond the limit on the decoded size are rejected.
-    let small = RequestLimits { max_bytes: 2_500 };
+    let small = RequestLimits::for_body(2_500);
     let too_large = DecodeError::Expansion { limit: 20_000 };
     let series_with_many = |field| {
         new_protobuf_message().with_message(
@@ -865,7 +865,7 @@ fn histogram_bucket_limit_is_enforced_while_decoding() {
     let error = decode_remote_write_v1_with_limits(
         body,
         TenantId::anonymous(),
-        &RequestLimits { max_bytes: 1 << 20 },
+        &RequestLimits::for_body(1 << 20),
     )
     .err();
     assert_eq!(error, Some(DecodeError::Expansion { limit: 8 << 20 }));

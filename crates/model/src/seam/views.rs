@@ -142,11 +142,13 @@ pub struct OrderWarning {
 
 /// The storage interface for the status pages and the admin API.
 pub trait StorageView: Send + Sync {
-    /// Returns the head statistics of one tenant, with each list truncated to `limit`.
+    /// Returns the head statistics of one tenant, with each list truncated to `limit`. Charging
+    /// `budget` can block the thread that polls the future.
     fn storage_status<'a>(
         &'a self,
         tenant: &'a TenantId,
         limit: usize,
+        budget: &'a super::QueryBudget,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>>;
 
     /// Returns the out-of-order warnings of the shards that this node leads or has led.

@@ -89,10 +89,11 @@ pub(crate) fn spawn_compute_task_with_priority<T: Send + 'static>(
     let pool = (pool.as_ref().ok()).filter(|_| USES_POOLS.load(Ordering::Relaxed));
     let pool = pool.map_or(&caller, Runtime::handle).clone();
 
+    let allowance = model::regex::current_allowance();
     pool.spawn_blocking(move || {
         let _runtime_guard = caller.enter();
         let _computing = ComputeGuard::mark_current_thread_as_compute_thread();
-        work()
+        model::regex::with_allowance(allowance, work)
     })
 }
 

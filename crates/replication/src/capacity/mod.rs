@@ -116,13 +116,11 @@ fn list_usages(layout: &Layout, growth: Option<Growth>) -> Vec<Usage> {
         .flat_map(|it| &it.nodes)
         .filter_map(|(node, space)| {
             let growth = growth.map(|it| it.series);
-            Some(usage(
-                node,
-                "memory",
-                space.used,
-                space.limit? as f64,
-                growth,
-            ))
+            let (resource, room) = match layout.memory_requests.get(node) {
+                Some(request) => ("requested memory", *request),
+                None => ("memory", space.limit?),
+            };
+            Some(usage(node, resource, space.used, room as f64, growth))
         });
     let is_in_use = |it: &Usage| layout.nodes[&it.node].1 < NodeCapacity::Drained;
     disks.chain(memory).filter(is_in_use).collect()

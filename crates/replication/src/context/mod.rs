@@ -22,7 +22,7 @@ use crate::data_dir::{DataDir, random_nonzero_id};
 use crate::disk_guard::DiskGuard;
 use crate::error::RETRY_AFTER;
 use crate::health::Health;
-use crate::memory::MemoryProbe;
+use crate::memory::NodeMemory;
 use crate::messages::legacy_status::request_status;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
@@ -88,7 +88,7 @@ pub(crate) struct Context {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) disk_guard: Arc<DiskGuard>,
-    pub(crate) memory: MemoryProbe,
+    pub(crate) memory: NodeMemory,
     /// The resources with which Raft groups are started.
     pub(crate) raft: GroupContext,
     /// The local Raft groups that accept messages from peers, by replica id.
@@ -187,7 +187,7 @@ impl Context {
             metrics: Arc::clone(&raft.metrics),
             peers: Arc::clone(&raft.peers),
             disk_guard: DiskGuard::new(&config, Arc::clone(&raft.metrics)),
-            memory: MemoryProbe::new(config.memory_limit),
+            memory: NodeMemory::new(config.memory_limits),
             retention_warnings: Mutex::default(),
             cold: crate::node::cold::ColdState::new(config.uses_cold_storage),
             retention_rules: Mutex::new(config.retention_rules.clone()),

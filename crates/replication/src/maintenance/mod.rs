@@ -38,6 +38,8 @@ pub(crate) mod throttle;
 
 /// The base interval of the maintenance loops.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between measurements of the memory that the series will need.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between retention checks until a new cluster has a retention record.
 const INITIAL_RETENTION_INTERVAL: Duration = Duration::from_millis(100);
 /// How often deleted samples are removed from disk.
@@ -132,6 +134,9 @@ impl MaintenanceTasks {
         };
 
         spawn("disk-guard", run_disk_and_status_monitor_loop)?;
+        if local.context.memory.limits().is_some() {
+            spawn("memory", run_memory_loop)?;
+        }
         spawn("seal", run_chunk_sealing_loop)?;
         spawn("flush", run_shard_flush_loop)?;
         spawn("background", run_retention_eviction_compaction_loop)?;
@@ -162,6 +167,47 @@ fn run_chunk_sealing_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Han
             .into_iter()
             .for_each(|(_, handle)| handle.shard.encode_head_samples_on_dedicated_thread());
         std::thread::park_timeout(CHECK_INTERVAL);
+    }
+}
+
+/// Runs the thread that measures what the series will need, and compares that with the request.
+fn run_memory_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+    let (context, memory) = (&local.context, &local.context.memory);
+    let mut is_above_request = false;
+    loop {
+        if memory.limits().is_some_and(|it| it.counts_need) {
+            memory.update_need(|| {
+                let groups = context.running_shards().into_iter();
+                let needs = groups.map(|(_, group)| match group.state_machine() {
+                    Target::Shard(shard) => shard.memory_need(),
+                    _ => 0,
+                });
+                needs.sum()
+            });
+        }
+
+        if memory.limits().is_some_and(|it| it.request.is_some())
+            && let Some(usage) = memory.measure()
+            && let Some(request) = usage.request
+        {
+            // Present use fluctuates, so the warning ends only well below the request.
+            is_above_request = usage.used > request - u64::from(is_above_request) * request / 10;
+            let warning = is_above_request.then(|| {
+                format!(
+                    "node {} needs more memory than its request of {}, so Kubernetes may evict it: raise the request",
+                    context.node_name(context.node),
+                    model::size::format_byte_size(request)
+                )
+            });
+            if context.set_note("memory", warning.as_deref())
+                && let Some(warning) = warning
+            {
+                tracing::warn!("{warning}");
+            }
+        }
+        if stop.wait_for_stop(MEMORY_INTERVAL) {
+            return;
+        }
     }
 }
 

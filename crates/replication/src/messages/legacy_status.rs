@@ -259,6 +259,7 @@ impl NodeStatus {
                     used: applied,
                     limit: committed,
                     of_replicas: 0,
+                    request: None,
                 });
                 continue;
             }
@@ -338,6 +339,7 @@ mod tests {
                 used: 7,
                 limit: 8,
                 of_replicas: 6,
+                request: None,
             }),
             ..NodeStatus::default()
         };

@@ -112,6 +112,7 @@ impl NodeStatus {
                 used_bytes: it.used,
                 limit_bytes: it.limit,
                 replica_bytes: it.of_replicas,
+                request_bytes: it.request.unwrap_or(0),
             }),
             corrupt_shards: self.corrupt_shards.iter().map(|it| it.0).collect(),
             cold_storage: self
@@ -167,6 +168,7 @@ impl NodeStatus {
                 used: it.used_bytes,
                 limit: it.limit_bytes,
                 of_replicas: it.replica_bytes,
+                request: Some(it.request_bytes).filter(|bytes| *bytes > 0),
             }),
             corrupt_shards: message.corrupt_shards.into_iter().map(ShardId).collect(),
             cold_storage: message.cold_storage.map(|it| ColdStorageStatus {
@@ -282,6 +284,7 @@ pub(super) mod tests {
                 used: 7,
                 limit: 8,
                 of_replicas: 6,
+                request: None,
             }),
             rejects_entries: true,
             corrupt_shards,

@@ -22,14 +22,9 @@ impl Replication {
             && !context.disk_guard.is_full()
     }
 
-    /// Returns the memory use and limit of this node, or `None` if it cannot be measured.
-    pub fn memory_usage(&self) -> Option<crate::MemoryUsage> {
-        self.parts.context.memory.measure()
-    }
-
-    /// Excludes the bytes that `footprint` returns from the memory use. Only the first call counts.
-    pub fn exclude_query_memory(&self, footprint: impl Fn() -> u64 + Send + Sync + 'static) {
-        (self.parts.context.memory.query_footprint).get_or_init(|| Box::new(footprint));
+    /// Returns the memory of this process.
+    pub fn memory(&self) -> &crate::NodeMemory {
+        &self.parts.context.memory
     }
 
     /// Whether this node has learned the cluster's time since it started.

@@ -26,6 +26,24 @@ impl Replication {
             .collect()
     }
 
+    /// Closes the open tiles of `shard`, if this node leads it, to free memory on its replicas.
+    pub async fn close_open_tiles(&self, shard: ShardId) -> Result<(), Failure> {
+        /// Keeps the entry, and the time for which it locks the shard, small.
+        const MAX_TILES: usize = 10_000;
+        let context = &self.parts.context;
+        let Some(handle) = self.parts.local.ready_replica(shard) else {
+            return Ok(());
+        };
+        let Some(term) = (handle.group.leader_term()).filter(|_| context.uses_day_files()) else {
+            return Ok(());
+        };
+        let entry = (handle.shard).build_close_tiles_entry(MAX_TILES, context.clock.now_ms());
+        if !entry.is_empty() {
+            handle.propose_maintenance_entry(term, entry).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the last known leader of the meta group, and the current term.
     pub fn meta_leader(&self) -> Option<(NodeId, u64)> {
         let group = self.parts.context.meta.load_full()?;

@@ -74,10 +74,17 @@ impl StorageView for Replication {
         &'a self,
         tenant: &'a TenantId,
         limit: usize,
+        budget: &'a model::seam::QueryBudget,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
         Box::pin(async move {
-            tsdb_status::collect_tsdb_status(&self.parts.local, &self.coordinator(), tenant, limit)
-                .await
+            tsdb_status::collect_tsdb_status(
+                &self.parts.local,
+                &self.coordinator(),
+                tenant,
+                limit,
+                budget,
+            )
+            .await
         })
     }
 

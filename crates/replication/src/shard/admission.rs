@@ -38,6 +38,8 @@ pub struct Exclusions {
     pub stale_marker_only_series: Vec<usize>,
     /// The positions of the metadata entries that are dropped because they exceed a limit.
     pub metadata: Vec<usize>,
+    /// The room that the admitted series have taken, to be held until they are written.
+    pub room: Option<crate::SeriesRoom>,
 }
 
 /// The series of a write batch that exceed a series limit, with the reason for the client.
@@ -105,6 +107,7 @@ impl LocalShards {
             rejected,
             stale_marker_only_series: lone_markers,
             metadata,
+            room: _room,
         } = admission
             .find_inadmissible_series_and_metadata(&handle.shard, term, &batch)
             .await

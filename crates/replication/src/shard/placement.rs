@@ -193,6 +193,9 @@ pub(crate) async fn collect_replica_layout(
     }
     layout.space = Some(space);
     layout.memory = Some(estimate_memory(cluster, &reports, &loads));
+    layout.memory_requests = (reports.iter())
+        .filter_map(|(node, report)| Some((*node, report.status.memory?.request?)))
+        .collect();
 
     (layout, loads)
 }

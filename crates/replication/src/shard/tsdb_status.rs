@@ -4,8 +4,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use model::seam::{BoxFuture, StorageStatus};
+use futures::{StreamExt as _, TryStreamExt as _};
+use model::seam::{BoxFuture, QueryBudget, StorageStatus};
 use model::{Failure, ShardId, TenantId};
 use storage::StatusSum;
 
@@ -76,19 +76,19 @@ impl Responder for StatusResponder {
 }
 
 /// Returns the status of `tenant` over all shards, with each list truncated to `limit`. A warning
-/// names each shard that is missing.
+/// names each shard that is missing. Must run on a thread that may block.
 pub(crate) async fn collect_tsdb_status(
     local: &LocalShards,
     coordinator: &Coordinator,
     tenant: &TenantId,
     limit: usize,
+    budget: &QueryBudget,
 ) -> Result<StorageStatus, Failure> {
     let shards = local.context.shard_map.load().all_shards();
     let request_shard = |shard| async move {
-        (
-            shard,
-            request_tsdb_status_of_shard(local, coordinator, shard, tenant).await,
-        )
+        let response = request_tsdb_status_of_shard(local, coordinator, shard, tenant).await;
+        budget.charge_memory(response.as_ref().map_or(0, Vec::len) as u64)?;
+        Ok::<_, Failure>((shard, response))
     };
     let mut responses = futures::stream::iter(shards)
         .map(request_shard)
@@ -96,7 +96,7 @@ pub(crate) async fn collect_tsdb_status(
 
     let mut sum = StatusSum::default();
     let mut warnings = Vec::new();
-    while let Some((shard, response)) = responses.next().await {
+    while let Some((shard, response)) = responses.try_next().await? {
         match response {
             Ok(mut status) => {
                 if status.pop() != Some(1) {
@@ -104,10 +104,10 @@ pub(crate) async fn collect_tsdb_status(
                         "shard {shard} may be behind: its leader has not confirmed its state"
                     ));
                 }
-                sum = run_on_blocking_thread(move || {
-                    Ok(sum.add_shard_status(&status).map(|()| sum)?)
-                })
-                .await?;
+                budget.release_memory(status.len() as u64 + 1);
+                let before = sum.memory_bytes();
+                sum.add_shard_status(&status)?;
+                budget.charge_memory(sum.memory_bytes() - before)?;
             }
             Err(reason) => warnings.push(format!(
                 "shard {shard} is missing from these statistics: {reason}"
@@ -115,13 +115,10 @@ pub(crate) async fn collect_tsdb_status(
         }
     }
 
-    run_on_blocking_thread(move || {
-        Ok(StorageStatus {
-            warnings,
-            ..sum.into_tsdb_status(limit)
-        })
+    Ok(StorageStatus {
+        warnings,
+        ..sum.into_tsdb_status(limit)
     })
-    .await
 }
 
 /// Requests the status of a shard from one replica after the other, the local one first, and

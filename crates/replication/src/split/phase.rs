@@ -161,7 +161,7 @@ mod tests {
     use model::seam::ReplicaView;
 
     use super::*;
-    use crate::memory::MemoryProbe;
+    use crate::memory::NodeMemory;
     use crate::messages::status::DiskSpace;
     use crate::meta::tests::build_test_cluster_state;
 
@@ -181,7 +181,7 @@ mod tests {
                         total: 100,
                         free: 90,
                     }),
-                    memory: MemoryProbe::new(None).measure().filter(|_| knows_memory),
+                    memory: NodeMemory::new(None).measure().filter(|_| knows_memory),
                     ..NodeStatus::default()
                 };
                 (placed.node, status)

@@ -509,3 +509,18 @@ fn classic_histograms_are_converted_to_custom_buckets() {
         ["__name__=g 1", "2/2/1 histogram bucket limit exceeded"]
     );
 }
+
+#[test]
+fn without_memory_new_series_are_skipped_and_existing_ones_continue() {
+    let budget = crate::SeriesBudget::new(500);
+    let mut fixture = Fixture::new(|_| ());
+    fixture.cache = SeriesCache::new(&[], &budget);
+    let mut stored = |body: &str| fixture.scrape_and_format(body).len() - 1;
+    assert_eq!(stored("a 1\nb 1\nc 1\n"), 2);
+    assert_eq!(stored("c 1\na 1\nb 1\n"), 2);
+    // The room of `b` is free after the first scrape without it.
+    assert_eq!(stored("a 1\nc 1\n"), 1);
+    assert_eq!(stored("a 1\nc 1\n"), 2);
+    drop(fixture);
+    assert_eq!(budget.used_bytes(), 0);
+}

@@ -105,7 +105,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
         external_url: external_url_for_targets_page(&flags),
         features: enabled.scrape,
         state_dir: Some(flags.agent_dir.join("scrape")),
-        ..scrape::Options::default()
+        ..super::flag_options::scrape_options_with_sizes(&flags, false)
     };
     let scraper = Arc::new(scrape::Manager::new(
         options,

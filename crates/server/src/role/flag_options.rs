@@ -30,6 +30,7 @@ pub(super) fn api_settings(
     };
     let prefix = flags.route_prefix.as_deref().unwrap_or(external_path);
 
+    let sizes = flags.sizes.resolve_sizes();
     Ok(Settings {
         route_prefix: normalize_path(prefix),
         external_path: external_path.to_owned(),
@@ -51,12 +52,43 @@ pub(super) fn api_settings(
         max_read_frame_bytes: flags.read_frame_bytes,
         write_limits: formats::RequestLimits {
             max_bytes: usize::try_from(flags.max_write_size.0)?,
+            memory_bytes: sizes.buffer_size(usize::MAX, 8),
         },
-        max_writes_held_bytes: Settings::default()
-            .max_writes_held_bytes
-            .max(16 * flags.max_write_size.0),
+        max_writes_held_bytes: (Settings::default().max_writes_held_bytes)
+            .max(16 * flags.max_write_size.0)
+            .min(sizes.memory / 8),
+        memory_bytes: sizes.memory,
         ..Settings::default()
     })
+}
+
+/// Returns the memory request that the Helm chart passes. It is not a flag, so that the chart also
+/// starts the image of an earlier version.
+fn memory_request() -> Result<Option<u64>> {
+    const NAME: &str = "ISOBAR_MEMORY_REQUEST";
+    let Some(text) = std::env::var_os(NAME).filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let bytes: u64 = (text.to_string_lossy().parse())
+        .with_context(|| format!("{NAME} must be a number of bytes, not {text:?}"))?;
+    Ok(Some(bytes).filter(|bytes| *bytes > 0))
+}
+
+/// Returns the options of the scraper with its sizes. A node that `stores` needs most of its memory
+/// for that.
+pub(super) fn scrape_options_with_sizes(flags: &ServeFlags, stores: bool) -> scrape::Options {
+    let (sizes, defaults) = (flags.sizes.resolve_sizes(), scrape::Options::default());
+    let series_bytes = match flags.sizes.memory_limit {
+        Some(limit) if stores => limit.0.max(sizes.memory / 3),
+        None if stores => sizes.memory / 3,
+        _ => sizes.memory / 5 * 3,
+    };
+    scrape::Options {
+        buffer_bytes: sizes.buffer_size(defaults.buffer_bytes, if stores { 16 } else { 4 }),
+        body_bytes: sizes.buffer_size(defaults.body_bytes, 8),
+        series_budget: scrape::SeriesBudget::new(series_bytes),
+        ..defaults
+    }
 }
 
 /// Returns `--web.external-url` in the form needed for links on the targets page, or `None` if it
@@ -132,7 +164,12 @@ pub(super) fn replication_config(
         shards: (flags.cluster.shards.0).unwrap_or(replication::ReplicationConfig::DEFAULT_SHARDS),
         splits_automatically: flags.cluster.shards.0.is_none(),
         min_free_bytes: (flags.min_free.0 > 0).then_some(flags.min_free.0),
-        memory_limit: Some(sizes.memory_limit),
+        memory_limits: Some(replication::MemoryLimits {
+            ingest: sizes.memory_limit,
+            counts_need: flags.sizes.memory_limit.is_none(),
+            exhausted_above: sizes.exhaustion_threshold(),
+            request: memory_request()?,
+        }),
         round_trip: Duration::from_millis(flags.cluster.round_trip.0.unsigned_abs()),
         scrub_every: Duration::from_millis(flags.scrub_interval.0.unsigned_abs()),
         repair_after: Duration::from_millis(flags.cluster.repair_after.0.unsigned_abs()),
@@ -158,6 +195,12 @@ pub(super) fn replication_config(
     config.store.cache_bytes = sizes.sample_cache as usize;
     config.store.index_cache_bytes = sizes.index_cache as usize;
     config.store.compaction_threads = sizes.compaction_threads;
+    config.max_waiting_bytes = sizes.buffer_size(config.max_waiting_bytes, 16);
+    let store = &mut config.store;
+    store.write_buffer_bytes = sizes.buffer_size(store.write_buffer_bytes, 64);
+    // These two count the samples of one shard.
+    store.max_closed_tiles_size = sizes.buffer_size(store.max_closed_tiles_size, 2048);
+    store.max_out_of_order_samples = sizes.buffer_size(store.max_out_of_order_samples, 4096);
     #[cfg(feature = "seeded_bugs")]
     {
         config.log.seeded_bug = super::seeded_bug();

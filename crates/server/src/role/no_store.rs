@@ -68,6 +68,7 @@ impl StorageView for NoStore {
         &'a self,
         _: &'a TenantId,
         _: usize,
+        _: &'a model::seam::QueryBudget,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
         Box::pin(async {
             Ok(StorageStatus {

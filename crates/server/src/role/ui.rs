@@ -44,8 +44,13 @@ impl UiSource for Ui {
         web_ui::VERSION.as_str()
     }
 
-    fn to_safe_html(&self, text: &str, is_html: bool) -> Result<String, String> {
-        web_ui::to_safe_html(text, is_html)
+    fn to_safe_html(
+        &self,
+        text: &str,
+        is_html: bool,
+        budget: &model::seam::QueryBudget,
+    ) -> Result<Result<String, String>, Failure> {
+        web_ui::to_safe_html(text, is_html, |bytes| budget.charge_memory(bytes as u64))
     }
 
     fn ui_settings(&self) -> Value {

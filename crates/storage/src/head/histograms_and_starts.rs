@@ -26,6 +26,8 @@ pub(crate) struct Extras {
     slots: Vec<Option<Box<SlotExtras>>>,
     /// The decoded size of the histograms that are not sealed into chunks yet, in bytes.
     open_bytes: usize,
+    /// The size of the newest histograms of all series, in bytes.
+    newest_bytes: usize,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -62,6 +64,20 @@ impl Extras {
         self.slots[at].get_or_insert_default()
     }
 
+    /// Sets the newest histogram of the series at `slot`.
+    pub(crate) fn set_newest_histogram(&mut self, slot: u32, newest: Option<Arc<Histogram>>) {
+        let bytes = |it: &Option<Arc<Histogram>>| it.as_ref().map_or(0, |it| it.memory_bytes());
+        self.newest_bytes += bytes(&newest);
+        let state = self.histograms_and_start_timestamps_of_series_mut(slot);
+        let previous = std::mem::replace(&mut state.newest_histogram, newest);
+        self.newest_bytes -= bytes(&previous);
+    }
+
+    /// Returns the size of the newest histograms of all series, in bytes.
+    pub(crate) fn newest_histogram_bytes(&self) -> usize {
+        self.newest_bytes
+    }
+
     /// Records that the newest sample of the series at `slot` is a float. Its value is not stored
     /// here.
     pub(crate) fn record_float_sample(&mut self, slot: u32, timestamp: i64, start: i64) {
@@ -72,8 +88,8 @@ impl Extras {
         {
             return;
         }
+        self.set_newest_histogram(slot, None);
         let state = self.histograms_and_start_timestamps_of_series_mut(slot);
-        state.newest_histogram = None;
         state.record_start_timestamp(timestamp, start);
     }
 
@@ -86,9 +102,9 @@ impl Extras {
         start: i64,
     ) {
         self.open_bytes += histogram.memory_bytes();
+        self.set_newest_histogram(slot, Some(Arc::clone(&histogram)));
         let state = self.histograms_and_start_timestamps_of_series_mut(slot);
         state.record_start_timestamp(timestamp, start);
-        state.newest_histogram = Some(Arc::clone(&histogram));
         state.histograms.push(timestamp, histogram);
     }
 
@@ -202,6 +218,7 @@ impl Extras {
         Self {
             slots,
             open_bytes: 0,
+            newest_bytes: self.newest_bytes,
         }
     }
 
@@ -229,8 +246,9 @@ impl Extras {
         start: i64,
         newest: Option<Arc<Histogram>>,
     ) {
-        let state = self.histograms_and_start_timestamps_of_series_mut(slot);
-        (state.start, state.newest_histogram) = (start, newest);
+        self.set_newest_histogram(slot, newest);
+        self.histograms_and_start_timestamps_of_series_mut(slot)
+            .start = start;
     }
 
     /// Restores the histograms and start timestamps of the unsealed samples of the series at

@@ -19,6 +19,8 @@ struct Series {
     slot: u32,
     tenant: u32,
     evicted: bool,
+    /// The size of the labels, up to the maximum of the type.
+    label_bytes: u16,
 }
 
 /// All series of a head.
@@ -29,6 +31,7 @@ pub(crate) struct SeriesTable {
     /// The position of each series by ref, in blocks keyed by `ref / REF_BLOCK_LEN`.
     by_ref: HashMap<usize, Box<[u32; REF_BLOCK_LEN]>>,
     n_active: usize,
+    active_label_bytes: u64,
 }
 
 fn split_hash_into_u64_halves(hash: u128) -> [u64; 2] {
@@ -70,6 +73,7 @@ impl SeriesTable {
         if !series[sid].evicted {
             self.by_hash.insert_unique(hash(&sid), sid, hash);
             self.n_active += 1;
+            self.active_label_bytes += u64::from(series[sid].label_bytes);
         }
     }
 
@@ -90,6 +94,7 @@ impl SeriesTable {
             slot,
             tenant,
             evicted,
+            label_bytes: labels.as_bytes().len().try_into().unwrap_or(u16::MAX),
         };
         let sid = self.series.insert(series);
         let block = series_ref as usize / REF_BLOCK_LEN;
@@ -167,6 +172,7 @@ impl SeriesTable {
             return;
         }
         series.evicted = true;
+        self.active_label_bytes -= u64::from(series.label_bytes);
         let hash = series.hash;
         let tenant = series.tenant;
         if let Ok(entry) = self
@@ -213,6 +219,11 @@ impl SeriesTable {
     /// Returns the number of series that accept samples.
     pub(crate) fn active_series_count(&self) -> usize {
         self.n_active
+    }
+
+    /// Returns the size of the labels of the series that accept samples.
+    pub(crate) fn active_label_bytes(&self) -> u64 {
+        self.active_label_bytes
     }
 
     /// Returns the memory use in bytes.

@@ -21,6 +21,7 @@ mod expired;
 mod inventory;
 mod keys;
 mod load;
+pub(crate) mod memory_need;
 mod origins;
 mod pending;
 mod persist;

@@ -184,6 +184,8 @@ impl Layout {
                         && replicas.weight + tolerance < gap
                         && self.is_worth_moving(replicas)
                         && self.can_accept_replica(**shard, *to)
+                        && (!self.would_exceed_request(**shard, *to)
+                            || self.exceeds_request(*from, 0))
                         && self.keeps_zones(replicas, *from, *to)
                 });
 

@@ -417,6 +417,23 @@ fn with_memory_limit(layout: &Layout, limit: u64) -> Layout {
 }
 
 #[test]
+fn memory_requests_choose_among_nodes_but_prevent_no_repair() {
+    let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
+    layout.nodes.values_mut().for_each(|it| it.0.zone.clear());
+    set_node_capacity(&mut layout, 1, NodeCapacity::Lost);
+    let targets = |requests: &[u64]| {
+        let mut layout = with_memory_limit(&layout, 10_000);
+        layout.memory_requests = requests.iter().map(|node| (NodeId(*node), 1)).collect();
+        let plan = layout.plan_all_replica_changes();
+        let repairs = plan.iter().filter(|it| it.from == Some(NodeId(1)));
+        Vec::from_iter(repairs.map(|it| it.to.unwrap().0))
+    };
+    let usual = targets(&[]);
+    assert!(!targets(&usual[..1]).contains(&usual[0]));
+    assert_eq!(targets(&[2, 3, 4, 5, 6]), usual);
+}
+
+#[test]
 fn repairs_and_drains_stay_within_the_memory_limit() {
     for capacity in [NodeCapacity::Lost, NodeCapacity::Drained] {
         // Each node holds four replicas, and node 4 is the other node in the zone of node 1.

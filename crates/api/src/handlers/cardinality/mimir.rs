@@ -15,10 +15,12 @@ use super::{
     count_series, parse_row_limit, parse_selector_param, series_count_request,
     top_names_by_descending_rank,
 };
-use crate::encode::{push_json_array, push_labels};
+use crate::encode::chunked::ListEncoder;
+use crate::encode::push_labels;
 use crate::error::ApiError;
-use crate::http::body::json_response;
+use crate::http::body::{json_response, stream_json_response};
 use crate::http::offload::run_on_query_thread;
+use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
@@ -150,21 +152,13 @@ pub(super) async fn list_active_series(
     params: Params,
 ) -> Result<Response, ApiError> {
     let selectors = vec![parse_required_selector_param(&state, &params)?];
-    let series = state
-        .local_frontend
-        .lookup_series(
-            selectors,
-            recent_time_range(&state, ACTIVE_MS),
-            0,
-            &Options::for_tenant(params.tenant()),
-        )
+    let options = Options::for_tenant(params.tenant());
+    let range = recent_time_range(&state, ACTIVE_MS);
+    let series = (state.local_frontend)
+        .lookup_series(selectors, range, 0, &options)
         .await?;
-    let response = run_on_query_thread(move || {
-        let mut out = String::from(r#"{"data":"#);
-        push_json_array(&mut out, &series, push_labels);
-        out + "}"
-    });
-    Ok(json_response(response.await?))
+    let encoder = ListEncoder::new(series, push_labels, &[], &[]).with_head(r#"{"data":["#);
+    hold_query_memory_until_response_sent(stream_json_response(encoder), &options.memory)
 }
 
 pub(super) async fn serve_active_histogram_metrics(

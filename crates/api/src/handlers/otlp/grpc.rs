@@ -61,8 +61,15 @@ pub(crate) async fn receive_otlp_grpc_metrics(
         let may_be_gzip =
             is_gzip_encoded(&parts.headers, &HeaderName::from_static("grpc-encoding"))?;
         let tenant = resolve_request_tenant(&parts, &state)?;
-        let body = read_write_request(body, &state.settings).await?;
-        store_otlp_message(&sender, tenant, decode_grpc_frame(&body, may_be_gzip)?).await
+        let mut reservation = state.reserve_write_memory(&tenant);
+        let body = read_write_request(body, &state.settings, &mut reservation).await?;
+        store_otlp_message(
+            &sender,
+            tenant,
+            reservation,
+            decode_grpc_frame(&body, may_be_gzip)?,
+        )
+        .await
     };
 
     match export.await {

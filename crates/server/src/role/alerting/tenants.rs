@@ -164,7 +164,8 @@ impl TenantConfigs {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let this = Arc::clone(self);
-        tokio::task::spawn_blocking(move || work(&this))
+        let allowance = model::regex::current_allowance();
+        tokio::task::spawn_blocking(move || model::regex::with_allowance(allowance, || work(&this)))
             .await
             .map_err(|error| Failure::internal(error.to_string()))
     }

@@ -25,7 +25,9 @@ use statefulset::StatefulSet;
 use tokio::sync::oneshot;
 
 use super::{RunningNode, api_state, retention, rule_sink, self_scrape_metrics, statistics};
-use crate::role::flag_options::{external_url_for_targets_page, query_config_from_flags};
+use crate::role::flag_options::{
+    external_url_for_targets_page, query_config_from_flags, scrape_options_with_sizes,
+};
 use crate::role::records::ReplicatedRecords;
 use crate::role::relabeling::with_tenant_relabeling;
 use crate::role::remote_write::RemoteWriteRole;
@@ -83,19 +85,22 @@ impl PreparedNode {
         let queries = query_config_from_flags(&flags, enabled);
         tokio::spawn(queries.memory.clone().watch_memory_pressure());
         let query_memory = queries.memory.clone();
-        replication.exclude_query_memory(move || query_memory.resident_bytes_estimate());
+        replication
+            .memory()
+            .exclude_queries(move || query_memory.resident_bytes_estimate());
         let limiter = Limiter::start_limiter(
             &replication,
             Arc::clone(&loaded.isobar.limits),
-            flags.sizes.resolve_sizes().memory_limit,
             &mut registry,
         );
 
         let writer: Arc<dyn ShardWriter> = Arc::clone(&replication) as _;
         let reader: Arc<dyn ShardReader> = Arc::clone(&replication) as _;
+        let (sizes, defaults) = (flags.sizes.resolve_sizes(), ingest::Limits::default());
         let limits = ingest::Limits {
-            cache_bytes: flags.sizes.resolve_sizes().series_cache as usize,
-            ..ingest::Limits::default()
+            cache_bytes: sizes.series_cache as usize,
+            retry_bytes: sizes.buffer_size(defaults.retry_bytes, 16),
+            ..defaults
         };
         let ingest = Ingest::new(
             writer,
@@ -199,8 +204,10 @@ impl PreparedNode {
             external_url: external_url_for_targets_page(&flags),
             features: enabled.scrape,
             state_dir: Some(flags.data_dir.join("scrape")),
-            ..scrape::Options::default()
+            ..scrape_options_with_sizes(&flags, roles.store)
         };
+        let series_budget = options.series_budget.clone();
+        (replication.memory()).include_scraper(move || series_budget.used_bytes());
         let scrape_sink = restore_guard.wrap_sink_to_detect_new_samples(Arc::clone(&ingest) as _);
         let scrape_sink = outages.observe_writes(scrape_sink);
         let scraper = Arc::new(scrape::Manager::new(

@@ -137,7 +137,7 @@ async fn start_roles(
         },
         ..LimitTable::default()
     };
-    let limiter = Limiter::start_limiter(&replication, Arc::new(limits), u64::MAX, registry);
+    let limiter = Limiter::start_limiter(&replication, Arc::new(limits), registry);
     let ingest: Arc<dyn SampleSink> = Arc::new(ingest::Ingest::new(
         Arc::clone(&replication) as _,
         replication.shard_map(),

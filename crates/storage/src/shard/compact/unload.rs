@@ -175,6 +175,11 @@ impl Shard {
 
             slot.series = NO_SERIES;
             source.slots_with_newest_deleted.remove(&idle.slot);
+            if let Some(extras) = &mut source.extras
+                && extras.newest_histogram(idle.slot).is_some()
+            {
+                std::sync::Arc::make_mut(extras).set_newest_histogram(idle.slot, None);
+            }
             let key = keys::shard_state_key_with_u64_id(
                 self.id,
                 keys::StateKind::Series,

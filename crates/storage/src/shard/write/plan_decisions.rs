@@ -122,6 +122,21 @@ impl Shard {
             .encode(&planner.next_log_entry_header(head.epoch, now_ms))
     }
 
+    /// Builds, on the leader, a log entry that closes up to `limit` open tiles, which frees their
+    /// memory on every replica. The entry is empty if none is open.
+    pub fn build_close_tiles_entry(&self, limit: usize, now_ms: i64) -> Vec<u8> {
+        let mut planner = self.planner.lock();
+        let head = &self.state.read().head;
+        let open = (head.sources.iter_with_ids()).filter(|(_, source)| source.tile.is_some());
+        let closed = Vec::from_iter(open.map(|(id, _)| id).take(limit));
+        if closed.is_empty() {
+            return Vec::new();
+        }
+        let sources = Vec::new();
+        Decision::Retire { sources, closed }
+            .encode(&planner.next_log_entry_header(head.epoch, now_ms))
+    }
+
     /// Returns the current retention floor in ms, or `i64::MIN` if none was ever set.
     pub fn retention_floor(&self) -> i64 {
         self.state.read().head.floor

@@ -132,7 +132,7 @@ impl Cluster {
         let mut config =
             replication_config(&flags, roles, &loaded, &settings.default_tenant).unwrap();
         (config.log.segment_bytes, config.log.cache_bytes) = (1 << 20, 1 << 20);
-        config.memory_limit = None;
+        config.memory_limits = None;
         // The objects of an earlier run may still hold the lock, which a real process would not.
         let lock = config.data_dir.join("LOCK");
         if lock.try_exists().unwrap() {
