@@ -179,6 +179,8 @@ persistence:
   # Lets added pods start on leftover claims. Safe only if their nodes were never removed from the cluster.
   reuse: false
 
+# Set limits.memory, here and for the other workloads. Without it, the limits on series, queries and requests follow the memory of
+# the Kubernetes node, so a pod can be evicted before they act. The request only informs warnings, placement and the forecast.
 # Set any CPU limit at least one core above the needs of ingestion: docs/operate/sizing.md.
 resources:
   requests: {cpu: 500m, memory: 1Gi}

@@ -17,3 +17,4 @@ grafanaDatasource: {enabled: true}
 grafanaDashboards: {enabled: true}
 retention: {time: 90d}
 persistence: {size: 200Gi}
+resources: {limits: {memory: 4Gi}}

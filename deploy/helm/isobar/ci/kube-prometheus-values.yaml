@@ -18,3 +18,4 @@ networkPolicy:
       matchExpressions:
       - {key: app.kubernetes.io/name, operator: In, values: [blackbox-exporter, grafana, kube-state-metrics, node-exporter]}
     ports: [{port: 3000}, {port: 8443}, {port: 9100}, {port: 9115}, {port: 9443}, {port: 19115}]
+resources: {limits: {memory: 4Gi}}

@@ -7,3 +7,4 @@ files:
   alertmanager.yml: |
     route: {receiver: nobody}
     receivers: [{name: nobody}]
+resources: {limits: {memory: 4Gi}}

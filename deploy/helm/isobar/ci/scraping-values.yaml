@@ -30,3 +30,4 @@ files:
 filesSecret: alerting
 retention: {time: 30d, percentage: 70}
 persistence: {size: 200Gi, storageClass: fast}
+resources: {limits: {memory: 4Gi}}

@@ -14,3 +14,4 @@ regions:
 filesSecret: region-tokens
 serviceMonitor: {enabled: true}
 grafanaDatasource: {enabled: true}
+resources: {limits: {memory: 4Gi}}

@@ -2,6 +2,6 @@
 replicas: 1
 cluster: {tls: {enabled: false}}
 persistence: {size: 10Gi}
-resources: null
+resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 2Gi}}
 networkPolicy: {enabled: false}
 podDisruptionBudget: {enabled: false}

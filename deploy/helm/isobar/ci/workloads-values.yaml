@@ -1,9 +1,11 @@
 # Scraping, queries and alerting in workloads of their own; the frontends query two regions.
+resources: {limits: {memory: 4Gi}}
 scrapers:
   enabled: true
   autoscaling: {enabled: true, maxReplicas: 20}
-frontends: {enabled: true}
-alerting: {enabled: true}
+  resources: {limits: {memory: 1Gi}}
+frontends: {enabled: true, resources: {limits: {memory: 2Gi}}}
+alerting: {enabled: true, resources: {limits: {memory: 1Gi}}}
 kubernetesDiscovery: true
 grafanaDatasource: {enabled: true}
 cluster:

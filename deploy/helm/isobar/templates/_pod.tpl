@@ -86,6 +86,9 @@ spec:
     # Not an argument, so that scaling restarts no pod.
     - name: REPLICAS
       valueFrom: {configMapKeyRef: {name: {{ $name }}, key: replicas}}
+    # For warnings, placement and the capacity forecast. Only a limit rejects anything.
+    - name: ISOBAR_MEMORY_REQUEST
+      valueFrom: {resourceFieldRef: {containerName: isobar, resource: requests.memory, divisor: "1"}}
     # For commands in `kubectl exec`.
     - {name: ISOBAR_TOKEN_FILE, value: /var/lib/isobar/data/operator.token}
     {{- if $web.configSecret }}
