@@ -8,7 +8,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-released=${RELEASED:-ef6622e}
+released=${RELEASED:-26dc860b}
 target=${CARGO_TARGET_DIR:-target}/quick
 new=${ISOBAR_BIN:-$target/isobar}
 old=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/isobar-$released
