@@ -319,6 +319,10 @@ pub(super) mod tests {
         };
         let status = NodeStatus {
             progress: Some(progress),
+            memory: (example_status().memory).map(|it| MemoryUsage {
+                request: Some(5),
+                ..it
+            }),
             ..example_status()
         };
         let mut bytes = status.encode();
