@@ -52,7 +52,7 @@ pub struct ApiMetrics {
     pub(crate) rejected_requests: Family<ProtocolLabel, Counter>,
     pub(crate) writes_held_bytes: Gauge,
     pub(crate) request_bytes: Gauge,
-    pub(crate) requests_refused: Family<ReasonLabel, Counter>,
+    pub(crate) requests_rejected: Family<ReasonLabel, Counter>,
     pub(crate) web_config: Gauge,
     pub(crate) authentication_failures: Family<ReasonLabel, Counter>,
     pub(crate) jwt_key_fetch_failures: Counter,
@@ -81,7 +81,7 @@ impl ApiMetrics {
             rejected_requests: Family::default(),
             writes_held_bytes: Gauge::default(),
             request_bytes: Gauge::default(),
-            requests_refused: Family::default(),
+            requests_rejected: Family::default(),
             web_config: Gauge::default(),
             authentication_failures: Family::default(),
             jwt_key_fetch_failures: Counter::default(),
@@ -176,9 +176,9 @@ impl ApiMetrics {
             metrics.request_bytes.clone(),
         );
         registry.register(
-            "isobar_http_requests_refused",
+            "isobar_http_requests_rejected",
             "Requests other than writes for which there was no memory or permit",
-            metrics.requests_refused.clone(),
+            metrics.requests_rejected.clone(),
         );
         metrics
     }

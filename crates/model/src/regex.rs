@@ -22,7 +22,7 @@ mod tests;
 
 use std::sync::{Arc, LazyLock};
 
-pub use allowance::{Allowance, current_allowance, with_allowance};
+pub use allowance::{Allowance, current_allowance, poll_with_allowance, with_allowance};
 use plan::Plan;
 
 /// The maximum size of a compiled regular expression in bytes.
@@ -78,7 +78,7 @@ fn build_within_allowance<T>(
             Ok(engine) if allowance::reserve(size) => return Ok((engine, size)),
             Ok(_) => break,
             Err(regex::Error::CompiledTooBig(_)) if size < SIZE_LIMIT => {
-                size = SIZE_LIMIT.min(size * 8)
+                size = SIZE_LIMIT.min(size * 4)
             }
             Err(error) => return Err(convert_regex_compile_error(&error, pattern)),
         }

@@ -1,10 +1,10 @@
 //! The memory that requests in progress share.
 //!
-//! As with connections, a user may hold at most three quarters of what the others leave. One
-//! request at a time may exceed its share, if the node has that much memory free, so that a large
+//! As with connections, a user may hold at most three quarters of what the others leave. One of its
+//! requests at a time may exceed that share, if the node has that much memory free, so that a large
 //! request succeeds and those that have reserved a part of theirs cannot block each other forever.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,12 +23,14 @@ pub(crate) struct MemoryPool {
     pub(super) freed: Notify,
 }
 
-/// The bytes of all requests but the one that exceeds its share.
 #[derive(Debug, Default)]
 struct Held {
+    /// The bytes within the shares, in all and by user.
     total: u64,
     by_user: HashMap<User, u64>,
-    has_excess: bool,
+    /// The bytes outside the shares.
+    excess: u64,
+    users_with_large_request: HashSet<User>,
 }
 
 impl Held {
@@ -60,8 +62,9 @@ pub(crate) struct Reservation {
     size: PoolSize,
     user: User,
     gauge: Gauge,
-    bytes: u64,
-    is_excess: bool,
+    within_share: u64,
+    excess: u64,
+    is_large: bool,
 }
 
 impl MemoryPool {
@@ -77,8 +80,9 @@ impl MemoryPool {
             size,
             user,
             gauge: gauge.clone(),
-            bytes: 0,
-            is_excess: false,
+            within_share: 0,
+            excess: 0,
+            is_large: false,
         }
     }
 }
@@ -86,42 +90,62 @@ impl MemoryPool {
 impl Reservation {
     /// Reserves `bytes` more. The error is retryable unless the node is too small for the request.
     pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), ApiError> {
-        let PoolSize { shared, node } = self.size;
-        let needed = self.bytes + bytes;
-        if needed > node / 4 * 3 {
-            let message = format!(
-                "the request is too large for a node with {} of memory",
-                format_byte_size(node)
-            );
-            return Err(ApiError::new(ErrorKind::TooLarge, message));
-        }
-
-        let mut held = self.pool.held.lock();
+        self.check_size(bytes)?;
+        let (pool, shared) = (Arc::clone(&self.pool), self.size.shared);
+        let mut held = pool.held.lock();
         let own = held.by_user.get(&self.user).copied().unwrap_or(0) + bytes;
-        if !self.is_excess
-            && own <= HELD_PER_FREE as u64 * shared.saturating_sub(held.total + bytes)
+        if !self.is_large && own <= HELD_PER_FREE as u64 * shared.saturating_sub(held.total + bytes)
         {
             held.add(&self.user, bytes);
-        } else {
-            let unavailable = |message| Err(ApiError::unavailable(message, Duration::from_secs(1)));
-            if held.has_excess && !self.is_excess {
-                return unavailable(format!(
-                    "too many requests in flight: limit {shared} bytes of memory, of which tenant {} has used its share",
-                    self.user.0
-                ));
-            }
-            if model::size::resident_bytes().unwrap_or(0) + needed > node / 20 * 19 {
-                return unavailable(
-                    "the node has too little free memory for this request".to_owned(),
-                );
-            }
-            if !std::mem::replace(&mut self.is_excess, true) {
-                held.has_excess = true;
-                held.remove(&self.user, self.bytes);
-                self.pool.freed.notify_waiters();
-            }
+            self.within_share += bytes;
+            self.gauge.inc_by(bytes.cast_signed());
+            return Ok(());
         }
-        self.bytes = needed;
+        if !self.is_large && held.users_with_large_request.contains(&self.user) {
+            let message = format!(
+                "too many requests in flight: limit {shared} bytes of memory, of which tenant {} has used its share",
+                self.user.0
+            );
+            return Err(ApiError::unavailable(message, Duration::from_secs(1)));
+        }
+
+        self.take_free_memory(&mut held, bytes)?;
+        if !std::mem::replace(&mut self.is_large, true) {
+            held.users_with_large_request.insert(self.user.clone());
+            let moved = std::mem::take(&mut self.within_share);
+            held.remove(&self.user, moved);
+            held.excess += moved;
+            self.excess += moved;
+            pool.freed.notify_waiters();
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::grow`] for a caller that cannot wait for its share. Fails only if the node has
+    /// too little memory free.
+    pub(crate) fn grow_outside_share(&mut self, bytes: u64) -> Result<(), ApiError> {
+        self.check_size(bytes)?;
+        let pool = Arc::clone(&self.pool);
+        self.take_free_memory(&mut pool.held.lock(), bytes)
+    }
+
+    fn check_size(&self, more: u64) -> Result<(), ApiError> {
+        if self.within_share + self.excess + more <= self.size.node / 4 * 3 {
+            return Ok(());
+        }
+        let node = format_byte_size(self.size.node);
+        let message = format!("the request is too large for a node with {node} of memory");
+        Err(ApiError::new(ErrorKind::TooLarge, message))
+    }
+
+    fn take_free_memory(&mut self, held: &mut Held, bytes: u64) -> Result<(), ApiError> {
+        let resident = model::size::resident_bytes().unwrap_or(0);
+        if resident + held.excess + self.within_share + bytes > self.size.node / 20 * 19 {
+            let message = "the node has too little free memory for this request";
+            return Err(ApiError::unavailable(message, Duration::from_secs(1)));
+        }
+        held.excess += bytes;
+        self.excess += bytes;
         self.gauge.inc_by(bytes.cast_signed());
         Ok(())
     }
@@ -129,24 +153,25 @@ impl Reservation {
     /// Holds exactly `bytes`, which are already allocated, even beyond the share.
     pub(crate) fn replace(&mut self, bytes: u64) {
         let mut held = self.pool.held.lock();
-        if std::mem::take(&mut self.is_excess) {
-            held.has_excess = false;
-        } else {
-            held.remove(&self.user, self.bytes);
+        if std::mem::take(&mut self.is_large) {
+            held.users_with_large_request.remove(&self.user);
         }
+        held.excess -= self.excess;
+        held.remove(&self.user, self.within_share);
         if bytes > 0 {
             held.add(&self.user, bytes);
         }
+        let before = self.within_share + self.excess;
         self.gauge
-            .inc_by(bytes.cast_signed() - self.bytes.cast_signed());
-        self.bytes = bytes;
+            .inc_by(bytes.cast_signed() - before.cast_signed());
+        (self.within_share, self.excess) = (bytes, 0);
         self.pool.freed.notify_waiters();
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.bytes > 0 || self.is_excess {
+        if self.within_share + self.excess > 0 || self.is_large {
             self.replace(0);
         }
     }
@@ -175,12 +200,16 @@ mod tests {
         };
         let (share, large) = (take("a", 300).unwrap(), take("a", 5000).unwrap());
         assert_eq!(take("a", 1).unwrap_err(), 503);
-        assert!(take("b", 75).is_ok());
-        assert_eq!(take("b", 76).unwrap_err(), 503);
+        let others = (take("b", 75).unwrap(), take("b", 5000).unwrap());
+        assert_eq!(take("b", 1).unwrap_err(), 503);
+        drop(others);
         assert_eq!(take("b", 1 << 50).unwrap_err(), 413);
 
-        drop(large);
-        assert!(take("b", 5000).is_ok());
+        // Large requests together must fit into the free memory.
+        let half = take("b", 1 << 49).unwrap();
+        assert_eq!(take("c", 1 << 49).unwrap_err(), 503);
+        drop((half, large));
+        assert!(take("a", 5000).is_ok());
         drop(share);
         assert_eq!((gauge.get(), pool.held.lock().by_user.len()), (0, 0));
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::Method;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
-use model::regex::{Allowance, with_allowance};
+use model::regex::{Allowance, poll_with_allowance};
 use model::seam::BoxFuture;
 use model::{FairSemaphore, LogLimit};
 use parking_lot::Mutex;
@@ -91,15 +91,15 @@ impl RequestMemory {
         }
     }
 
-    fn record_refusal(&self, reason: &'static str, error: ApiError) -> ApiError {
+    fn record_rejection(&self, reason: &'static str, error: ApiError) -> ApiError {
         (self
             .metrics
-            .requests_refused
+            .requests_rejected
             .get_or_create(&ReasonLabel { reason }))
         .inc();
         let now = Instant::now().into_std();
         if let Some(requests) = self.log.record_events_and_take_count_to_log(1, now) {
-            tracing::warn!(requests, "refused a request: {error}");
+            tracing::warn!(requests, "rejected a request: {error}");
         }
         error
     }
@@ -122,7 +122,7 @@ impl Account {
             let after = before + bytes as u64;
             *state = match after.saturating_sub(before.max(FREE_REGEX_BYTES)) {
                 0 => Ok(after),
-                bytes => self.reservation.lock().grow(bytes).map(|()| after),
+                bytes => (self.reservation.lock().grow_outside_share(bytes)).map(|()| after),
             };
         }
         state.is_ok()
@@ -135,15 +135,11 @@ impl Account {
     ) -> Result<Response, ApiError> {
         let account = Arc::clone(self);
         let allowance: Allowance = Arc::new(move |bytes| account.reserve_for_regex(bytes));
-        let mut handler = std::pin::pin!(handler);
-        let poll = |cx: &mut Context<'_>| {
-            with_allowance(Some(Arc::clone(&allowance)), || handler.as_mut().poll(cx))
-        };
-        let response = std::future::poll_fn(poll).await;
+        let response = poll_with_allowance(Some(allowance), handler).await;
         // The handler has taken the refusal for an invalid pattern.
         let refusal = std::mem::replace(&mut *self.regex_bytes.lock(), Ok(0)).err();
         refusal.map_or(Ok(response), |error| {
-            Err(self.memory.record_refusal("memory", error))
+            Err(self.memory.record_rejection("memory", error))
         })
     }
 
@@ -155,7 +151,7 @@ impl Account {
                 return Ok(());
             };
             if error.kind == ErrorKind::TooLarge || Instant::now() >= self.deadline {
-                return Err(self.memory.record_refusal("memory", error));
+                return Err(self.memory.record_rejection("memory", error));
             }
             // The rest of the process frees memory without notice.
             tokio::select! {
@@ -292,7 +288,7 @@ impl RouteBounds {
             Some(granted.map_err(|_| {
                 let message = format!("too many requests for this path: {PERMITS} run at once");
                 let error = ApiError::unavailable(message, Duration::from_secs(1));
-                account.memory.record_refusal("concurrency", error)
+                account.memory.record_rejection("concurrency", error)
             })?)
         } else {
             None

@@ -31,7 +31,43 @@ pub fn with_allowance<T>(allowance: Option<Allowance>, work: impl FnOnce() -> T)
     work()
 }
 
+/// Like [`with_allowance`], for a future. Tasks that it spawns have no allowance.
+pub async fn poll_with_allowance<T>(
+    allowance: Option<Allowance>,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut work = std::pin::pin!(work);
+    std::future::poll_fn(|cx| with_allowance(allowance.clone(), || work.as_mut().poll(cx))).await
+}
+
 /// Returns whether the allowance of this thread, if it has one, grants `bytes`.
 pub(super) fn reserve(bytes: usize) -> bool {
     current_allowance().is_none_or(|allowance| allowance(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+    use crate::regex::Regex;
+
+    #[test]
+    fn compiling_pays_by_size_and_fails_only_within_an_allowance_that_refuses() {
+        let paid = Arc::new(AtomicUsize::new(0));
+        let total = Arc::clone(&paid);
+        let allowance: Allowance =
+            Arc::new(move |bytes| total.fetch_add(bytes, Ordering::Relaxed) + bytes < 1 << 20);
+        with_allowance(Some(allowance), || {
+            assert!(Regex::compile_without_captures("a|b").is_ok());
+            assert_eq!(paid.load(Ordering::Relaxed), 0);
+            assert!(Regex::compile_anchored("(a+)b").is_ok());
+            assert_eq!(paid.load(Ordering::Relaxed), 32 << 10);
+
+            let large = || Regex::compile_without_captures(r"\pL{50}");
+            assert!(large().unwrap_err().0.contains("no memory"));
+            assert!(with_allowance(None, large).is_ok());
+        });
+        assert!(current_allowance().is_none());
+    }
 }

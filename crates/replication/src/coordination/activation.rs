@@ -233,7 +233,7 @@ pub(super) async fn handle_request(
     let Some(handler) = state.handlers.read().get(name).cloned() else {
         return Ok(Vec::new());
     };
-    handler.respond(request.to_vec()).await
+    super::call_handler(&*handler, request.to_vec()).await
 }
 
 #[cfg(test)]

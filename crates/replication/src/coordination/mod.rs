@@ -650,7 +650,13 @@ async fn dispatch_request_to_named_handler(
         )
         .with_reason(Reason::NoHandler)
     };
-    handler.ok_or_else(no_handler)?.respond(request).await
+    call_handler(&*handler.ok_or_else(no_handler)?, request).await
+}
+
+/// Calls `handler` as for another node. It may load the stored rules and routes of all tenants, so
+/// it must not fail for lack of the memory of the HTTP request that has caused the call.
+async fn call_handler(handler: &dyn Responder, request: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    model::regex::poll_with_allowance(None, async { handler.respond(request).await }).await
 }
 
 /// Handles a message from a peer. Returns `None` if it is not a coordination request.
