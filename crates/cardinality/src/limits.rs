@@ -157,8 +157,8 @@ impl Limiter {
             Arc::new(status::UsageResponder(Arc::downgrade(&limiter))),
         );
         replication.coordinator().register_peer_request_handler(
-            memory::EXHAUSTION_TOPIC,
-            Arc::new(memory::ExhaustionResponder(Arc::downgrade(&limiter))),
+            memory::SHORTAGE_TOPIC,
+            Arc::new(memory::ShortageResponder(Arc::downgrade(&limiter))),
         );
         replication.set_series_admission_control(Arc::clone(&limiter) as _);
 

@@ -17,7 +17,7 @@ pub struct MemoryLimits {
     pub ingest: u64,
     /// Whether `ingest` also limits what the series will need, and not only present use.
     pub counts_need: bool,
-    /// The present use above which writes pause.
+    /// The present use above which writes pause, and the need above which histograms cannot grow.
     pub exhausted_above: u64,
     /// The memory request of the node's pod, which rejects nothing.
     pub request: Option<u64>,
@@ -69,15 +69,24 @@ struct Need {
 #[derive(Debug)]
 pub struct SeriesRoom {
     need: Arc<Mutex<Need>>,
-    limit: u64,
+    limits: MemoryLimits,
     bytes: u64,
 }
 
 impl SeriesRoom {
     /// Takes room for series that will need `bytes`. Returns whether they fit.
     pub fn try_take(&mut self, bytes: u64) -> bool {
+        self.try_take_within(bytes, self.limits.ingest)
+    }
+
+    /// The same for existing series that grow. They have more room, so that a full node keeps them.
+    pub fn try_take_for_growth(&mut self, bytes: u64) -> bool {
+        self.try_take_within(bytes, self.limits.exhausted_above)
+    }
+
+    fn try_take_within(&mut self, bytes: u64, limit: u64) -> bool {
         let mut need = self.need.lock();
-        let fits = need.measured + need.admitted + bytes <= self.limit;
+        let fits = need.measured + need.admitted + bytes <= limit;
         if fits {
             need.admitted += bytes;
             self.bytes += bytes;
@@ -135,6 +144,10 @@ impl NodeMemory {
         Some(resident_bytes()?.saturating_sub(self.of_queries.get().map_or(0, |it| it())))
     }
 
+    pub(crate) fn is_exhausted(&self) -> bool {
+        (self.limits).is_some_and(|it| self.present_use() > Some(it.exhausted_above))
+    }
+
     /// Returns what the series will need, or 0 if the limit does not count that.
     pub fn need(&self) -> u64 {
         self.need.lock().measured
@@ -146,7 +159,7 @@ impl NodeMemory {
             .filter(|it| it.counts_need)
             .map(|it| SeriesRoom {
                 need: Arc::clone(&self.need),
-                limit: it.ingest,
+                limits: it,
                 bytes: 0,
             })
     }

@@ -56,7 +56,7 @@ pub(crate) mod wire;
 /// The messages of `proto/peer.proto` that callers encode themselves.
 pub mod control {
     pub use crate::wire::{
-        ColdStorageStatus, DiskSpace, IncomingSnapshot, MemoryExhaustion, MemoryUsage, NodeStatus,
+        ColdStorageStatus, DiskSpace, IncomingSnapshot, MemoryShortage, MemoryUsage, NodeStatus,
         Progress, ReplicaStatus, SplitStatus,
     };
 }

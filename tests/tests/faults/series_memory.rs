@@ -149,18 +149,25 @@ fn histograms_that_grow_are_deferred_and_floats_continue() -> Result<()> {
     ensure!(limited.write(&limited.floats(1000, 0..1))?.0 == 204);
     let batches = limited.fill(|batch| limited.histograms(batch, 0, 1))?;
 
-    // Their newest samples alone would need all of the memory.
-    let mut deferral = None;
-    for batch in 0..batches {
-        let (status, text) = limited.write_once(&limited.histograms(batch, 1, 640))?;
-        ensure!(status == 204 || status == 503, "{status} {text}");
-        if text.contains("native histograms cannot gain buckets") {
-            deferral = Some(text);
-            break;
+    let mut growing = (1..32).flat_map(|round| (0..batches).map(move |batch| (round, batch)));
+    let refusal = loop {
+        let (round, batch) = growing.next().context("no write was deferred")?;
+        let (status, text) =
+            limited.write_once(&limited.histograms(batch, round, 1 + 2 * round as u32))?;
+        if status != 204 {
+            break format!("{status} {text}");
         }
-    }
+    };
     ensure!(
-        deferral.is_some() && limited.metric("isobar_ingest_memory_deferred_writes_total")? > 0.0
+        refusal.starts_with("503") && refusal.contains("cannot gain buckets"),
+        "{refusal}"
+    );
+    ensure!(limited.metric("isobar_ingest_memory_deferred_writes_total")? > 0.0);
+    ensure!(
+        limited
+            .write_once(&limited.histograms(batches - 1, 40, 1))?
+            .0
+            == 204
     );
     ensure!(limited.write(&limited.floats(1000, 1..2))?.0 == 204);
     Ok(())

@@ -70,7 +70,7 @@ impl Limiter {
         let is_limited = self.has_series_limits(batch);
 
         let resolved = ResolvedBatch::new(shard, tenant, batch);
-        self.check_memory_for_existing_series(shard.id(), batch, &resolved)?;
+        self.check_memory_for_existing_series(shard.id(), batch, &resolved, room.as_mut())?;
         let (new_series, mut marker_only_series) = resolved.find_new_series();
         let memory_limit = replication.memory().limits().map_or(0, |it| it.ingest);
         let (without_memory, reason) = match (&pressure, &mut room) {

@@ -113,27 +113,28 @@ impl<'a> ResolvedBatch<'a> {
             .filter_map(|(position, reference)| Some((position, (*reference)?)))
     }
 
-    /// Returns the histograms of the series at `position`.
-    fn histograms_at(&self, position: usize) -> impl Iterator<Item = &Histogram> {
+    /// Returns the largest histogram of the series at `position`.
+    fn largest_histogram(&self, position: usize) -> Option<&Histogram> {
         let end = |position: usize| self.batch.ends.get(position).map_or(0, |it| it.1 as usize);
         let range = position.checked_sub(1).map_or(0, end)..end(position);
-        let histograms = self.batch.histograms.get(range).unwrap_or_default();
-        histograms.iter().map(|(_, histogram)| &**histogram)
+        let histograms = self.batch.histograms.get(range)?.iter().map(|it| &*it.1);
+        histograms.max_by_key(|it| it.memory_bytes())
     }
 
     /// Returns the memory in bytes that a new series will need.
     pub(super) fn memory_need(&self, series: &Candidate) -> u64 {
-        let largest = (self.histograms_at(series.position)).max_by_key(|it| it.memory_bytes());
-        storage::memory_need_of_series(&series.labels, largest)
+        storage::memory_need_of_series(&series.labels, self.largest_histogram(series.position))
     }
 
-    /// Whether the batch has a histogram that is larger than the newest sample of its series.
-    pub(super) fn grows_histogram(&self) -> bool {
-        self.existing_series_positions_and_refs()
-            .any(|(position, series)| {
-                (self.histograms_at(position))
-                    .any(|histogram| self.shard.is_larger_than_newest_sample(series, histogram))
-            })
+    /// Returns the additional memory in bytes that the existing series will need.
+    pub(super) fn memory_need_of_growth(&self) -> u64 {
+        if self.batch.histograms.is_empty() {
+            return 0;
+        }
+        let existing = self.existing_series_positions_and_refs();
+        let samples =
+            existing.filter_map(|(at, series)| Some((series, self.largest_histogram(at)?)));
+        self.shard.memory_need_of_growth(samples)
     }
 
     /// Yields (timestamp, is staleness marker) for each sample of a series that is within the

@@ -1,10 +1,10 @@
 //! Keeps storage nodes from running out of memory.
 //!
 //! A follower cannot reject what its leader has committed, so a node that is short of memory
-//! notifies all leaders. Above its limit, its shards create no series. Once its memory is exhausted,
-//! their writes pause and their tiles are closed, which frees the memory of the samples.
+//! notifies all leaders. Above its limit, its shards create no series, and somewhat higher their
+//! histograms cannot grow. Once its memory is exhausted, their writes pause and their tiles are
+//! closed, which frees the memory of the samples. If that is not enough, the node counts as stalled.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,16 +16,16 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use prost::Message as _;
-use replication::Replication;
 use replication::coordination::Responder;
-use rpc::control::MemoryExhaustion;
+use replication::{Replication, SeriesRoom};
+use rpc::control::MemoryShortage;
 
 use super::candidates::ResolvedBatch;
 use super::{Limiter, Request, TOPIC};
 use crate::{RETRY_AFTER, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
 
-/// The topic of [`MemoryExhaustion`]. Earlier versions do not know it.
-pub(super) const EXHAUSTION_TOPIC: &str = "memory-exhaustion";
+/// The topic of [`MemoryShortage`]. Earlier versions do not know it.
+pub(super) const SHORTAGE_TOPIC: &str = "memory-shortage";
 /// A notice expires after this long unless it is repeated.
 const NOTICE_TTL: Duration = Duration::from_secs(3);
 /// How long after a node exceeds its memory limit writes with new series fail with a retryable
@@ -63,8 +63,7 @@ impl Notices {
 pub(super) struct MemoryState {
     pub(super) above_limit: Notices,
     exhausted: Notices,
-    /// Whether this node's present use is above a limit that also counts the need.
-    stops_growth: AtomicBool,
+    without_room_for_growth: Notices,
     is_above_limit: Gauge,
     need: Gauge,
     deferred_writes: Counter,
@@ -98,6 +97,13 @@ pub(super) fn describe_need(replication: &Replication, limit: u64) -> String {
     )
 }
 
+fn describe_lack_of_room_for_growth(replication: &Replication) -> String {
+    let node = describe_node(replication);
+    format!(
+        "the series of {node} will need all of its memory, so native histograms cannot gain buckets"
+    )
+}
+
 impl Limiter {
     /// Compares this node's memory with its limits, and notifies all nodes while one is exceeded.
     pub(super) fn check_memory(&self, replication: &Arc<Replication>) -> Result<(), Failure> {
@@ -111,18 +117,26 @@ impl Limiter {
         };
         let (used, need) = (memory.present_use().unwrap_or(0), memory.need());
         self.memory.need.set(need.cast_signed());
-        let stops_growth = limits.counts_need && used > limits.ingest;
-        (self.memory.stops_growth).store(stops_growth, Ordering::Relaxed);
+        if replication.is_bypassed_for_lack_of_memory() {
+            return Ok(());
+        }
 
         let uses = || {
             let (node, used) = (describe_node(replication), used.div_ceil(1 << 20));
             format!("{node} uses {used}MiB of memory without queries")
         };
-        if used > limits.exhausted_above {
-            let description = format!("{} and is about to run out of it", uses());
-            let node = node.0;
-            let message = MemoryExhaustion { node, description }.encode_to_vec();
-            Self::notify_all_nodes(replication, EXHAUSTION_TOPIC, &message);
+        if used.max(need) > limits.exhausted_above {
+            let is_exhausted = used > limits.exhausted_above;
+            let description = match is_exhausted {
+                true => format!("{} and is about to run out of it", uses()),
+                false => describe_lack_of_room_for_growth(replication),
+            };
+            let message = MemoryShortage {
+                node: node.0,
+                description,
+                is_exhausted,
+            };
+            Self::notify_all_nodes(replication, SHORTAGE_TOPIC, &message.encode_to_vec());
         }
 
         // Admission keeps the need just below the limit, so the last thousandth counts as full.
@@ -183,8 +197,7 @@ impl Limiter {
 
     /// Whether [`Self::check_memory_for_existing_series`] can fail for `batch`.
     pub(super) fn may_defer_existing_series(&self, batch: &ShardBatch) -> bool {
-        !self.memory.exhausted.0.lock().is_empty()
-            || !batch.histograms.is_empty() && self.memory.stops_growth.load(Ordering::Relaxed)
+        !batch.histograms.is_empty() || !self.memory.exhausted.0.lock().is_empty()
     }
 
     /// Fails with a retryable error if there is no memory for the samples of `batch`. The output of
@@ -194,24 +207,29 @@ impl Limiter {
         shard: ShardId,
         batch: &ShardBatch,
         resolved: &ResolvedBatch<'_>,
+        room: Option<&mut SeriesRoom>,
     ) -> Result<(), Failure> {
         if batch.origin == WriteOrigin::Rule {
             return Ok(());
         }
+        let growth = resolved.memory_need_of_growth();
         let reason = if let Some(notice) = self.notice_for_shard(&self.memory.exhausted, shard) {
             format!(
                 "{}, so writes pause until it has freed some",
                 notice.description
             )
-        } else if self.memory.stops_growth.load(Ordering::Relaxed) && resolved.grows_histogram() {
-            // Closing a tile does not free the newest histogram of a series.
-            let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
-            let node = describe_node(&replication);
-            format!(
-                "{node} is above its --ingest.memory-limit, so native histograms cannot gain buckets"
-            )
-        } else {
+        } else if growth == 0 {
             return Ok(());
+        } else if let Some(notice) =
+            self.notice_for_shard(&self.memory.without_room_for_growth, shard)
+        {
+            notice.description
+        } else if room.is_none_or(|room| room.try_take_for_growth(growth)) {
+            return Ok(());
+        } else {
+            describe_lack_of_room_for_growth(&*upgrade_weak_ref_unless_node_is_stopping(
+                &self.replication,
+            )?)
         };
 
         self.memory.deferred_writes.inc();
@@ -224,17 +242,21 @@ impl Limiter {
     }
 }
 
-/// Receives [`MemoryExhaustion`].
-pub(super) struct ExhaustionResponder(pub(super) Weak<Limiter>);
+/// Receives [`MemoryShortage`].
+pub(super) struct ShortageResponder(pub(super) Weak<Limiter>);
 
-impl Responder for ExhaustionResponder {
+impl Responder for ShortageResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            let MemoryExhaustion { node, description } = MemoryExhaustion::decode(&*request)
+            let message = MemoryShortage::decode(&*request)
                 .map_err(|error| Failure::invalid(error.to_string()))?;
             let limiter = upgrade_weak_ref_unless_node_is_stopping(&self.0)?;
+            let notices = match message.is_exhausted {
+                true => &limiter.memory.exhausted,
+                false => &limiter.memory.without_room_for_growth,
+            };
             let now = limiter.clock.monotonic_time();
-            (limiter.memory.exhausted).record(NodeId(node), description, now);
+            notices.record(NodeId(message.node), message.description, now);
             Ok(Vec::new())
         })
     }

@@ -22,12 +22,15 @@ struct Attempts {
     error: Option<String>,
 }
 
+/// A shard, and whether these are the writes of rules. Those can succeed while all others fail.
+type Destination = (ShardId, bool);
+
 #[derive(Debug, Default)]
-pub(crate) struct FailingWrites(Mutex<BTreeMap<ShardId, Attempts>>);
+pub(crate) struct FailingWrites(Mutex<BTreeMap<Destination, Attempts>>);
 
 impl FailingWrites {
     /// Records the start of a write, because one that hangs has no outcome.
-    pub(crate) fn record_attempt(&self, shard: ShardId, now: Duration) {
+    pub(crate) fn record_attempt(&self, shard: Destination, now: Duration) {
         let new = Attempts {
             first: now,
             last: now,
@@ -36,7 +39,7 @@ impl FailingWrites {
         self.0.lock().entry(shard).or_insert(new).last = now;
     }
 
-    pub(crate) fn record_outcome(&self, shard: ShardId, error: Option<&ShardWriteError>) {
+    pub(crate) fn record_outcome(&self, shard: Destination, error: Option<&ShardWriteError>) {
         let mut shards = self.0.lock();
         match error {
             // A limit is the sender's problem.
@@ -59,7 +62,7 @@ impl FailingWrites {
         let mut shards = self.0.lock();
         shards.retain(|_, it| now.saturating_sub(it.last) < LONGEST_PAUSE);
         let is_lasting = |it: &Attempts| it.last.saturating_sub(it.first) >= REPORT_AFTER;
-        let (shard, attempts) = shards.iter().find(|(_, it)| is_lasting(it))?;
+        let ((shard, _), attempts) = shards.iter().find(|(_, it)| is_lasting(it))?;
         let error = attempts.error.as_deref().unwrap_or("no write completes");
         Some(format!("shard {shard}: {error}"))
     }
@@ -75,9 +78,9 @@ mod tests {
     fn report(code: Code, seconds: &[u64], now: u64) -> Option<String> {
         let writes = FailingWrites::default();
         for second in seconds {
-            writes.record_attempt(ShardId(3), Duration::from_secs(*second));
+            writes.record_attempt((ShardId(3), false), Duration::from_secs(*second));
             let error = ShardWriteError::Failed(Failure::new(code, "no leader"));
-            writes.record_outcome(ShardId(3), Some(&error));
+            writes.record_outcome((ShardId(3), false), Some(&error));
         }
         writes.lasting_failure(Duration::from_secs(now))
     }
@@ -89,5 +92,16 @@ mod tests {
         assert_eq!(report(Code::Unavailable, &[0, 60, 120], 240), None);
         assert_eq!(report(Code::Unavailable, &[0, 10], 100), None);
         assert_eq!(report(Code::TooMany, &[0, 60, 120], 120), None);
+    }
+
+    #[test]
+    fn the_output_of_rules_does_not_hide_other_writes_that_fail() {
+        let writes = FailingWrites::default();
+        for now in [Duration::ZERO, REPORT_AFTER] {
+            writes.record_attempt((ShardId(3), false), now);
+            writes.record_attempt((ShardId(3), true), now);
+            writes.record_outcome((ShardId(3), true), None);
+        }
+        assert!(writes.lasting_failure(REPORT_AFTER).is_some());
     }
 }

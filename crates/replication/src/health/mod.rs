@@ -5,7 +5,7 @@
 //!
 //! | state | when | consequence |
 //! |---|---|---|
-//! | slow | a wait lasts [`SLOW`] | It takes over no work. |
+//! | slow | a wait lasts [`SLOW`], or its memory is exhausted | It takes over no work. |
 //! | stalled | it has been slow for [`STALL`], until it has been fast for [`RECOVERY`] | It gives up each group and lease that healthy nodes can take over (`monitor`). |
 //! | relieved | it has given up all of them | It is unready, and counts as dead. |
 //! | hung | one fsync lasts [`STALL`] | It counts towards no quorum. |
@@ -44,10 +44,16 @@ pub(crate) struct Progress {
     pub(crate) write_failure: Option<String>,
     pub(crate) evaluation_failure: Option<String>,
     pub(crate) is_evaluating: bool,
+    pub(crate) is_out_of_memory: bool,
 }
 
 impl Progress {
+    /// A node without memory makes writes wait too.
     pub(crate) fn is_slow(&self) -> bool {
+        self.has_long_wait() || self.is_out_of_memory
+    }
+
+    fn has_long_wait(&self) -> bool {
         self.fsync_wait.max(self.apply_wait) >= SLOW
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A stalled replica cannot hand over its leadership, because that needs an fsync. It is bypassed
 //! instead: it sends nothing, so the others elect a leader as after a crash. It still receives
-//! entries.
+//! entries, unless it has no memory for them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -64,6 +64,7 @@ impl Monitor {
             apply_wait: (self.applies.iter().map(|it| it.current).max()).unwrap_or_default(),
             write_failure: health.failing_writes.lasting_failure(now),
             is_evaluating: evaluations == Evaluations::Working,
+            is_out_of_memory: context.memory.is_exhausted(),
             ..Progress::default()
         };
         if let Evaluations::Failing(reason) = evaluations {
@@ -82,7 +83,7 @@ impl Monitor {
     fn probe_if_idle(&mut self, context: &Arc<Context>, progress: &Progress) {
         let (_, is_waiting) = context.log.sync_progress();
         let is_probing = self.probe.as_ref().is_some_and(|it| !it.is_finished());
-        if !progress.is_slow()
+        if !progress.has_long_wait()
             || is_waiting
             || is_probing
             || context.fatal_storage_error().is_some()

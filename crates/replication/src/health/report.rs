@@ -13,6 +13,7 @@ impl Progress {
             _ if !self.is_slow() => {
                 "it is fast again, and returns if that lasts for a minute".to_owned()
             }
+            _ if self.is_out_of_memory => "it is about to run out of memory".to_owned(),
             wait if wait == self.fsync_wait => {
                 format!("an fsync has taken {:.0} s", wait.as_secs_f64().ceil())
             }
@@ -76,6 +77,13 @@ impl Replication {
     pub fn is_any_stall_ongoing(&self) -> bool {
         let reports = self.parts.context.health_reports();
         reports.iter().any(|(_, it)| it.is_stalled && it.is_slow())
+    }
+
+    /// Whether other nodes serve all shards without this one, which has no memory for their entries.
+    pub fn is_bypassed_for_lack_of_memory(&self) -> bool {
+        let context = &self.parts.context;
+        context.health().of(context.node).is_out_of_memory
+            && (context.running_shards().iter()).all(|(_, group)| group.participation.is_bypassed())
     }
 
     /// Returns a sentence if some node's writes keep failing, and one if no node evaluates its rules.

@@ -224,6 +224,7 @@ impl From<Progress> for proto::Progress {
             write_failure: progress.write_failure,
             evaluation_failure: progress.evaluation_failure,
             is_evaluating: progress.is_evaluating,
+            is_out_of_memory: progress.is_out_of_memory,
         }
     }
 }
@@ -239,6 +240,7 @@ impl From<proto::Progress> for Progress {
             write_failure: message.write_failure,
             evaluation_failure: message.evaluation_failure,
             is_evaluating: message.is_evaluating,
+            is_out_of_memory: message.is_out_of_memory,
         }
     }
 }
@@ -316,6 +318,7 @@ pub(super) mod tests {
             write_failure: Some("no leader".into()),
             evaluation_failure: Some(String::new()),
             is_evaluating: true,
+            is_out_of_memory: true,
         };
         let status = NodeStatus {
             progress: Some(progress),

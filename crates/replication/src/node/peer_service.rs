@@ -81,6 +81,12 @@ impl LocalShards {
                     {
                         return Ok(RaftResponse::NoSpace);
                     }
+                    if group.participation.is_bypassed()
+                        && matches!(group.state_machine(), crate::raft::target::Target::Shard(_))
+                        && self.context.health().of(self.context.node).is_out_of_memory
+                    {
+                        return Err(failed(&"the node has no memory for entries"));
+                    }
                 }
 
                 let is_deferred = group

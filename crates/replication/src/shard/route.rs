@@ -106,7 +106,8 @@ impl LocalShards {
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
         let failing_writes = &self.context.health().failing_writes;
-        failing_writes.record_attempt(shard, self.context.clock.monotonic_time());
+        let destination = (shard, batch.origin == model::seam::WriteOrigin::Rule);
+        failing_writes.record_attempt(destination, self.context.clock.monotonic_time());
         let result = match self
             .split_and_route_write_batch(shard, Arc::clone(&batch), MAX_BATCH_BYTES)
             .await
@@ -117,7 +118,7 @@ impl LocalShards {
             }
             result => result,
         };
-        failing_writes.record_outcome(shard, result.as_ref().err());
+        failing_writes.record_outcome(destination, result.as_ref().err());
         result
     }
 

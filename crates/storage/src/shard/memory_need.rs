@@ -1,7 +1,7 @@
 //! Estimates the memory that series will need once their tiles have filled.
 //!
 //! A new series takes a fifth of that, so its present size says little about how many fit. The
-//! figures are measured peaks of whole nodes, so they include caches and flushes.
+//! figures are those of the sizing guide, which leave room for flushes and other peaks.
 
 use model::{Histogram, Labels};
 
@@ -37,16 +37,23 @@ impl Shard {
         series * SERIES_BYTES + head.series.active_label_bytes() + sources.sum::<u64>()
     }
 
-    /// Whether `histogram` is larger than the newest sample of the series with this ref.
-    pub fn is_larger_than_newest_sample(&self, series_ref: u64, histogram: &Histogram) -> bool {
+    /// Returns by how many bytes the need grows if each series, given by its ref, gets its histogram.
+    pub fn memory_need_of_growth<'a>(
+        &self,
+        samples: impl Iterator<Item = (u64, &'a Histogram)>,
+    ) -> u64 {
         let head = &self.state.read().head;
-        head.series
-            .find_active_by_ref(series_ref)
-            .is_some_and(|sid| {
-                let (source, slot) = head.series.series_location_in_head(sid);
-                let extras = head.sources[source].extras.as_ref();
-                let newest = extras.and_then(|it| it.newest_histogram(slot));
-                newest.is_none_or(|it| it.memory_bytes() < histogram.memory_bytes())
-            })
+        let (mut before, mut after) = (0, 0);
+        for (series_ref, histogram) in samples {
+            let Some(sid) = head.series.find_active_by_ref(series_ref) else {
+                continue;
+            };
+            let (source, slot) = head.series.series_location_in_head(sid);
+            let extras = head.sources[source].extras.as_ref();
+            let newest = extras.and_then(|it| it.newest_histogram(slot));
+            before += newest.map_or(0, |it| it.memory_bytes());
+            after += histogram.memory_bytes();
+        }
+        HISTOGRAM_FACTOR * after.saturating_sub(before) as u64
     }
 }
