@@ -92,6 +92,9 @@ def pods_of(state, things):
         fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": f"zone-{number}"}
         known = {}
         for variable in (one for one in container["env"] if "valueFrom" in one):
+            if resource := variable["valueFrom"].get("resourceFieldRef"):
+                assert resource["containerName"] == container["name"], resource
+                continue
             field, key = (variable["valueFrom"].get(kind) for kind in ("fieldRef", "configMapKeyRef"))
             known[variable["name"]] = fields[field["fieldPath"]] if field else texts[key["name"]][key["key"]]
         arguments = [re.sub(r"\$\((\w+)\)", lambda m: known[m[1]], word) for word in container["args"]]
