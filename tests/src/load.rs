@@ -217,6 +217,15 @@ impl Load {
         self.shared.progress.lock().leader_changes
     }
 
+    /// Waits until a leader change has been seen. Leaders are polled, and return after a fault, so
+    /// the change could go unseen if the fault ended sooner.
+    pub fn wait_for_leader_change(&self) -> Result<()> {
+        testkit::eventually("a leader is replaced", || {
+            ensure!(self.leader_changes() > 0, "no change was seen");
+            Ok(())
+        })
+    }
+
     /// Waits until, since `mark`, every writer has had `rounds` write requests acknowledged and
     /// `reads` reads have succeeded. Fails after `timeout`.
     pub fn wait_for_progress(

@@ -29,6 +29,7 @@ pub(super) fn partition_node(
     wait_for_load_progress(s)?;
     if both_ways {
         assert_write_rejected_without_quorum(s, node)?;
+        s.load.wait_for_leader_change()?;
     }
 
     let held = s.cluster.proxy.total_traffic_counters().held_bytes - held_before;

@@ -41,8 +41,9 @@ pub(super) fn inject_packet_loss(s: &mut Scenario) -> Result<u64> {
 pub(super) fn partition_node(s: &mut Scenario, node: usize) -> Result<u64> {
     run_workload_for_jittered_duration(s, 0, 300);
     network_with_packet_filtering(s)?.isolate_node(node)?;
-    let outcome =
-        wait_for_load_progress(s).and_then(|()| assert_write_rejected_without_quorum(s, node));
+    let outcome = wait_for_load_progress(s)
+        .and_then(|()| assert_write_rejected_without_quorum(s, node))
+        .and_then(|()| s.load.wait_for_leader_change());
     let dropped = network_with_packet_filtering(s)?.dropped_packets(node)?;
     network_with_packet_filtering(s)?.remove_drop_rules(node)?;
 
