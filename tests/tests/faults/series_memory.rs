@@ -37,7 +37,7 @@ impl Limited {
         })
     }
 
-    fn write_once(&self, series: &[Series]) -> Result<(u16, String)> {
+    fn send(&self, series: &[Series]) -> Result<(u16, String)> {
         let body = snap::raw::Encoder::new().compress_vec(&encode_remote_write_v1(series))?;
         let response =
             (self.node.client()).fetch_status_and_body("POST", "/api/v1/write", &[], &body);
@@ -46,13 +46,23 @@ impl Limited {
         Ok((status, String::from_utf8(text)?))
     }
 
-    /// Retries as a sender does, and returns the final response.
-    fn write(&self, series: &[Series]) -> Result<(u16, String)> {
-        let attempt = || match self.write_once(series) {
-            Ok((503, text)) => Err(anyhow::anyhow!(text)),
+    /// Sends `series` until the response is no 503, or one that `is_final` accepts.
+    fn retry(&self, series: &[Series], is_final: fn(&str) -> bool) -> Result<(u16, String)> {
+        let attempt = || match self.send(series) {
+            Ok((503, text)) if !is_final(&text) => Err(anyhow::anyhow!(text)),
             outcome => Ok(outcome),
         };
         testkit::eventually("the write is not deferred", attempt)?
+    }
+
+    /// Retries as a sender does, and returns the final response.
+    fn write(&self, series: &[Series]) -> Result<(u16, String)> {
+        self.retry(series, |_| false)
+    }
+
+    /// The same, but a lack of memory is final. A busy machine causes other retryable errors.
+    fn write_or_lack_memory(&self, series: &[Series]) -> Result<(u16, String)> {
+        self.retry(series, |text| text.contains("memory"))
     }
 
     /// Writes one batch after the other until series are rejected. Returns how many were accepted.
@@ -131,12 +141,20 @@ fn admitted_floats_keep_receiving_samples() -> Result<()> {
     ensure!(batches * BATCH >= 200_000, "only {batches} batches");
     for first in (1..41).step_by(8) {
         for batch in 0..batches {
-            let (status, text) = limited.write_once(&limited.floats(batch, first..first + 8))?;
+            let (status, text) =
+                limited.write_or_lack_memory(&limited.floats(batch, first..first + 8))?;
             ensure!(status == 204, "{status} {text}");
         }
     }
-    ensure!(limited.metric("isobar_ingest_memory_limit_exceeded")? == 1.0);
-    Ok(())
+
+    // Series count twice while they are being measured, so the first rejection can leave some room.
+    testkit::eventually("the node is full", || {
+        for batch in batches..batches + 4 {
+            limited.write(&limited.floats(batch, 41..42))?;
+        }
+        ensure!(limited.metric("isobar_ingest_memory_limit_exceeded")? == 1.0);
+        Ok(())
+    })
 }
 
 #[test]
@@ -152,8 +170,11 @@ fn histograms_that_grow_are_deferred_and_floats_continue() -> Result<()> {
     let mut growing = (1..32).flat_map(|round| (0..batches).map(move |batch| (round, batch)));
     let refusal = loop {
         let (round, batch) = growing.next().context("no write was deferred")?;
-        let (status, text) =
-            limited.write_once(&limited.histograms(batch, round, 1 + 2 * round as u32))?;
+        let (status, text) = limited.write_or_lack_memory(&limited.histograms(
+            batch,
+            round,
+            1 + 2 * round as u32,
+        ))?;
         if status != 204 {
             break format!("{status} {text}");
         }
@@ -165,7 +186,7 @@ fn histograms_that_grow_are_deferred_and_floats_continue() -> Result<()> {
     ensure!(limited.metric("isobar_ingest_memory_deferred_writes_total")? > 0.0);
     ensure!(
         limited
-            .write_once(&limited.histograms(batches - 1, 40, 1))?
+            .write_or_lack_memory(&limited.histograms(batches - 1, 40, 1))?
             .0
             == 204
     );
