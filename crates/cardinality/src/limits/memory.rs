@@ -118,6 +118,7 @@ impl Limiter {
         let (used, need) = (memory.present_use().unwrap_or(0), memory.need());
         self.memory.need.set(need.cast_signed());
         if replication.is_bypassed_for_lack_of_memory() {
+            self.memory.is_above_limit.set(1);
             return Ok(());
         }
 

@@ -48,6 +48,15 @@ impl Context {
         )
     }
 
+    /// Returns a sentence for each node whose WAL or database has failed.
+    pub(crate) fn describe_nodes_with_failed_storage(&self) -> Vec<String> {
+        let reports = self.health_reports().into_iter();
+        let failed = reports.filter(|(_, it)| !it.out_of_service_for.is_zero() && !it.is_hung());
+        Vec::from_iter(failed.map(|(name, _)| {
+            format!("the WAL or database of node {name} has failed, and its log has the error: fix the disk and restart the node")
+        }))
+    }
+
     /// Returns a sentence if writes keep failing, and one if no node evaluates its rules.
     pub(crate) fn describe_failing_work(&self) -> Vec<String> {
         let reports = self.health_reports();

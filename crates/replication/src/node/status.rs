@@ -140,6 +140,7 @@ impl ClusterView for Replication {
         quorum_note
             .into_iter()
             .chain(self.parts.context.describe_stalled_nodes())
+            .chain(self.parts.context.describe_nodes_with_failed_storage())
             .chain(self.describe_failing_work())
             .chain(component_notes)
             .chain(membership::collect_cluster_status_messages(

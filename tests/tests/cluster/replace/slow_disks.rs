@@ -174,6 +174,11 @@ fn the_replicas_of_a_running_node_with_a_failed_wal_are_rebuilt_elsewhere() -> R
             })
         })?;
     }
+    let notes = fetch_status(&spare)?["notes"].to_string();
+    ensure!(
+        notes.contains("the WAL or database of node b has failed"),
+        "{notes}"
+    );
     nodes.remove(1).kill()?;
     writer.check_stored_samples(&spare).map(drop)
 }
