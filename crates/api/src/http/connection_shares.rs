@@ -26,8 +26,43 @@ use crate::rejections::sender::record_write_failed_before_handler;
 /// those that the others leave.
 pub(super) const HELD_PER_FREE: usize = 3;
 
-/// A tenant, and whether these are its queries. They must not keep out its own writes either.
-pub(crate) type User = (TenantId, bool);
+/// Those of a tenant's requests that have one share.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct User {
+    pub(super) tenant: TenantId,
+    /// Queries must not keep out the tenant's own writes either.
+    is_query: bool,
+    /// 0 for a client, 1 for a frontend and 2 for one that requests a nested federation. A request
+    /// keeps its share while it waits for the regions, which may include this node.
+    pub(super) level: usize,
+}
+
+impl User {
+    /// Returns the user of a tenant's writes.
+    pub(crate) fn writer(tenant: TenantId) -> Self {
+        Self {
+            tenant,
+            is_query: false,
+            level: 0,
+        }
+    }
+
+    /// Returns the user that a request is counted for. Its handler rejects a wrong tenant.
+    pub(super) fn of(request: &Parts, scope: AccessScope) -> Self {
+        let (named, default) = (tenant_from_headers(&request.headers), TenantId::anonymous());
+        let caller = request.extensions.get::<Caller>();
+        let resolved = caller.and_then(|it| it.resolve_tenant(named.ok()?, &default).ok());
+        let pairs = || request.uri.query().unwrap_or("").split('&');
+        let level = ["own=true", "nested=true"]
+            .iter()
+            .rposition(|flag| pairs().any(|it| it == *flag));
+        Self {
+            tenant: resolved.unwrap_or(default),
+            is_query: scope == AccessScope::TenantRead,
+            level: level.map_or(0, |position| position + 1),
+        }
+    }
+}
 
 pub(crate) struct ConnectionShares {
     /// The connections that are shared. The rest is for health checks and the cluster's status.
@@ -62,7 +97,7 @@ impl ConnectionShares {
 
         let message = format!(
             "too many requests: tenant {} has {own} of the {total} in progress on this node, and the other connections of --web.max-connections are kept for others",
-            user.0
+            user.tenant
         );
         let label = ReasonLabel { reason: "share" };
         self.metrics.connections_refused.get_or_create(&label).inc();
@@ -86,22 +121,13 @@ impl Drop for Share {
     }
 }
 
-/// Returns the tenant that a request is counted for. Its handler rejects a wrong one.
-pub(super) fn tenant_of(request: &Parts) -> TenantId {
-    let (named, default) = (tenant_from_headers(&request.headers), TenantId::anonymous());
-    let caller = request.extensions.get::<Caller>();
-    let resolved = caller.and_then(|it| it.resolve_tenant(named.ok()?, &default).ok());
-    resolved.unwrap_or(default)
-}
-
 /// Middleware that responds with 503 if the tenant has used up its share of the connections.
 pub(crate) async fn limit_to_share(scope: AccessScope, request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
     // The requests of HTTP/2 share one connection.
     let shares = (parts.extensions.get::<Arc<ConnectionShares>>())
         .filter(|_| parts.version < Version::HTTP_2);
-    let share =
-        shares.map(|it| it.try_acquire((tenant_of(&parts), scope == AccessScope::TenantRead)));
+    let share = shares.map(|it| it.try_acquire(User::of(&parts, scope)));
     match share.transpose() {
         Ok(_share) => next.run(Request::from_parts(parts, body)).await,
         Err(error) => {
@@ -116,13 +142,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_requests_that_a_query_sends_to_its_own_region_have_another_share() {
+        let users = ["", "?a=1&own=true&region=eu", "?nested=true"].map(|query| {
+            let request = http::Request::post(format!("/api/v1/region{query}")).body(());
+            User::of(&request.unwrap().into_parts().0, AccessScope::TenantRead)
+        });
+        assert_eq!(users.map(|user| user.level), [0, 1, 2]);
+    }
+
+    #[test]
     fn a_tenant_leaves_connections_for_its_writes_for_others_and_for_health_checks() {
         let shares = Arc::new(ConnectionShares::new(
             512,
             ApiMetrics::register(&mut Default::default()),
         ));
         let take_all = |tenant, is_query| {
-            let user = (TenantId::new(tenant).unwrap(), is_query);
+            let user = User {
+                is_query,
+                ..User::writer(TenantId::new(tenant).unwrap())
+            };
             Vec::from_iter(std::iter::from_fn(|| shares.try_acquire(user.clone()).ok()))
         };
         let held = [

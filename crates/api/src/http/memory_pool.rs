@@ -104,7 +104,7 @@ impl Reservation {
         if !self.is_large && held.users_with_large_request.contains(&self.user) {
             let message = format!(
                 "too many requests in flight: limit {shared} bytes of memory, of which tenant {} has used its share",
-                self.user.0
+                self.user.tenant
             );
             return Err(ApiError::unavailable(message, Duration::from_secs(1)));
         }
@@ -191,7 +191,7 @@ mod tests {
             node: 1 << 50,
         };
         let take = |tenant, bytes| {
-            let user = (TenantId::new(tenant).unwrap(), false);
+            let user = User::writer(TenantId::new(tenant).unwrap());
             let mut reservation = pool.reserve(size, user, &gauge);
             let grown = reservation
                 .grow(bytes)

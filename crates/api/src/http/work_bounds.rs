@@ -20,11 +20,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::access::AccessScope;
-use super::connection_shares::tenant_of;
+use super::connection_shares::User;
 use super::memory_pool::{MemoryPool, PoolSize, Reservation};
 use crate::error::{ApiError, ErrorKind};
 use crate::metrics::{ApiMetrics, ReasonLabel};
-use crate::params::Params;
 use crate::state::Settings;
 
 /// The most memory that one byte of a form, of JSON or of YAML takes while it is parsed.
@@ -228,8 +227,7 @@ impl AsRef<[u8]> for ReservedResponse {
 pub(crate) struct RouteBounds {
     bound: WorkBound,
     scope: AccessScope,
-    /// The permits of clients, of frontends, and of nested frontends. A request holds its permit
-    /// while it asks the regions, which may include this node.
+    /// The permits of each [`User::level`].
     permits: Arc<[FairSemaphore; 3]>,
 }
 
@@ -259,8 +257,8 @@ impl RouteBounds {
         next: Next,
     ) -> Result<Response, ApiError> {
         let (parts, body) = request.into_parts();
-        let tenant = tenant_of(&parts);
-        let user = (tenant.clone(), self.scope == AccessScope::TenantRead);
+        let user = User::of(&parts, self.scope);
+        let (tenant, level) = (user.tenant.clone(), user.level);
         let reservation = (memory.pool).reserve(memory.size, user, &memory.metrics.request_bytes);
         let account = Arc::new(Account {
             deadline: Instant::now() + memory.patience,
@@ -274,13 +272,6 @@ impl RouteBounds {
             || self.scope == AccessScope::TenantRead;
         let is_list = self.bound == WorkBound::List && is_read;
         let _permit = if is_list || self.bound == WorkBound::Operation {
-            let is_set =
-                |name| Params::from_url(&parts.uri).is_ok_and(|it| !it.get(name).is_empty());
-            let level = if is_set("nested") {
-                2
-            } else {
-                usize::from(is_set("own"))
-            };
             let permit = self.permits[level]
                 .request_permit(&tenant)
                 .wait_until_granted();

@@ -34,7 +34,7 @@ impl super::ApiState {
             shared: self.settings.max_writes_held_bytes,
             node: self.settings.memory_bytes,
         };
-        let user = (tenant.clone(), false);
+        let user = crate::http::connection_shares::User::writer(tenant.clone());
         (self.write_permits.memory).reserve(size, user, &self.metrics.writes_held_bytes)
     }
 }
