@@ -21,7 +21,8 @@ use super::handlers;
 use crate::coordination;
 use crate::error::RETRY_AFTER;
 use crate::node::NodeParts;
-use crate::raft::group::LeaderError;
+use crate::raft::group::{LeaderError, MAX_LAG_ENTRIES};
+use crate::raft::target::Target;
 use crate::raft::term_check;
 use crate::raft::types::RaftLogId;
 use crate::raft::wire::{Message, RaftResponse};
@@ -81,9 +82,13 @@ impl LocalShards {
                     {
                         return Ok(RaftResponse::NoSpace);
                     }
-                    if group.participation.is_bypassed()
-                        && matches!(group.state_machine(), crate::raft::target::Target::Shard(_))
-                        && self.context.health().of(self.context.node).is_out_of_memory
+                    // Leaders pause their writes for an exhausted node, and their other entries free
+                    // memory. That does not help once they have gone on without it.
+                    let is_left_behind = group.participation.is_bypassed()
+                        || committed > group.applied_and_commit_indexes().0 + MAX_LAG_ENTRIES;
+                    if is_left_behind
+                        && matches!(group.state_machine(), Target::Shard(_))
+                        && self.context.memory.is_exhausted()
                     {
                         return Err(failed(&"the node has no memory for entries"));
                     }

@@ -42,7 +42,7 @@ use crate::timeouts::Timeouts;
 pub(super) const READ_QUEUE_CAPACITY: usize = 4096;
 
 /// The number of entries by which a replica may lag and still count as caught up.
-pub(super) const MAX_LAG_ENTRIES: u64 = 64;
+pub(crate) const MAX_LAG_ENTRIES: u64 = 64;
 
 /// The channel on which a linearizable read receives its read index.
 pub(super) type ReadIndexResponse = oneshot::Sender<Result<LogIndex, LeaderError>>;
