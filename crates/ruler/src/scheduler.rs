@@ -15,6 +15,8 @@ const MAX_CATCH_UP_EVALS: i64 = 40;
 /// By how many evaluation intervals a rule group may lag before evaluations are skipped. Allowing
 /// some lag keeps an occasional slow evaluation from leaving a gap.
 const MAX_LAG_INTERVALS: i64 = 2;
+/// The lag in ms up to which a group continues to catch up although it does not gain on the clock.
+const MAX_LAG_WITHOUT_GAIN: i64 = 40_000;
 /// The longest outage of all nodes after which the state of rules is still valid, in ms. It equals
 /// the default PromQL lookback delta.
 const SHORT_OUTAGE: i64 = 5 * 60_000;
@@ -263,8 +265,13 @@ impl RunningGroup {
             } else if position.eval_time
                 < position.first_future_time + MAX_CATCH_UP_EVALS * interval
             {
-                // The evaluations that become due during a catch-up also run.
-                MAX_CATCH_UP_EVALS
+                // The evaluations that become due during a catch-up also run, unless that would
+                // delay pages ever further.
+                match took > interval {
+                    true => (MAX_LAG_WITHOUT_GAIN / interval)
+                        .clamp(MAX_LAG_INTERVALS, MAX_CATCH_UP_EVALS),
+                    false => MAX_CATCH_UP_EVALS,
+                }
             } else {
                 MAX_LAG_INTERVALS
             };
