@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::Tracker;
 use crate::periods::{Periods, TOLERATED_GAP};
-use crate::records::{self, PERIODS_KEY, PeriodsRecord};
+use crate::records::{self, PERIODS_KEY, PeriodsRecord, SCRAPING_OUTAGES_KEY};
 use crate::tracker::OBSERVE_INTERVAL;
 
 /// The name of the RPC handler through which nodes request each other's periods of availability.
@@ -47,6 +47,7 @@ impl Tracker {
         let now = self.clock.now_ms();
         let record: Option<PeriodsRecord> = records::read(&*self.records, PERIODS_KEY, None);
         let (since, mut periods) = record.unwrap_or((now, Vec::new()));
+        self.scraping.lock().recorded = self.read_scraping_outages();
         let mut storing = self.storing.lock();
         // A crash does not record the end of its period, but each evaluation shows that it lasted.
         let known_from = storing.as_slice().first().map_or(now, |it| it.0);
@@ -62,6 +63,21 @@ impl Tracker {
         }
         storing.add(periods, now);
         self.recorded_since.get_or_init(|| since);
+    }
+
+    fn read_scraping_outages(&self) -> Vec<(i64, i64)> {
+        records::read(&*self.records, SCRAPING_OUTAGES_KEY, None).unwrap_or_default()
+    }
+
+    /// Records an outage of scraping that has ended, so that its holds outlast a restart.
+    pub(crate) async fn record_scraping_outages(&self) {
+        let (read, now) = (|| self.read_scraping_outages(), self.clock.now_ms());
+        let outages = self.scraping.lock().outages_to_record(read, now);
+        if let Some(outages) = outages {
+            let write = records::write(&*self.records, SCRAPING_OUTAGES_KEY, &outages);
+            // A failure is logged, and the next observation tries again.
+            write.await;
+        }
     }
 
     /// Records the periods if a new one has begun, and returns whether the record has it.

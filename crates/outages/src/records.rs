@@ -3,6 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `periods` | the time since which this is recorded, and the periods in which the cluster stored samples |
+//! | `scraping-outages` | the start and the end of each recent period in which no node scraped |
 //! | `senders/TENANT` | a recent time at which the tenant received remote write |
 //! | `other-senders/TENANT` | the same for the other protocols |
 //! | `backlog/TENANT` | a [`Backlog`] |
@@ -13,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const PERIODS_KEY: &str = "periods";
+pub(crate) const SCRAPING_OUTAGES_KEY: &str = "scraping-outages";
 pub(crate) const BACKLOG_PREFIX: &str = "backlog/";
 
 pub(crate) type PeriodsRecord = (i64, Vec<(i64, i64)>);

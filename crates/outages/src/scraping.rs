@@ -1,6 +1,10 @@
 //! The periods in which scraping is not known to have failed. Times are in ms.
 
+use ruler::{Outage, OutageCause};
+
 use super::periods::Periods;
+
+const MAX_RECORDED_OUTAGES: usize = 16;
 
 #[derive(Default)]
 pub(super) struct ScrapingHistory {
@@ -8,11 +12,45 @@ pub(super) struct ScrapingHistory {
     periods: Option<Periods>,
     /// The start of the current period, if the last observation found a scraper.
     since: Option<i64>,
+    /// The outages that were recorded when this node started. All nodes may have restarted since.
+    pub(super) recorded: Vec<(i64, i64)>,
+}
+
+fn overlaps_any(outages: &[(i64, i64)], (start, end): (i64, i64)) -> bool {
+    outages.iter().any(|it| it.0 < end && start < it.1)
 }
 
 impl ScrapingHistory {
     pub(super) fn periods(&self) -> Option<&Periods> {
         self.periods.as_ref()
+    }
+
+    /// Returns the observed outages, and the recorded ones that are not among them.
+    pub(super) fn outages(&self, now: i64) -> Vec<Outage> {
+        let observed = (self.periods.iter()).flat_map(|it| it.outages(OutageCause::Scraping, now));
+        let mut outages = Vec::from_iter(observed);
+        let ended = Vec::from_iter(outages.iter().filter_map(|it| Some((it.start, it.end?))));
+        for &(start, end) in &self.recorded {
+            if end <= now && !overlaps_any(&ended, (start, end)) {
+                outages.push(Outage::new(OutageCause::Scraping, start, Some(end)));
+            }
+        }
+        outages.sort_by_key(|it| it.start);
+        outages
+    }
+
+    /// Returns the outages to record, if the last one that has ended is not in `record`.
+    pub(super) fn outages_to_record(
+        &self,
+        record: impl FnOnce() -> Vec<(i64, i64)>,
+        now: i64,
+    ) -> Option<Vec<(i64, i64)>> {
+        let outages = self.outages(now).into_iter();
+        let mut ended = Vec::from_iter(outages.filter_map(|it| Some((it.start, it.end?))));
+        ended.drain(..ended.len().saturating_sub(MAX_RECORDED_OUTAGES));
+        let (start, _) = *ended.last()?;
+        // Another node may have recorded a later one.
+        (!overlaps_any(&record(), (start, now))).then_some(ended)
     }
 
     /// Records whether a node scrapes now. With `None`, the last observation still holds.
@@ -41,6 +79,25 @@ impl ScrapingHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_outage_is_known_after_all_nodes_have_restarted() {
+        let mut before = ScrapingHistory::default();
+        for (has_scraper, now) in [(true, 10_000), (false, 11_000), (true, 90_000)] {
+            before.observe(Some(has_scraper), now);
+        }
+        let recorded = before.outages_to_record(Vec::new, 90_000).unwrap();
+        assert_eq!(before.outages_to_record(|| recorded.clone(), 90_000), None);
+
+        let mut after = ScrapingHistory {
+            recorded: recorded.clone(),
+            ..ScrapingHistory::default()
+        };
+        after.observe(Some(true), 99_000);
+        before.recorded = recorded;
+        assert_eq!(after.outages(99_000), before.outages(90_000));
+        assert_eq!(after.outages(99_000).len(), 1);
+    }
 
     #[test]
     fn a_node_learns_of_a_scraping_outage_that_ended_before_its_start() {

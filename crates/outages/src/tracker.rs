@@ -191,6 +191,7 @@ impl Tracker {
                 }
                 if self.may_evaluations_pause() {
                     self.record_that_period_lasts().await;
+                    self.record_scraping_outages().await;
                 }
                 self.record_senders().await;
             }
@@ -231,10 +232,8 @@ impl Tracker {
             Some(_) => self.storing.lock().outages(OutageCause::Storage, now),
             None => vec![Outage::new(OutageCause::Storage, 0, None)],
         };
-        if let Some(periods) = self.scraping.lock().periods()
-            && *tenant == self.default_tenant
-        {
-            outages.extend(periods.outages(OutageCause::Scraping, now));
+        if *tenant == self.default_tenant {
+            outages.extend(self.scraping.lock().outages(now));
         }
         outages.extend((self.restore_outage)(tenant));
         outages.sort_by_key(|outage| outage.start);
