@@ -7,7 +7,7 @@ use testkit::simulation::EventCounts;
 
 use super::pager::{Periods, format_alert};
 use super::reference::{
-    CATCH_UP_TIMEOUT, Disruption, Effect, FIRST_CHECK, RECOVERY_TIME, Reference,
+    CATCH_UP_TIMEOUT, Disruption, Effect, FIRST_CHECK, LONGEST_HOLD, RECOVERY_TIME, Reference,
 };
 use super::rules::{GROUP_INTERVAL, WATCHDOG};
 use super::scenario::{Fault, Scenario};
@@ -279,8 +279,11 @@ impl Checks<'_> {
         }
         let ideal = Reference::new(self.scenario, self.history, Some(Fault::AllDisksSlow));
         let is_only_slow = |from: i64| {
-            let is_apart =
-                |it: &Disruption| it.wait_end < from || it.period.start > from + SLOW_DISKS_DELAY;
+            let is_apart = |it: &Disruption| {
+                // Alerts then wait for the gap to be filled, which slow disks prolong up to its limit.
+                let fill_time = i64::from(it.effect != Effect::Routine) * LONGEST_HOLD;
+                it.wait_end + fill_time < from || it.period.start > from + SLOW_DISKS_DELAY
+            };
             slow.iter()
                 .any(|it| it.contains(&(from + SLOW_DISKS_DELAY)))
                 && ideal.disruptions.iter().all(is_apart)

@@ -29,7 +29,7 @@ const SENDER_WAIT: i64 = 75 * SECOND;
 /// The time without progress after which a backlog has arrived.
 const BACKLOG_SILENCE: i64 = 35 * SECOND;
 pub(super) const CATCH_UP_TIMEOUT: i64 = 10 * MINUTE;
-const LONGEST_HOLD: i64 = 5 * MINUTE;
+pub(super) const LONGEST_HOLD: i64 = 5 * MINUTE;
 
 /// What a fault has prevented.
 #[derive(Clone, Copy, PartialEq)]
@@ -308,6 +308,10 @@ impl<'a> Reference<'a> {
             {
                 // The evaluations that were postponed may be lost with their node.
                 uncertain = uncertain.start - offset..uncertain.end.max(next.period.start);
+                // A clock that is set back before the end of the outage hides when that was.
+                if next.fault == Fault::ClockBack && !it.fault.stops_all_nodes() {
+                    skipped = 0..0;
+                }
             }
             if skipped.contains(&time) {
                 return Evaluation::Skipped;
