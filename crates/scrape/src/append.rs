@@ -61,9 +61,11 @@ pub(crate) enum AppendError {
     /// A native histogram exceeds `native_histogram_bucket_limit` even at the lowest resolution.
     #[error("histogram bucket limit exceeded")]
     BucketLimit,
-    /// The total size of the labels of the target's series exceeds `MAX_LABEL_BYTES`.
-    #[error("labels of all series exceed {MAX_LABEL_BYTES} bytes")]
-    LabelBytes,
+    /// The labels of the scrape's series exceed the given number of bytes.
+    #[error(
+        "labels of all series exceed {0} bytes, which is {LABEL_BYTES_PER_BODY_BYTE} times body_size_limit, but from 256 MiB to 1 GiB"
+    )]
+    LabelBytes(usize),
 }
 
 /// The series, samples and counts parsed from one scrape body.
@@ -179,6 +181,7 @@ pub(crate) fn parse_scrape_into_samples(
             .then(|| CreatedLines::collect(input.body))
             .flatten(),
         limit_error: None,
+        label_bytes: 0,
     };
 
     let result = match input.format {
@@ -204,7 +207,18 @@ pub(crate) fn parse_scrape_into_samples(
     (out, result)
 }
 
+/// Target labels are added to every series, so a small body could otherwise exhaust the memory.
+const LABEL_BYTES_PER_BODY_BYTE: u64 = 4;
+
+/// Returns the maximum total size of the labels of one scrape.
+fn max_label_bytes(job: &JobConfig) -> usize {
+    let body_limit = job.body_size_limit.max(crate::DEFAULT_BODY_LIMIT);
+    (body_limit.saturating_mul(LABEL_BYTES_PER_BODY_BYTE)).min(MAX_LABEL_BYTES as u64) as usize
+}
+
 struct BodyReader<'a> {
+    /// The size of the labels of the series so far.
+    label_bytes: usize,
     job: &'a JobConfig,
     input: &'a ScrapeInput<'a>,
     max_schema: i8,
@@ -541,21 +555,20 @@ impl BodyReader<'_> {
                 // of classic histograms.
                 let inserted = match self.out.without_memory {
                     0 => (self.cache).insert(key, sample.kind, new.as_ref(), histogram_bytes),
-                    _ => Err(NoRoom::InBudget),
+                    _ => Err(NoRoom),
                 };
-                match inserted {
-                    Ok(labels) => {
-                        self.out.series_added += 1;
-                        labels
-                    }
-                    Err(NoRoom::InTarget) => return Err(AppendError::LabelBytes),
-                    Err(NoRoom::InBudget) => {
-                        self.out.without_memory += 1;
-                        return Ok(());
-                    }
-                }
+                let Ok(labels) = inserted else {
+                    self.out.without_memory += 1;
+                    return Ok(());
+                };
+                self.out.series_added += 1;
+                labels
             }
         };
+        self.label_bytes += labels.len();
+        if self.label_bytes > max_label_bytes(self.job) {
+            return Err(AppendError::LabelBytes(max_label_bytes(self.job)));
+        }
 
         let is_untracked = exposed_timestamp.is_some() && !self.job.track_timestamps_staleness;
         let (value, start) = if self.input.features.synthesize_starts && sample.start == 0 {

@@ -21,10 +21,9 @@ use crate::metadata_pool::MetadataPool;
 use crate::series_budget::{BudgetShare, SeriesBudget};
 use crate::start_synthesis::StartSynthesis;
 
-/// The maximum total size in bytes of the labels of one target's series. Target labels are added to
-/// every series, so without this limit a hostile target could exhaust the node's memory with a body
-/// that is within the size limit.
-pub(crate) const MAX_LABEL_BYTES: usize = 256 << 20;
+/// The size of the label buffer in bytes above which a failed scrape evicts series too. One scrape
+/// adds at most as much, so offsets fit into 32 bits.
+pub(crate) const MAX_LABEL_BYTES: usize = 1 << 30;
 
 /// The number of scrapes for which metadata is kept after it was last seen.
 const METADATA_RETENTION_SCRAPES: u64 = 10;
@@ -66,14 +65,9 @@ impl Entry {
     }
 }
 
-/// The reason why a series is not cached.
+/// A series is not cached, because the series of all targets would exceed their budget.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum NoRoom {
-    /// The labels of the target's series would exceed [`MAX_LABEL_BYTES`].
-    InTarget,
-    /// The series of all targets would exceed their budget.
-    InBudget,
-}
+pub(crate) struct NoRoom;
 
 /// The cache of one target's series labels and metric metadata.
 #[derive(Default)]
@@ -251,10 +245,6 @@ impl SeriesCache {
     ) -> Result<Range<u32>, NoRoom> {
         let bytes = labels.map_or(&[][..], Labels::as_bytes);
         let end = self.label_bytes.len() + bytes.len();
-        if end > MAX_LABEL_BYTES {
-            return Err(NoRoom::InTarget);
-        }
-
         let range = self.label_bytes.len() as u32..end as u32;
         let slot = self.entries.len() as u32;
         let class = le_or_quantile_normalisation_class(kind);
@@ -267,7 +257,7 @@ impl SeriesCache {
             last_scrape: self.scrape_number,
         };
         if !self.share.try_grow(entry.memory_bytes()) {
-            return Err(NoRoom::InBudget);
+            return Err(NoRoom);
         }
         self.label_bytes.extend_from_slice(bytes);
         self.entries.push(entry);
@@ -294,7 +284,9 @@ impl SeriesCache {
         }
 
         let count = self.entries.len() + self.metadata.len();
-        let forced = !flush && count > self.len_at_last_success * 2 + 1000;
+        let has_grown =
+            count > self.len_at_last_success * 2 + 1000 || self.label_bytes.len() > MAX_LABEL_BYTES;
+        let forced = !flush && has_grown;
         if flush {
             self.len_at_last_success = count;
         }

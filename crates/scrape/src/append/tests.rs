@@ -524,3 +524,29 @@ fn without_memory_new_series_are_skipped_and_existing_ones_continue() {
     drop(fixture);
     assert_eq!(budget.used_bytes(), 0);
 }
+
+#[test]
+fn the_limit_on_labels_counts_only_the_current_scrape() {
+    let mut fixture = Fixture::new(|_| ());
+    fixture.target = fixture.target.with_label("job", &"j".repeat(1_000_000));
+    let mut scrape = |series: std::ops::Range<u32>, body_size_limit| {
+        fixture.job.body_size_limit = body_size_limit;
+        let body = String::from_iter(series.map(|it| format!("m{it} 1\n")));
+        let input = ScrapeInput {
+            body: body.as_bytes(),
+            format: Prometheus,
+            timestamp: NOW,
+            histograms: fixture.histograms,
+            target: &fixture.target,
+            features: Features::default(),
+        };
+        let (_, result) = parse_scrape_into_samples(&input, &fixture.job, &mut fixture.cache);
+        fixture.cache.finish_scrape(result.is_ok());
+        result.map_err(|error| error.to_string())
+    };
+    assert_eq!(scrape(0..170, 0), Ok(()));
+    assert_eq!(scrape(120..290, 0), Ok(()));
+    let error = scrape(120..390, 0).unwrap_err();
+    assert!(error.contains("268435456 bytes") && error.contains("body_size_limit"));
+    assert_eq!(scrape(120..390, 65 << 20), Ok(()));
+}
