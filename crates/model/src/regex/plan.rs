@@ -2,6 +2,10 @@
 //! with wildcards (`5..`, `a.*`, `.*b.+c`). For other patterns, the literal prefix that every match
 //! requires is extracted.
 
+use std::fmt;
+
+use memchr::memmem::Finder;
+
 use super::syntax::{Assertion, Node};
 
 /// The maximum number of strings in a set that is expanded from a product such as `[ab][cd]`.
@@ -38,9 +42,21 @@ pub(super) struct Gaps {
 /// A part of a pattern that matches a fixed number of characters.
 #[derive(Debug)]
 enum Part {
-    Literal(String),
+    Literal(Literal),
     /// A part with `.` wildcards, each represented by `None`.
     Dotted(Vec<Option<char>>),
+}
+
+struct Literal {
+    text: String,
+    finder: Box<Finder<'static>>,
+}
+
+/// The fingerprints of scrape jobs include this output, and nodes of all versions compare them.
+impl fmt::Debug for Literal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.text, f)
+    }
 }
 
 /// Chooses the matching strategy for the tree of an anchored expression.
@@ -68,7 +84,9 @@ impl Plan {
                 Some(texts.binary_search_by(|t| t.as_str().cmp(text)).is_ok())
             }
             Self::Gaps(gaps) => Some(gaps.matches(text)),
-            Self::Engine { prefix } if text.starts_with(prefix.as_str()) => None,
+            Self::Engine { prefix } if prefix.is_empty() || text.starts_with(prefix.as_str()) => {
+                None
+            }
             Self::Engine { .. } => Some(false),
         }
     }
@@ -88,14 +106,14 @@ impl Plan {
         match self {
             Self::Set { prefix, .. } | Self::Engine { prefix } => prefix,
             Self::Gaps(gaps) => match &gaps.first {
-                Part::Literal(text) => text,
+                Part::Literal(literal) => &literal.text,
                 Part::Dotted(_) => "",
             },
         }
     }
 
     pub(super) fn matches_every_string(&self) -> bool {
-        let is_empty = |part: &Part| matches!(part, Part::Literal(text) if text.is_empty());
+        let is_empty = |part: &Part| matches!(part, Part::Literal(it) if it.text.is_empty());
         match self {
             Self::Gaps(gaps) => {
                 is_empty(&gaps.first)
@@ -132,7 +150,10 @@ impl Gaps {
 impl Part {
     fn new(characters: Vec<Option<char>>) -> Option<Self> {
         match characters.iter().copied().collect::<Option<String>>() {
-            Some(text) => Some(Self::Literal(text)),
+            Some(text) => {
+                let finder = Box::new(Finder::new(&text).into_owned());
+                Some(Self::Literal(Literal { text, finder }))
+            }
             None if characters.len() <= MAX_DOTTED_LEN => Some(Self::Dotted(characters)),
             None => None,
         }
@@ -141,7 +162,9 @@ impl Part {
     /// Returns the rest of `text` if it starts with this pattern part.
     fn strip_matching_prefix<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
-            Self::Literal(literal) => text.strip_prefix(literal.as_str()),
+            // Comparing with an empty `String`, whose pointer dangles, is slow on some CPUs.
+            Self::Literal(literal) if literal.text.is_empty() => Some(text),
+            Self::Literal(literal) => text.strip_prefix(&literal.text),
             Self::Dotted(characters) => {
                 let mut rest = text.chars();
                 for wanted in characters {
@@ -158,7 +181,8 @@ impl Part {
     /// Returns the rest of `text` if it ends with this pattern part.
     fn strip_matching_suffix<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
-            Self::Literal(literal) => text.strip_suffix(literal.as_str()),
+            Self::Literal(literal) if literal.text.is_empty() => Some(text),
+            Self::Literal(literal) => text.strip_suffix(&literal.text),
             Self::Dotted(characters) => {
                 let mut rest = text.chars();
                 for wanted in characters.iter().rev() {
@@ -175,9 +199,9 @@ impl Part {
     /// Returns the rest of `text` after the first occurrence of this pattern part.
     fn skip_past_first_match<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
-            Self::Literal(literal) => text
-                .find(literal.as_str())
-                .map(|at| &text[at + literal.len()..]),
+            Self::Literal(literal) => {
+                (literal.finder.find(text.as_bytes())).map(|at| &text[at + literal.text.len()..])
+            }
             Self::Dotted(_) => text
                 .char_indices()
                 .find_map(|(at, _)| self.strip_matching_prefix(&text[at..])),
@@ -309,7 +333,7 @@ fn split_regex_at_wildcards(node: &Node) -> Option<Gaps> {
     let mut middle = parts.collect::<Option<Vec<Part>>>()?;
     let last = middle.pop();
     // Drop empty parts, because `.*.*` is equivalent to `.*`.
-    middle.retain(|part| !matches!(part, Part::Literal(text) if text.is_empty()));
+    middle.retain(|part| !matches!(part, Part::Literal(it) if it.text.is_empty()));
     Some(Gaps {
         first,
         middle,
