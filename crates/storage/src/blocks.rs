@@ -6,10 +6,12 @@ use std::ops::{Index, IndexMut};
 
 /// The number of values in one block of the slab.
 const BLOCK_LEN: usize = 256;
+/// The first block starts this short and doubles, because each tenant has slabs in every shard.
+const INITIAL_LEN: usize = 8;
 
 #[derive(Clone, Debug)]
 struct Block<T> {
-    values: Box<[Option<T>]>,
+    values: Vec<Option<T>>,
     used: usize,
 }
 
@@ -44,7 +46,7 @@ impl<T> Blocks<T> {
 
     /// Inserts the value that `make_value` builds from its position, and returns that position.
     pub(crate) fn insert_with(&mut self, make_value: impl FnOnce(u32) -> T) -> u32 {
-        let position = self.free.pop().unwrap_or_else(|| self.allocate_block());
+        let position = self.free.pop().unwrap_or_else(|| self.allocate_positions());
         self.len += 1;
         if let Some(block) = &mut self.blocks[position as usize / BLOCK_LEN] {
             block.values[position as usize % BLOCK_LEN] = Some(make_value(position));
@@ -53,29 +55,40 @@ impl<T> Blocks<T> {
         position
     }
 
-    /// Allocates the slab's first unallocated block and returns its first position. The following
-    /// inserts use the block's other positions.
+    /// Extends the first block, or else allocates the first unallocated one. Returns the first new
+    /// position; the following inserts use the others.
     #[allow(
         clippy::cast_possible_truncation,
         reason = "2^32 values would not fit into memory"
     )]
-    fn allocate_block(&mut self) -> u32 {
-        let missing = self.blocks[self.allocated_until..]
-            .iter()
-            .position(Option::is_none);
-        let number = missing.map_or(self.blocks.len(), |at| self.allocated_until + at);
+    fn allocate_positions(&mut self) -> u32 {
+        let is_short = |block: &Block<T>| block.values.len() < BLOCK_LEN;
+        let number = if matches!(self.blocks.first(), Some(Some(first)) if is_short(first)) {
+            0
+        } else {
+            let unallocated = &self.blocks[self.allocated_until..];
+            let skipped = unallocated.iter().take_while(|it| it.is_some()).count();
+            self.allocated_until += skipped + 1;
+            self.allocated_until - 1
+        };
         if number == self.blocks.len() {
             self.blocks.push(None);
         }
 
-        self.allocated_until = number + 1;
-        self.blocks[number] = Some(Block {
-            values: (0..BLOCK_LEN).map(|_| None).collect(),
+        let empty = || Block {
+            values: Vec::new(),
             used: 0,
-        });
-        let first = (number * BLOCK_LEN) as u32;
-        self.free
-            .extend((first + 1..first + BLOCK_LEN as u32).rev());
+        };
+        let values = &mut self.blocks[number].get_or_insert_with(empty).values;
+        let old_len = values.len();
+        let len = match number {
+            0 => (2 * old_len).max(INITIAL_LEN),
+            _ => BLOCK_LEN,
+        };
+        values.resize_with(len, || None);
+        let start = number * BLOCK_LEN;
+        let (first, end) = ((start + old_len) as u32, (start + len) as u32);
+        self.free.extend((first + 1..end).rev());
         first
     }
 
@@ -86,7 +99,10 @@ impl<T> Blocks<T> {
             .blocks
             .get_mut(position as usize / BLOCK_LEN)?
             .as_mut()?;
-        let value = block.values[position as usize % BLOCK_LEN].take()?;
+        let value = block
+            .values
+            .get_mut(position as usize % BLOCK_LEN)?
+            .take()?;
         block.used -= 1;
         self.len -= 1;
         self.free.push(position);
@@ -123,7 +139,8 @@ impl<T> Blocks<T> {
         self.blocks
             .get(position as usize / BLOCK_LEN)?
             .as_ref()?
-            .values[position as usize % BLOCK_LEN]
+            .values
+            .get(position as usize % BLOCK_LEN)?
             .as_ref()
     }
 
@@ -149,8 +166,8 @@ impl<T> Blocks<T> {
 
     /// Returns the memory in use in bytes, excluding heap memory that the values own.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let block_bytes = self.blocks.iter().flatten().count() * BLOCK_LEN * size_of::<Option<T>>();
-        block_bytes
+        let positions: usize = self.blocks.iter().flatten().map(|it| it.values.len()).sum();
+        positions * size_of::<Option<T>>()
             + self.blocks.capacity() * size_of::<Option<Block<T>>>()
             + self.free.capacity() * 4
     }
@@ -181,6 +198,13 @@ impl<T> IndexMut<u32> for Blocks<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slab_with_few_values_is_small() {
+        let mut slab = Blocks::default();
+        (0..10u64).for_each(|value| _ = slab.insert(value));
+        assert!(slab.memory_bytes() < 512 && slab.get(100).is_none());
+    }
 
     #[test]
     fn slab_frees_all_blocks_except_those_with_remaining_values() {

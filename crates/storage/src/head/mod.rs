@@ -108,6 +108,8 @@ impl Tombstone {
 #[derive(Debug, Default)]
 pub(crate) struct Head {
     pub(crate) tenants: Vec<TenantId>,
+    /// The position of each tenant in `tenants`.
+    tenant_numbers: HashMap<Box<str>, u32>,
     /// The label index of each tenant. Queries read them without the shard's lock.
     pub(crate) indexes: Vec<Arc<SharedIndex>>,
     pub(crate) sources: sources::Sources,
@@ -209,6 +211,7 @@ impl Head {
             what: "tenant",
             at: 0,
         })?;
+        (self.tenant_numbers).insert(name.into(), self.tenants.len() as u32);
         self.tenants.push(tenant);
         self.indexes.push(Arc::default());
         Ok(self.tenants.len() as u32 - 1)
@@ -222,10 +225,7 @@ impl Head {
 
     /// Returns the position of tenant `name` in `tenants`, if it ever had a series.
     pub(crate) fn find_tenant(&self, name: &str) -> Option<u32> {
-        self.tenants
-            .iter()
-            .position(|t| t.as_str() == name)
-            .map(|at| at as u32)
+        self.tenant_numbers.get(name).copied()
     }
 
     /// Marks a source (the series of one target) as changed since the last flush.
