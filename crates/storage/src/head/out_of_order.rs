@@ -1,9 +1,10 @@
 //! Out-of-order samples: those that arrived when their series' slot in the head already had a newer
 //! sample.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use hashbrown::HashMap;
 use model::Histogram;
 use model::seam::SeriesData;
 
@@ -56,7 +57,7 @@ pub(crate) struct OutOfOrderSamples {
     samples: Vec<OutOfOrderSample>,
     /// The position in `samples` of the first sample for each series slot and timestamp. That
     /// sample wins over later duplicates.
-    first_position: HashMap<(u32, i64), u32>,
+    first_position: BTreeMap<(u32, i64), u32>,
 }
 
 impl OutOfOrderSamples {
@@ -72,6 +73,18 @@ impl OutOfOrderSamples {
     pub(crate) fn get(&self, slot: u32, timestamp: i64) -> Option<&OutOfOrderSample> {
         self.samples
             .get(*self.first_position.get(&(slot, timestamp))? as usize)
+    }
+
+    /// Returns the samples of the series in `slot` within `times`, ascending and without duplicates.
+    pub(crate) fn samples_of_series(
+        &self,
+        slot: u32,
+        times: &RangeInclusive<i64>,
+    ) -> impl Iterator<Item = &OutOfOrderSample> {
+        let last = (slot, *times.end());
+        (self.first_position.range((slot, *times.start())..))
+            .take_while(move |(key, _)| **key <= last)
+            .map(|(_, position)| &self.samples[*position as usize])
     }
 
     /// Returns the samples in arrival order.
@@ -94,7 +107,6 @@ impl OutOfOrderSamples {
 
     /// Returns the approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.samples.capacity() * size_of::<OutOfOrderSample>()
-            + self.first_position.capacity() * 25
+        self.samples.capacity() * size_of::<OutOfOrderSample>() + self.first_position.len() * 36
     }
 }

@@ -20,7 +20,7 @@ use super::selection::{
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::head::histograms_and_starts::Extras;
-use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
+use crate::head::out_of_order::OutOfOrderSamples;
 use crate::head::source::{ClosedTile, LazyPage, OpenSamples, SealedPage, Source};
 use crate::head::tile::Tile;
 use crate::memory_charge::MemoryCharge;
@@ -43,9 +43,6 @@ struct SourceSnapshot {
     sealed: Vec<(u32, Arc<LazyPage>)>,
     closed: Vec<ClosedTile>,
     out_of_order: Option<Arc<OutOfOrderSamples>>,
-    /// The out-of-order samples, sorted by series and time. Of duplicates, only the one with the
-    /// lowest Raft log index is kept. Built when this snapshot is first read.
-    sorted_out_of_order: Vec<OutOfOrderSample>,
 }
 
 impl SourceSnapshot {
@@ -71,7 +68,6 @@ impl SourceSnapshot {
                 .collect(),
             closed: source.closed.clone(),
             out_of_order: source.out_of_order.clone(),
-            sorted_out_of_order: Vec::new(),
         }
     }
 
@@ -90,22 +86,6 @@ impl SourceSnapshot {
             tile,
             extras: self.extras.as_deref(),
         })
-    }
-
-    fn sort_out_of_order_samples(&mut self) {
-        if let Some(samples) = self.out_of_order.take() {
-            self.sorted_out_of_order = samples.samples().to_vec();
-            self.sorted_out_of_order
-                .sort_by_key(|s| (s.slot, s.timestamp, s.sequence));
-            self.sorted_out_of_order
-                .dedup_by_key(|s| (s.slot, s.timestamp));
-        }
-    }
-
-    fn out_of_order_samples_of_series(&self, slot: u32) -> &[OutOfOrderSample] {
-        let from = self.sorted_out_of_order.partition_point(|s| s.slot < slot);
-        let len = self.sorted_out_of_order[from..].partition_point(|s| s.slot == slot);
-        &self.sorted_out_of_order[from..from + len]
     }
 }
 
@@ -529,13 +509,16 @@ impl SampleReader<'_> {
             .for_each(|open| open.page.prefetch_series(location.slot));
 
         let snapshot = self.sources.get(&location.source);
-        let has_out_of_order = snapshot
-            .is_some_and(|m| !m.out_of_order_samples_of_series(location.slot).is_empty())
-            || self.group.pages.iter().any(|p| {
+        let inclusive_range = range.after.saturating_add(1)..=range.until;
+        let has_out_of_order =
+            (snapshot.and_then(|it| it.out_of_order.as_ref())).is_some_and(|it| {
+                it.samples_of_series(location.slot, &inclusive_range)
+                    .next()
+                    .is_some()
+            }) || self.group.pages.iter().any(|p| {
                 p.page.page_metadata().is_out_of_order
                     && p.page.series_position_of_slot(location.slot).is_some()
             });
-        let inclusive_range = range.after.saturating_add(1)..=range.until;
 
         if has_out_of_order || self.tombstones.contains_key(&location.reference) {
             return Ok(false);
@@ -662,10 +645,8 @@ impl SampleReader<'_> {
             }
 
             let mut part = SeriesData::default();
-            for sample in snapshot
-                .out_of_order_samples_of_series(location.slot)
-                .iter()
-                .filter(|s| inclusive_range.contains(&s.timestamp))
+            for sample in (snapshot.out_of_order.iter())
+                .flat_map(|samples| samples.samples_of_series(location.slot, &inclusive_range))
             {
                 sample.append_to_series(&mut part);
             }
@@ -736,11 +717,10 @@ impl SampleReader<'_> {
             )?;
         }
 
-        if let Some(snapshot) = self.sources.get_mut(&source) {
+        if let Some(snapshot) = self.sources.get(&source) {
             if snapshot.out_of_order.is_some() || snapshot.extras.is_some() {
                 self.charge.budget.fail_if_blocking_is_forbidden()?;
             }
-            snapshot.sort_out_of_order_samples();
             for (_, page) in snapshot
                 .sealed
                 .iter()
