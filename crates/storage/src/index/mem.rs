@@ -501,6 +501,26 @@ impl IndexView for MemIndex {
         Ok(())
     }
 
+    fn sorted_value_count(&self, name: u32) -> Result<usize, IndexError> {
+        let values = &self.names[name as usize].values;
+        Ok(values.len() - values.unsorted().len())
+    }
+
+    fn visit_unsorted_values<'s>(
+        &'s self,
+        name: u32,
+        visit: &mut query::ValueVisitor<'_, 's>,
+    ) -> Result<(), IndexError> {
+        let values = &self.names[name as usize].values;
+        for value in values.unsorted() {
+            let postings = || Ok(self.pairs[value.pair].postings.as_postings_view());
+            if !visit(&values[*value], &postings)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Processes the label values in batches, so that their CPU cache misses overlap. The series
     /// that share a label value mostly have consecutive ids, in which case the value's postings
     /// need not be read.
@@ -605,6 +625,15 @@ impl SeriesIndex for MemIndex {
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
         query::find_label_names_or_values_with_example_series(self, terms, within, is_wanted)
+    }
+
+    fn first_label_values(
+        &self,
+        name: &str,
+        within: Option<&RoaringBitmap>,
+        count: usize,
+    ) -> Result<TermsWithSeries, IndexError> {
+        query::first_label_values(self, name, within, count)
     }
 
     fn series_with_label_name_or_value(

@@ -84,6 +84,15 @@ pub trait SeriesIndex {
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError>;
 
+    /// Returns the lowest `count` values of the label `name` among the series `within`, or among all.
+    /// They are ascending, and each has an example series.
+    fn first_label_values(
+        &self,
+        name: &str,
+        within: Option<&RoaringBitmap>,
+        count: usize,
+    ) -> Result<TermsWithSeries, IndexError>;
+
     /// Returns the series that have the label name or value `term`.
     fn series_with_label_name_or_value(
         &self,
@@ -126,6 +135,15 @@ pub struct TermsWithSeries {
 }
 
 impl TermsWithSeries {
+    /// Returns those whose name or value passes `is_kept`.
+    pub(crate) fn filter(&self, is_kept: impl Fn(&str) -> bool) -> Self {
+        let mut kept = Self::default();
+        for (term, series) in self.terms.iter().zip(&self.series) {
+            kept.add_label_name_or_value(term, is_kept(term).then_some(*series));
+        }
+        kept
+    }
+
     /// Adds the label name or value `term` with its example `series`. Does nothing if `series` is
     /// `None`.
     fn add_label_name_or_value(&mut self, term: &str, series: Option<u32>) {

@@ -4,6 +4,7 @@
 //! satisfy every matcher, where an absent label is the empty string.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
 use model::digest::Digest;
@@ -68,6 +69,19 @@ pub(super) trait IndexView {
             Ok(true)
         })?;
         Ok(found)
+    }
+    /// Returns how many of the values of the label `name` are visited in ascending order, before
+    /// the others.
+    fn sorted_value_count(&self, name: u32) -> Result<usize, IndexError> {
+        self.label_value_count(name)
+    }
+    /// Visits the values of the label `name` that follow the sorted ones.
+    fn visit_unsorted_values<'s>(
+        &'s self,
+        _name: u32,
+        _visit: &mut ValueVisitor<'_, 's>,
+    ) -> Result<(), IndexError> {
+        Ok(())
     }
     /// Returns the label name for a name number from [`Self::visit_series_label_pairs`].
     fn label_name_text(&self, name: u32) -> Result<&str, IndexError>;
@@ -306,6 +320,70 @@ pub(super) fn find_label_names_or_values_with_example_series<V: IndexView>(
         found.add_label_name_or_value(&value, is_wanted(&value).then_some(series));
     }
     Ok(found)
+}
+
+/// Implements [`super::SeriesIndex::first_label_values`].
+pub(super) fn first_label_values<V: IndexView>(
+    view: &V,
+    name: &str,
+    within: Option<&RoaringBitmap>,
+    count: usize,
+) -> Result<TermsWithSeries, IndexError> {
+    let Some(number) = view.find_label_name_number(name)? else {
+        return Ok(TermsWithSeries::default());
+    };
+    let mut first = BTreeMap::<String, u32>::new();
+    let is_beyond = |first: &BTreeMap<String, u32>, value: &str| {
+        first.len() >= count && (first.last_key_value()).is_none_or(|(last, _)| **last < *value)
+    };
+    let add = |first: &mut BTreeMap<String, u32>, value: &str, series: Option<u32>| {
+        first.extend(series.map(|series| (value.to_owned(), series)));
+        if first.len() > count {
+            first.pop_last();
+        }
+    };
+
+    // If the values of `within` are spread evenly, this many are visited to find `count` of them.
+    let n_values = view.label_value_count(number)? as u64;
+    let visits = |set: &RoaringBitmap| {
+        n_values.min(n_values.saturating_mul(count as u64) / set.len().max(1))
+    };
+    if let Some(set) = within.filter(|set| set.len() * V::PAIRS_COST < visits(set)) {
+        let value_of = |(name, value): &(u32, u32)| (*name == number).then_some(*value);
+        for (value, series) in highest_series_ordinal_per_label(view, set, value_of)? {
+            let value = view.label_value_text(number, value)?;
+            if !is_beyond(&first, &value) {
+                add(&mut first, &value, Some(series));
+            }
+        }
+    } else {
+        let mut sorted = 0..view.sorted_value_count(number)?;
+        view.visit_label_values(number, "", &mut |value, ids| {
+            let goes_on = sorted.next().is_some() && first.len() < count;
+            if goes_on {
+                add(
+                    &mut first,
+                    value,
+                    highest_series_ordinal_in_postings(&ids()?, within),
+                );
+            }
+            Ok(goes_on)
+        })?;
+        view.visit_unsorted_values(number, &mut |value, ids| {
+            if !is_beyond(&first, value) {
+                add(
+                    &mut first,
+                    value,
+                    highest_series_ordinal_in_postings(&ids()?, within),
+                );
+            }
+            Ok(true)
+        })?;
+    }
+    Ok(TermsWithSeries {
+        terms: first.keys().collect(),
+        series: first.into_values().collect(),
+    })
 }
 
 /// Returns the label names that pass `is_wanted`, each with a series that has it (among those

@@ -126,6 +126,17 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         }
     }
 
+    /// `None` stands for all series, in the argument and in the result.
+    fn visible_among<'s>(
+        &'s self,
+        series: Option<&'s RoaringBitmap>,
+    ) -> Option<Cow<'s, RoaringBitmap>> {
+        match (series, &self.visible) {
+            (Some(series), Some(visible)) => Some(Cow::Owned(series & visible)),
+            (series, visible) => series.or(visible.as_ref()).map(Cow::Borrowed),
+        }
+    }
+
     /// Returns the number of series, including hidden ones.
     pub fn len(&self) -> u64 {
         self.all_series.len()
@@ -413,7 +424,7 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
             let mut values = self.open_label_value_group(name, group)?;
             while let Some(location) = values.next_label_value()? {
                 let text = values.current_label_value()?;
-                if text.starts_with(prefix) {
+                if prefix.is_empty() || text.starts_with(prefix) {
                     if !visit(text, &|| self.read_postings(location))? {
                         return Ok(());
                     }
@@ -528,9 +539,20 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
-        let both = within.zip(self.visible.as_ref()).map(|(a, b)| a & b);
-        let within = both.as_ref().or(within).or(self.visible.as_ref());
+        let within = self.visible_among(within);
+        let within = within.as_deref();
         query::find_label_names_or_values_with_example_series(self, terms, within, is_wanted)
+    }
+
+    fn first_label_values(
+        &self,
+        name: &str,
+        within: Option<&RoaringBitmap>,
+        count: usize,
+    ) -> Result<TermsWithSeries, IndexError> {
+        let within = self.visible_among(within);
+        let within = within.as_deref();
+        query::first_label_values(self, name, within, count)
     }
 
     fn series_with_label_name_or_value(

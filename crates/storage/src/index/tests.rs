@@ -69,6 +69,14 @@ fn assert_label_index_matches_linear_scan(
         );
         for name in ["__name__", "a", "b", "nothing"] {
             let values: BTreeSet<&str> = selected.iter().filter_map(|l| l.get(name)).collect();
+            for count in [1, 3, 1000] {
+                let first = index.first_label_values(name, within, count).unwrap();
+                assert!(first.terms.iter().eq(values.iter().copied().take(count)));
+                for (value, series) in first.terms.iter().zip(first.series) {
+                    assert_eq!(model[&series].get(name), Some(value));
+                    assert!(within.is_none_or(|it| it.contains(series)));
+                }
+            }
             assert_eq!(
                 sorted_label_names_or_values(index, Terms::ValuesOf(name), within),
                 Vec::from_iter(values),

@@ -50,6 +50,11 @@ impl LabelValues {
         self.sorted.iter().chain(&self.unsorted).copied()
     }
 
+    /// Returns the values that follow the sorted ones.
+    pub(super) fn unsorted(&self) -> &[ValueRef] {
+        &self.unsorted
+    }
+
     /// Iterates over all values of the label in batches of at most `count`, in mostly ascending
     /// order.
     pub(super) fn iter_batches(&self, count: usize) -> impl Iterator<Item = &[ValueRef]> {

@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use model::seam::{SelectRequest, Terms};
 use model::{Failure, StringSet, TimeRange};
+use roaring::RoaringBitmap;
 
-use super::sealed_labels::{select_unexpired_series, split_day_files_into_spans};
+use super::sealed_labels::{Wanted, select_unexpired_series, split_day_files_into_spans};
 use super::selection::{
-    Presence, SampleLocation, check_head_series_has_samples_in_range, clip_time_range_to_retention,
-    corrupt_label_index_error, is_day_within_range, locate_head_series_and_check_samples_in_range,
-    may_have_deleted_samples, time_range_of_day,
+    LIMIT_GROWTH, Presence, SampleLocation, check_head_series_has_samples_in_range,
+    clip_time_range_to_retention, corrupt_label_index_error, is_day_within_range,
+    locate_head_series_and_check_samples_in_range, may_have_deleted_samples, time_range_of_day,
 };
 use crate::day_file::DayFile;
 use crate::head::{Tombstone, day_number_of_timestamp};
@@ -30,7 +31,7 @@ const LABEL_VALUE_COST: u64 = 6;
 struct LabelSearch<'a> {
     shard: &'a Shard,
     request: &'a SelectRequest,
-    terms: Terms<'a>,
+    wanted: Wanted<'a>,
     tenant: u32,
     head_index: Arc<SharedIndex>,
     range: TimeRange,
@@ -42,7 +43,7 @@ struct LabelSearch<'a> {
     /// holds for an unbounded range unless samples were deleted.
     all_head_series_have_samples: bool,
     /// The day files whose label names or values have all been found, ascending by day. No series
-    /// with another name or value has samples in them.
+    /// with another name or value within the limit has samples in them.
     exhausted_files: Vec<Arc<DayFile>>,
 }
 
@@ -85,6 +86,7 @@ impl Shard {
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
+        limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
         let _selection = self.lock_for_series_selection(request)?;
@@ -109,7 +111,7 @@ impl Shard {
             LabelSearch {
                 shard: self,
                 request,
-                terms,
+                wanted: Wanted { terms, limit },
                 tenant,
                 head_index,
                 range,
@@ -179,7 +181,7 @@ impl LabelSearch<'_> {
             let labels = self.shard.label_names_or_values_in_span(
                 span,
                 (self.request, self.tenant),
-                self.terms,
+                self.wanted,
                 self.floors.as_deref(),
             )?;
             let range = TimeRange {
@@ -207,17 +209,33 @@ impl LabelSearch<'_> {
             Index::Head => None,
             Index::Day(day, _) => self.floors.as_deref().zip(Some(*day)),
         };
-        let (matching, TermsWithSeries { terms, series }) =
-            self.query_label_index(index, |labels| {
+        let mut wanted = self.wanted;
+        loop {
+            let (matching, (new, has_more)) = self.query_label_index(index, |labels| {
                 let matching = select_unexpired_series(labels, self.request, expiry)?;
-                let witnesses =
-                    labels.find_label_names_or_values(self.terms, matching.as_ref(), &|term| {
-                        !found.contains(term)
-                    })?;
-                Ok((matching, witnesses))
+                let new = wanted.find_new(labels, matching.as_ref(), found)?;
+                Ok((matching, new))
             })?;
+            let without_samples =
+                self.add_terms_with_samples(index, matching.as_ref(), new, found)?;
+            if !has_more || wanted.limit - without_samples >= self.wanted.limit {
+                return Ok(());
+            }
+            wanted.limit = wanted.limit.saturating_mul(LIMIT_GROWTH);
+        }
+    }
+
+    /// Adds the names or values that a `matching` series with samples has. Returns how many others
+    /// there are.
+    fn add_terms_with_samples(
+        &self,
+        index: &Index,
+        matching: Option<&RoaringBitmap>,
+        TermsWithSeries { terms, series }: TermsWithSeries,
+        found: &mut StringSet,
+    ) -> Result<usize, Failure> {
         if series.is_empty() {
-            return Ok(());
+            return Ok(0);
         }
 
         let mut has_samples = vec![false; terms.len()];
@@ -233,13 +251,13 @@ impl LabelSearch<'_> {
             }
             self.request.budget.check_cancellation_and_limits()?;
             let mut others = self.query_label_index(index, |index| {
-                index.series_with_label_name_or_value(self.terms, term)
+                index.series_with_label_name_or_value(self.wanted.terms, term)
             })?;
             self.request
                 .budget
                 .charge_shared_thread_work(LABEL_VALUE_COST * others.len())?;
             others.remove(*witness);
-            if let Some(matching) = &matching {
+            if let Some(matching) = matching {
                 others &= matching;
             }
             for series in others.iter().rev() {
@@ -261,10 +279,10 @@ impl LabelSearch<'_> {
         found.extend(
             terms
                 .iter()
-                .zip(has_samples)
+                .zip(&has_samples)
                 .filter_map(|(term, has)| has.then_some(term)),
         );
-        Ok(())
+        Ok(has_samples.iter().filter(|has| !**has).count())
     }
 
     fn query_label_index<T>(

@@ -4,6 +4,7 @@
 //! completed day's index lists the series of that day. Samples are read only if neither decides it,
 //! and never from cold storage.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use model::digest::Digest;
@@ -11,7 +12,9 @@ use model::seam::{Projection, QueryBudget, SelectRequest};
 use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
-use super::selection::{SampleLocation, SelectedSeries, corrupt_label_index_error};
+use super::selection::{
+    Candidates, LIMIT_GROWTH, SampleLocation, SelectedSeries, corrupt_label_index_error,
+};
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::index::SeriesIndex;
@@ -26,8 +29,26 @@ impl Shard {
         request: &SelectRequest,
         limit: usize,
     ) -> Result<Vec<Labels>, Failure> {
+        let mut count = if limit == 0 { usize::MAX } else { limit };
+        loop {
+            let has_more = Cell::new(false);
+            let candidates = Candidates::First(count, &has_more);
+            let labels = self.labels_of_candidates_with_samples(request, candidates, limit)?;
+            if !has_more.get() || labels.len() == limit {
+                return Ok(labels);
+            }
+            count = count.saturating_mul(LIMIT_GROWTH);
+        }
+    }
+
+    fn labels_of_candidates_with_samples(
+        &self,
+        request: &SelectRequest,
+        candidates: Candidates<'_>,
+        limit: usize,
+    ) -> Result<Vec<Labels>, Failure> {
         let selection = self.selection_lock.read();
-        let mut selected = self.select_series(request, None, &Projection::default())?;
+        let mut selected = self.select_series(request, candidates, &Projection::default())?;
         let label_bytes: u64 = selected
             .iter()
             .map(|p| p.labels.as_bytes().len() as u64 + 16)

@@ -15,7 +15,7 @@ use super::sealed_series::encode_day_files_and_matchers;
 use super::selection::corrupt_label_index_error;
 use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
-use crate::index::{IndexError, SeriesIndex};
+use crate::index::{IndexError, SeriesIndex, TermsWithSeries};
 use crate::memory_charge::MemoryCharge;
 use crate::retention::SeriesFloors;
 use crate::shard::Shard;
@@ -28,7 +28,7 @@ const TERM_BYTES: u64 = 32;
 
 /// The label names or values of the matching series in the day files of one span.
 pub(super) struct SpanLabels {
-    /// The label names or values, ascending.
+    /// The label names or values, ascending. With a limit, some beyond it may be missing.
     pub(super) terms: StringList,
     /// The refs of series that together have all `terms`. Each has samples in the span that have
     /// not expired, but may have been deleted.
@@ -42,6 +42,35 @@ impl SpanLabels {
         // The buffers of a list grow by doubling.
         2 * self.terms.iter().map(term_bytes).sum::<usize>()
             + self.witnesses.capacity() * size_of::<u64>()
+    }
+}
+
+/// What a request looks for: names or values, of which only the lowest `limit` (0 = all) are needed.
+#[derive(Clone, Copy)]
+pub(super) struct Wanted<'a> {
+    pub(super) terms: Terms<'a>,
+    pub(super) limit: usize,
+}
+
+impl Wanted<'_> {
+    /// Returns the wanted terms of `index` that are not `found` yet, and whether it may have more.
+    pub(super) fn find_new(
+        self,
+        index: &dyn SeriesIndex,
+        within: Option<&RoaringBitmap>,
+        found: &StringSet,
+    ) -> Result<(TermsWithSeries, bool), IndexError> {
+        let is_new = |term: &str| !found.contains(term);
+        match self.terms {
+            Terms::ValuesOf(name) if self.limit > 0 => {
+                let first = index.first_label_values(name, within, self.limit)?;
+                Ok((first.filter(is_new), first.series.len() == self.limit))
+            }
+            terms => Ok((
+                index.find_label_names_or_values(terms, within, &is_new)?,
+                false,
+            )),
+        }
     }
 }
 
@@ -76,15 +105,16 @@ impl Shard {
         &self,
         span: &[Arc<DayFile>],
         (request, tenant): (&SelectRequest, u32),
-        terms: Terms<'_>,
+        wanted: Wanted<'_>,
         floors: Option<&SeriesFloors>,
     ) -> Result<Arc<SpanLabels>, Failure> {
         let mut key = encode_day_files_and_matchers(span, &request.matchers);
-        match terms {
+        match wanted.terms {
             Terms::Names => key.push(0),
             Terms::ValuesOf(name) => {
                 key.push(1);
                 put_length_prefixed_bytes(&mut key, name.as_bytes());
+                key.extend(wanted.limit.to_le_bytes());
             }
         }
         if let (Some(floors), Some(first), Some(last)) = (floors, span.first(), span.last()) {
@@ -96,7 +126,7 @@ impl Shard {
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
 
         Ok(self.files.cache.blocks.get_or_load(key, || {
-            let labels = search_span(span, (request, tenant), terms, floors)?;
+            let labels = search_span(span, (request, tenant), wanted, floors)?;
             let bytes = labels.memory_bytes();
             Ok((labels, bytes))
         })?)
@@ -106,7 +136,7 @@ impl Shard {
 fn search_span(
     span: &[Arc<DayFile>],
     (request, tenant): (&SelectRequest, u32),
-    terms: Terms<'_>,
+    wanted: Wanted<'_>,
     floors: Option<&SeriesFloors>,
 ) -> Result<SpanLabels, Failure> {
     let mut found = StringSet::default();
@@ -119,12 +149,8 @@ fn search_span(
         };
         let _index_charge = index.charge_memory(&request.budget)?;
         let labels = index.label_index();
-        let mut new = select_unexpired_series(labels, request, floors.zip(Some(file.day)))
-            .and_then(|matching| {
-                labels.find_label_names_or_values(terms, matching.as_ref(), &|term| {
-                    !found.contains(term)
-                })
-            })
+        let (mut new, _) = select_unexpired_series(labels, request, floors.zip(Some(file.day)))
+            .and_then(|matching| wanted.find_new(labels, matching.as_ref(), &found))
             .map_err(|error| corrupt_label_index_error(&error))?;
         if new.series.is_empty() {
             continue;

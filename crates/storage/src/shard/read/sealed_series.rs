@@ -12,8 +12,8 @@ use model::{Failure, Matcher, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::selection::{
-    SampleLocation, SelectedSeries, corrupt_label_index_error, is_day_within_range,
-    may_have_deleted_samples,
+    Candidates, SampleLocation, SelectedSeries, corrupt_label_index_error, is_day_within_range,
+    keep_newest_series, may_have_deleted_samples,
 };
 use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
@@ -32,12 +32,17 @@ struct SeriesUnion<'n> {
     charge: MemoryCharge,
     /// The number of series whose memory is charged.
     charged: usize,
+    /// The number of series from which no index is searched, and the most that one adds.
+    limit: usize,
+    /// Whether the limit may have left out a series.
+    has_more: bool,
 }
 
 impl<'n> SeriesUnion<'n> {
     fn new(
         series: Vec<SelectedSeries>,
         (request, names): (&SelectRequest, Option<&'n [String]>),
+        limit: usize,
     ) -> Result<Self, Failure> {
         let positions = (0..)
             .zip(&series)
@@ -49,7 +54,16 @@ impl<'n> SeriesUnion<'n> {
             names,
             charge: MemoryCharge::new(&request.budget, 0)?,
             charged: 0,
+            limit,
+            has_more: false,
         })
+    }
+
+    /// Returns whether the limit is reached, so that a further index is left out.
+    fn skips_next_index(&mut self) -> bool {
+        let is_full = self.series.len() >= self.limit;
+        self.has_more |= is_full;
+        is_full
     }
 
     /// Charges the series that were added since the last call. With churn, a year has millions.
@@ -83,13 +97,14 @@ impl<'n> SeriesUnion<'n> {
     ) -> Result<(), Failure> {
         request.budget.check_cancellation_and_limits()?;
         let _index_charge = index.charge_memory(&request.budget)?;
-        let ids = index
+        let mut ids = index
             .label_index()
             .select_series(&request.matchers)
             .map_err(|e| corrupt_label_index_error(&e))?;
         if ids.is_empty() {
             return Ok(());
         }
+        self.has_more |= keep_newest_series(&mut ids, self.limit);
 
         let mut new_ids = RoaringBitmap::new();
         let old_len = self.series.len();
@@ -151,11 +166,11 @@ impl Shard {
         &self,
         series: Vec<SelectedSeries>,
         (request, names): (&SelectRequest, Option<&[String]>),
-        tenant: u32,
+        (tenant, candidates): (u32, Candidates<'_>),
         (range, mut days): (TimeRange, Vec<i64>),
         tombstones: &[Tombstone],
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        let mut union = SeriesUnion::new(series, (request, names))?;
+        let mut union = SeriesUnion::new(series, (request, names), candidates.limit())?;
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
         let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
@@ -164,8 +179,14 @@ impl Shard {
         // The days at the ends are cached separately, because the range covers them only in part.
         let is_covered = |file: &Arc<DayFile>| is_day_within_range(file.day, range);
         for files in files.chunk_by(|a, b| is_covered(a) && is_covered(b)) {
+            if union.skips_next_index() {
+                break;
+            }
             let is_covered = is_covered(&files[0]);
-            let cached = self.matching_series_in_day_files(files, (request, names), tenant)?;
+            let cached =
+                self.matching_series_in_day_files(files, (request, names), tenant, union.limit)?;
+            let (cached, has_more) = &*cached;
+            union.has_more |= has_more;
             let _charge = MemoryCharge::new(&request.budget, size_of_val(&**cached) as u64)?;
             for cached in cached.iter() {
                 let (series, is_new) = union.get_or_insert_series(cached.location);
@@ -180,12 +201,16 @@ impl Shard {
         }
 
         for day in days {
+            if union.skips_next_index() {
+                break;
+            }
             for index in self.label_indexes_of_day(day, tenant)? {
                 union.add_matching_series(&index, request, |reference| {
                     is_day_within_range(day, range) && has_no_deletions(reference)
                 })?;
             }
         }
+        candidates.mark_incomplete_if(union.has_more);
         Ok(union.series)
     }
 
@@ -199,27 +224,31 @@ impl Shard {
         files
     }
 
+    /// Returns the series, and whether `limit` may have left out some.
     fn matching_series_in_day_files(
         &self,
         files: &[Arc<DayFile>],
         (request, names): (&SelectRequest, Option<&[String]>),
         tenant: u32,
-    ) -> Result<Arc<Vec<SelectedSeries>>, Failure> {
+        limit: usize,
+    ) -> Result<Arc<(Vec<SelectedSeries>, bool)>, Failure> {
         let mut key = encode_day_files_and_matchers(files, &request.matchers);
-        if let Some(names) = names {
-            // `sealed_labels` uses the tags 0 and 1.
-            key.push(2);
-            for name in names {
-                put_length_prefixed_bytes(&mut key, name.as_bytes());
-            }
+        // `sealed_labels` uses the tags 0 and 1.
+        key.push(2 + u8::from(names.is_some()));
+        key.extend(limit.to_le_bytes());
+        for name in names.unwrap_or_default() {
+            put_length_prefixed_bytes(&mut key, name.as_bytes());
         }
         // The tenant is a separate, unhashed part of the cache key, so that a hash collision cannot
         // return another tenant's series.
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
 
         Ok(self.files.cache.blocks.get_or_load(key, || {
-            let mut union = SeriesUnion::new(Vec::new(), (request, names))?;
+            let mut union = SeriesUnion::new(Vec::new(), (request, names), limit)?;
             for file in files {
+                if union.skips_next_index() {
+                    break;
+                }
                 if let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? {
                     union.add_matching_series(&index, request, |_| false)?;
                 }
@@ -230,7 +259,7 @@ impl Shard {
                 .map(|series| series.labels.as_bytes().len())
                 .sum();
             let bytes = labels + union.series.capacity() * size_of::<SelectedSeries>();
-            Ok((union.series, bytes))
+            Ok(((union.series, union.has_more), bytes))
         })?)
     }
 }

@@ -13,7 +13,7 @@ use model::{Exemplar, Failure, Labels, MetricMetadata, StringSet, TenantId, Time
 
 use super::histograms::{read_day_by_day, set_reset_hints};
 use super::samples::SampleReader;
-use super::selection::{SelectedSeries, clip_time_range_to_retention};
+use super::selection::{Candidates, SelectedSeries, clip_time_range_to_retention};
 use crate::memory_charge::MemoryCharge;
 use crate::shard::Shard;
 
@@ -34,7 +34,7 @@ impl Reader {
         request: &SelectRequest,
         projection: &Projection,
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        let mut selected = self.0.select_series(request, None, projection)?;
+        let mut selected = self.0.select_series(request, Candidates::All, projection)?;
         if selected.iter().any(|series| series.newest.is_none()) {
             let budget = &request.budget;
             budget.check_cancellation_and_limits_after_series(selected.len())?;
@@ -155,10 +155,11 @@ impl SeriesSource for Reader {
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
-        _limit: usize,
+        limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        self.0.collect_label_names_or_values(request, terms, found)
+        self.0
+            .collect_label_names_or_values(request, terms, limit, found)
     }
 
     fn compute_label_digest(
@@ -204,7 +205,7 @@ impl SeriesSource for Reader {
         // An exemplar may be newer than the newest sample of its series.
         let selected = self.0.select_series(
             request,
-            Some(&exemplars_by_ref.keys().copied().collect()),
+            Candidates::Refs(&exemplars_by_ref.keys().copied().collect()),
             &Projection::default(),
         )?;
 

@@ -5,6 +5,8 @@
 //! for it even while the query's thread is descheduled. No series is removed from memory meanwhile
 //! (`Shard::selection_lock`), so ids keep referring to the same series.
 
+use std::cell::Cell;
+
 use hashbrown::{HashMap, HashSet};
 use model::seam::{Projection, SelectRequest};
 use model::{Code, Failure, Labels, MatchOp, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
@@ -22,6 +24,45 @@ use crate::shard::{SERIES_PER_LOCK, Shard};
 /// overestimated, so that a query that is too large to run on an async runtime thread moves to a
 /// blocking thread early.
 const SERIES_LOOKUP_COST: u64 = 192;
+
+/// A request with a limit first checks only that many candidates, and then this many times more
+/// until enough of them have samples.
+pub(super) const LIMIT_GROWTH: usize = 4;
+
+/// Which of the series that match a request are selected.
+#[derive(Clone, Copy)]
+pub(in crate::shard) enum Candidates<'a> {
+    /// Those that may have samples in the range.
+    All,
+    /// At most this many from each index. The flag is set if there may be more.
+    First(usize, &'a Cell<bool>),
+    /// Those with these refs, regardless of their samples.
+    Refs(&'a HashSet<u64>),
+}
+
+impl Candidates<'_> {
+    pub(super) fn limit(self) -> usize {
+        match self {
+            Self::First(limit, _) => limit,
+            Self::All | Self::Refs(_) => usize::MAX,
+        }
+    }
+
+    pub(super) fn mark_incomplete_if(self, is_incomplete: bool) {
+        if let Self::First(_, has_more) = self {
+            has_more.set(has_more.get() || is_incomplete);
+        }
+    }
+}
+
+/// Keeps the highest `limit` of `ids`, which are the newest series. Returns whether there were more.
+pub(super) fn keep_newest_series(ids: &mut RoaringBitmap, limit: usize) -> bool {
+    let surplus = ids.len().saturating_sub(limit as u64);
+    if surplus > 0 {
+        *ids = ids.iter().rev().take(limit).collect();
+    }
+    surplus > 0
+}
 
 /// Where the samples of a series are stored in a shard: the id of its scrape target (source), its
 /// index within that target (slot), and its series ref.
@@ -292,14 +333,17 @@ impl Shard {
 
     /// Returns the series that match `request`, each label set once: those in the head that may
     /// have samples in its time range, and those in the indexes of the past days that the range
-    /// overlaps. If `refs` is set, returns only those series, regardless of their samples. The
-    /// caller must hold `selection_lock` for reading.
+    /// overlaps. The caller must hold `selection_lock` for reading.
     pub(in crate::shard) fn select_series(
         &self,
         request: &SelectRequest,
-        refs: Option<&HashSet<u64>>,
+        candidates: Candidates<'_>,
         projection: &Projection,
     ) -> Result<Vec<SelectedSeries>, Failure> {
+        let refs = match candidates {
+            Candidates::Refs(refs) => Some(refs),
+            Candidates::All | Candidates::First(..) => None,
+        };
         let ((tenant, index), range, allowed_ids, tombstones, floors) = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
             let Some(found) = head.tenant_label_index(&request.tenant) else {
@@ -327,6 +371,7 @@ impl Shard {
         if let Some(allowed_ids) = allowed_ids {
             ids &= allowed_ids;
         }
+        candidates.mark_incomplete_if(keep_newest_series(&mut ids, candidates.limit()));
         request
             .budget
             .charge_shared_thread_work(SERIES_LOOKUP_COST * ids.len())?;
@@ -397,7 +442,7 @@ impl Shard {
             selected = self.add_matching_series_from_day_indexes(
                 selected,
                 (request, names),
-                tenant,
+                (tenant, candidates),
                 (range, days),
                 &tombstones,
             )?;

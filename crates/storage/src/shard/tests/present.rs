@@ -32,6 +32,12 @@ pub(super) fn assert_label_queries_match_samples(
         "series in {range:?}"
     );
     assert_eq!(found.len(), expected.len());
+    for limit in LIMITS {
+        let found = reader.series(&request, limit).unwrap();
+        let distinct = BTreeSet::from_iter(&found);
+        assert!(distinct.is_subset(&expected) && distinct.len() == found.len());
+        assert_eq!(found.len(), expected.len().min(limit), "{range:?}");
+    }
 
     let names: BTreeSet<&str> = expected
         .iter()
@@ -47,12 +53,52 @@ pub(super) fn assert_label_queries_match_samples(
             .iter()
             .filter_map(|labels| labels.get(name))
             .collect();
+        for limit in LIMITS {
+            assert_eq!(
+                reader.label_values(&request, name, limit).unwrap(),
+                Vec::from_iter(values.iter().copied().take(limit)),
+                "{limit} of {name} in {range:?}"
+            );
+        }
         assert_eq!(
             reader.label_values(&request, name, 0).unwrap(),
             Vec::from_iter(values),
             "{name} in {range:?}"
         );
     }
+}
+
+const LIMITS: [usize; 2] = [1, 3];
+
+#[test]
+fn a_limited_request_needs_no_memory_for_the_series_beyond_its_limit() {
+    let mut node = Node::new();
+    let series = |it| {
+        (
+            "m".to_owned(),
+            format!("{it:0100}"),
+            vec![(START - 2 * DAY_MS, 1.0)],
+        )
+    };
+    node.write_batch(float_batch((0..3000).map(series)));
+    for _ in 0..3 {
+        let request = SelectRequest {
+            budget: QueryBudget::new(256 << 10),
+            ..build_series_select_request(all_series_matchers(), TimeRange::ALL)
+        };
+        let reader = node.shard.series_reader();
+        assert_eq!(reader.series(&request, 10).unwrap().len(), 10);
+        assert_eq!(
+            reader.label_values(&request, "instance", 10).unwrap().len(),
+            10
+        );
+        assert!(reader.series(&request, 0).is_err());
+
+        let entry = (node.shard).build_evict_idle_series_entry(i64::MAX, usize::MAX, node.now);
+        node.apply_log_entry_unless_empty(entry);
+        node.write_past_days_to_day_files();
+    }
+    assert_eq!(node.shard.state.read().head.series.len(), 0);
 }
 
 fn delete_series(node: &mut Node, i: usize, range: TimeRange) {
