@@ -222,6 +222,7 @@ impl Mover<'_> {
     ) -> Result<bool, Failure> {
         let (task_shard, task_file) = (Arc::clone(shard), file.clone());
         if !run_blocking(move || task_shard.is_day_file_final(&task_file)).await?? {
+            shard.end_wait_for_rewrite(file);
             return Ok(false);
         }
 

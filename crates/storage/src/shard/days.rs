@@ -44,6 +44,17 @@ pub(super) struct Day {
     pub(super) has_page_index: bool,
     pub(super) has_pages: bool,
     pub(super) file: Option<Arc<DayFile>>,
+    pub(super) rewrite: Rewrite,
+}
+
+/// When the pages of a day are merged into its file (`compact/late_pages.rs`). It is not stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Rewrite {
+    #[default]
+    Undecided,
+    /// Holds a time of the shard's clock.
+    WaitingSince(i64),
+    Due,
 }
 
 /// The days for which a shard has data on disk, with the storage state of each.
@@ -151,6 +162,16 @@ impl Days {
                 .extend(std::mem::replace(&mut day_state.file, file))
         });
         self.update_newest_remote_days(&self.stored.read());
+    }
+
+    /// Sets when the pages of `day` are merged, unless it has none or they are due already.
+    pub(super) fn set_rewrite(&self, day: i64, rewrite: Rewrite) {
+        if let Some(stored) = self.stored.write().get_mut(&day)
+            && stored.has_pages
+            && stored.rewrite != Rewrite::Due
+        {
+            stored.rewrite = rewrite;
+        }
     }
 
     /// Records that the pages of a day and their index were deleted.
@@ -411,7 +432,7 @@ impl Shard {
             .stored
             .read()
             .values()
-            .filter(|day| day.has_pages)
+            .filter(|day| day.has_pages && !matches!(day.rewrite, Rewrite::WaitingSince(_)))
             .count()
     }
 
@@ -442,7 +463,7 @@ impl Shard {
         (stored + unflushed, head.active_series_count() as u64)
     }
 
-    fn disk_bytes_with_prefix(&self, family: Family, prefix: &[u8]) -> u64 {
+    pub(super) fn disk_bytes_with_prefix(&self, family: Family, prefix: &[u8]) -> u64 {
         let until = key_prefix_exclusive_upper_bound(prefix).unwrap_or_else(|| vec![0xff; 10]);
         self.kv.disk_bytes_in_range(family, prefix, &until)
     }

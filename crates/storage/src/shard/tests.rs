@@ -36,6 +36,7 @@ mod deltas;
 mod extras;
 mod fences;
 mod format;
+mod late_pages;
 mod order;
 mod pages;
 mod pairs;

@@ -11,6 +11,7 @@ use model::ShardId;
 use crate::cold::{ColdError, ColdObject};
 use crate::day_file::{DayFile, FileRecord, cold_temp_file_name, format_day_as_date};
 use crate::kv::{Batch, Family};
+use crate::shard::days::Rewrite;
 use crate::shard::{Shard, day_file_key};
 use crate::{FileId, StorageError};
 
@@ -90,6 +91,11 @@ impl Shard {
         let key = (file.day, file.record.id.hash);
         self.files.wanted_whole.lock().contains(&key)
             || self.files.corrupt_files.lock().contains_key(&key)
+    }
+
+    /// Makes the out-of-order samples of a file's day be merged into it without further delay.
+    pub fn end_wait_for_rewrite(&self, DayFileHandle(file): &DayFileHandle) {
+        self.days.set_rewrite(file.day, Rewrite::Due);
     }
 
     /// Returns whether a file has all samples of its day and none that are deleted or expired, so

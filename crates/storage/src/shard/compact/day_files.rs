@@ -123,7 +123,10 @@ impl Shard {
             .filter(|day| !work.postponed.contains_key(day))
         {
             let stored = self.days.get(day);
-            if (stored.has_pages || !stored.is_sealed) && self.is_day_complete(day) {
+            if (stored.has_pages || !stored.is_sealed)
+                && self.is_day_complete(day)
+                && !self.do_pages_wait_for_rewrite(day)
+            {
                 match self.begin_day_file_rewrite(day, true) {
                     Ok(None) => {}
                     begun => return Some((day, begun)),

@@ -143,11 +143,11 @@ impl Shard {
             .day_being_rewritten()
             .into_iter()
             .collect();
-        day_file_days.extend(
-            days.iter().filter(|day| {
-                writes_files && !maintenance.files.is_day_file_write_postponed(**day)
-            }),
-        );
+        day_file_days.extend(days.iter().filter(|day| {
+            writes_files
+                && !maintenance.files.is_day_file_write_postponed(**day)
+                && !self.do_pages_wait_for_rewrite(**day)
+        }));
         days.retain(|day| !day_file_days.contains(day));
         let is_complete = |day: i64| days.contains(&day);
 
