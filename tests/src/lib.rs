@@ -40,6 +40,7 @@ pub mod peer;
 pub mod production;
 pub mod promqltest;
 pub mod proxy;
+pub mod random_join;
 pub mod random_query;
 pub mod receivers;
 pub mod remote_write;

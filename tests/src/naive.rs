@@ -290,7 +290,7 @@ fn ensure_unique_label_sets(vector: Vec<(LabelMap, f64)>) -> Result<Vec<(LabelMa
     if vector.iter().all(|(labels, _)| seen.insert(labels.clone())) {
         return Ok(vector);
     }
-    Err("two series with the same labels".into())
+    Err("two series with the same labelset".into())
 }
 
 fn eval_aggregation(
@@ -513,7 +513,7 @@ fn eval_vector_binary(
         if matching.cardinality == Cardinality::OneToOne {
             result_labels.retain(|name, _| matching.labels.contains(name) == matching.on);
             if !matched_signatures.insert(key) {
-                return Err("many to one".into());
+                return Err("multiple matches in a one-to-one join".into());
             }
         }
 
@@ -526,7 +526,7 @@ fn eval_vector_binary(
         if matching.cardinality != Cardinality::OneToOne
             && !output_labels.insert(result_labels.clone())
         {
-            return Err("grouping labels are not unique".into());
+            return Err("multiple matches with equal grouping labels".into());
         }
 
         if binary.return_bool {

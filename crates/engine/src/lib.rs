@@ -9,6 +9,7 @@
 //! Not here: parsing (`promql`), network, disk, HTTP, clocks, threads. The entry points are
 //! [`evaluate_promql_query`] and [`distribute`].
 //!
+//! Callers first pass a query to [`narrow_joins`], so that they too see the narrowed selectors.
 //! Aggregations fold columns as they arrive and declare the labels that they need (`Projection`).
 //! Parts that can be pushed down are evaluated shard by shard (`eval/shards.rs`).
 //! `distribute/global_rules.rs` handles the series of global rules, whose samples record which
@@ -28,9 +29,11 @@ mod label_set;
 mod lower;
 mod math;
 mod moments;
+mod narrow;
 mod order;
 mod plan;
 mod quantile;
+mod skip;
 mod step_independence;
 mod step_span;
 mod steps;
@@ -41,6 +44,7 @@ mod window;
 pub use annotations::{Annotation, AnnotationKind, Annotations};
 pub use error::EvalError;
 pub use eval::info_name_matchers;
+pub use narrow::narrow_joins;
 pub use step_independence::{StepIndependence, check_step_independence};
 pub use steps::StepCounts;
 pub use value::{HistogramPoint, Point, Sample, SampleValue, Series, Value};

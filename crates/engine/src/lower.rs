@@ -6,8 +6,8 @@
 
 use model::StepGrid;
 use promql::ast::{
-    Aggregate, AggregateOp, At, Binary, BinaryOp, DurationExpr, Expr, ExprKind, Modifiers,
-    Selector, Subquery,
+    Aggregate, AggregateOp, At, Binary, BinaryOp, Cardinality, DurationExpr, Expr, ExprKind,
+    Modifiers, Selector, Subquery,
 };
 use promql::duration::QueryTimes;
 use promql::functions::{Action, Function, HistogramFn, QueryFn, RangeFn, TimeDependence};
@@ -339,7 +339,16 @@ impl Lowering {
         a: &Aggregate,
         position: ExprPosition,
     ) -> Result<(Kind, Invariance), EvalError> {
-        let (inner, mut invariance) = self.lower_expr_to_plan_node(&a.expr, position)?;
+        let (mut inner, mut invariance) = self.lower_expr_to_plan_node(&a.expr, position)?;
+        if let Kind::Binary(join) = &mut inner.kind {
+            // Shards can evaluate it too, once its "one" side is broadcast.
+            join.may_skip_rhs &= (join.matching.as_ref()).is_none_or(|it| {
+                !matches!(
+                    it.cardinality,
+                    Cardinality::ManyToOne | Cardinality::OneToMany
+                )
+            });
+        }
         let param = match &a.param {
             None => None,
             Some(param) => {
@@ -386,13 +395,15 @@ impl Lowering {
             rhs.evaluate_once = right.evaluate_once;
             Invariance::VARIANT
         };
-        let node = BinaryNode {
+        let mut node = BinaryNode {
             op: b.op,
             lhs,
             rhs,
             matching: b.matching.clone(),
             return_bool: b.return_bool,
+            may_skip_rhs: false,
         };
+        node.may_skip_rhs = crate::skip::can_skip_right_side(&node);
         Ok((Kind::Binary(Box::new(node)), invariance))
     }
 

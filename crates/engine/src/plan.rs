@@ -99,6 +99,8 @@ pub(crate) struct BinaryNode {
     pub(crate) rhs: Node,
     pub(crate) matching: Option<VectorMatching>,
     pub(crate) return_bool: bool,
+    /// Whether `rhs` is not evaluated if `lhs` is empty; see `skip`.
+    pub(crate) may_skip_rhs: bool,
 }
 
 impl Node {

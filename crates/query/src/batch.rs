@@ -150,7 +150,10 @@ impl Frontend {
         call.active.record_in_active_query_file();
         let grid = StepGrid::for_instant_query(time_ms);
         let context = self.new_eval_context(options, time_ms, true, Arc::clone(&call.budget));
-        let exprs: Vec<_> = texts.iter().map(|text| self.parse_expr(text)).collect();
+        let exprs: Vec<_> = texts
+            .iter()
+            .map(|text| self.parse_and_narrow_expr(text))
+            .collect();
 
         let reader = self.shard_reader();
         let epoch = reader.shard_map_epoch();

@@ -438,7 +438,7 @@ impl Frontend {
         }
 
         let grid = StepGrid::for_range_query(start_ms, end_ms, step_ms);
-        let expr = Arc::new(self.parse_expr(text)?);
+        let expr = Arc::new(self.parse_and_narrow_expr(text)?);
         let context = self.new_eval_context(
             options,
             end_ms,
@@ -493,6 +493,13 @@ impl Frontend {
         Ok(expr)
     }
 
+    /// Parses `text` into the expression that is evaluated for it.
+    pub(crate) fn parse_and_narrow_expr(&self, text: &str) -> Result<Expr, QueryError> {
+        let mut expr = self.parse_expr(text)?;
+        engine::narrow_joins(&mut expr);
+        Ok(expr)
+    }
+
     /// Parses a selector such as `up{job="a"}` into matchers.
     pub fn parse_selector(&self, text: &str) -> Result<Vec<Matcher>, QueryError> {
         promql::parse_selector(text, &self.inner.config.parser)
@@ -541,10 +548,12 @@ impl Frontend {
         }
         let mut call =
             self.begin_query_tracking_with_limits(kind, text.to_owned(), options, limits);
-        let expr = Arc::new(self.parse_expr(text)?);
+        let mut expr = self.parse_expr(text)?;
         self.check_query_is_allowed(text, &expr, grid, (end_ms, is_instant), options)?;
         let _tenant_permits = self.acquire_tenant_permits(&call, options).await?;
         self.record_metrics_read_by_expr(&call.tenant, &expr);
+        engine::narrow_joins(&mut expr);
+        let expr = Arc::new(expr);
 
         let times = QueryTimes {
             grid,

@@ -3,4 +3,5 @@
 mod distributed;
 mod loss_counters;
 mod naive;
+mod narrowing;
 mod workspace;

@@ -12,6 +12,7 @@ use model::{StepGrid, TenantId};
 use promql::{ParseOptions, parse};
 use testkit::Random;
 use tests::naive::{LabelMap, NaiveEvaluator};
+use tests::random_join::{is_error_about_duplicates, may_leave_out_series};
 use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 
 /// Whether two values are equal up to rounding. NaNs are equal to each other.
@@ -65,7 +66,7 @@ fn describe_first_query_result_difference(
     clippy::disallowed_methods,
     reason = "environment variables configure longer runs"
 )]
-fn env_var_as_number(name: &str, default: u64) -> u64 {
+pub(crate) fn env_var_as_number(name: &str, default: u64) -> u64 {
     std::env::var(name)
         .ok()
         .map_or(default, |text| text.parse().expect("a number"))
@@ -103,10 +104,18 @@ fn the_engine_agrees_with_the_naive_evaluator() {
             );
             let expected =
                 naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at_step(step)));
-            let actual = engine::evaluate_promql_query(&expr, grid, &source, &ctx);
+            let mut narrowed = expr.clone();
+            engine::narrow_joins(&mut narrowed);
+            let actual = engine::evaluate_promql_query(&narrowed, grid, &source, &ctx);
 
             let difference = match (&expected, &actual) {
                 (Err(_), Err(_)) => {
+                    failed += 1;
+                    None
+                }
+                (Err(error), Ok(_))
+                    if is_error_about_duplicates(error) && may_leave_out_series(&text) =>
+                {
                     failed += 1;
                     None
                 }

@@ -3,7 +3,7 @@
 //! types and annotations must be equal.
 //!
 //! Every hundred queries use a new data set, and therefore a new Prometheus. `ISOBAR_DIFF_QUERIES`
-//! sets the number of queries (default 400) and `ISOBAR_DIFF_SEED` the seed. With
+//! sets the number of queries (default 400), to which half as many joins are added, and `ISOBAR_DIFF_SEED` the seed. With
 //! `ISOBAR_DIFF_FORM` (`query=up&time=600`), the test prints both responses to that one request,
 //! over the data of the first seed. Known differences are in `docs/reference/differences.md`.
 
@@ -16,6 +16,7 @@ use testkit::Random;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
+use tests::random_join::{is_error_about_duplicates, may_leave_out_series, random_join};
 use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series,
@@ -202,6 +203,12 @@ fn reason_for_known_difference_from_prometheus(
     difference: &str,
 ) -> Option<&'static str> {
     let query_contains_any = |names: &[&str]| names.iter().any(|name| query.contains(name));
+    let lacks_error =
+        difference.starts_with("error: ours None") && is_error_about_duplicates(difference);
+    if (lacks_error || difference.starts_with("notes: only ours []")) && may_leave_out_series(query)
+    {
+        return Some("series without a partner are not read");
+    }
     if difference.starts_with("notes") {
         return match () {
             () if difference.contains("sort is ineffective") => {
@@ -379,8 +386,12 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
         }
 
         let mut queries = QueryGenerator::new(seed, true);
-        for _ in 0..QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET) {
-            let text = queries.next_query();
+        let others = QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET);
+        for number in 0..others + others / 2 {
+            let text = match number < others {
+                true => queries.next_query(),
+                false => random_join(&mut random),
+            };
             let start = random.below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
             let (path, times) = if random.chance_one_in(4) {
                 ("/api/v1/query", format!("time={start}"))
@@ -398,8 +409,11 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             let form = format!("query={}&{times}", percent_encode(&text));
             let our_response = post_promql_query_and_parse_response(&mut ours, path, &form)?;
             let their_response = post_promql_query_and_parse_response(&mut theirs, path, &form)?;
-            failed += usize::from(our_response.error.is_some());
-            empty += usize::from(our_response.error.is_none() && our_response.points.is_empty());
+            if number < others {
+                failed += usize::from(our_response.error.is_some());
+                empty +=
+                    usize::from(our_response.error.is_none() && our_response.points.is_empty());
+            }
             if let Some(difference) =
                 first_difference_between_query_responses(&our_response, &their_response)
             {
@@ -414,7 +428,7 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
     }
 
     println!(
-        "{count} queries, seeds from {first_seed}: {failed} failed, {empty} empty, {} different; explained: {explained:?}",
+        "{count} queries and half as many joins, seeds from {first_seed}: {failed} failed, {empty} empty, {} different; explained: {explained:?}",
         different.len()
     );
     if !different.is_empty() {

@@ -107,7 +107,7 @@ pub(super) fn can_evaluate_aggregation_input_per_shard(aggregation: &AggregateNo
 
 /// Whether the series that a binary operation pairs are always on the same shard, because its
 /// vector matching compares all labels that determine the shard.
-fn vector_matching_pairs_only_series_of_one_shard(binary: &BinaryNode) -> bool {
+pub(crate) fn vector_matching_pairs_only_series_of_one_shard(binary: &BinaryNode) -> bool {
     let Some(matching) = &binary.matching else {
         return true;
     };

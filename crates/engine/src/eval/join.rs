@@ -50,10 +50,11 @@ impl Evaluator<'_> {
         let many_side = usize::from(matching.cardinality == Cardinality::OneToMany);
         let labels = self.labels_needed_by_matching(binary, matching);
         let counts = self.ctx.budget.read_counts();
-        let mut sides = [
-            collect(operands[0], &labels[0])?,
-            collect(operands[1], &labels[1])?,
-        ];
+        let lhs = collect(operands[0], &labels[0])?;
+        if binary.may_skip_rhs && lhs.list.iter().all(Column::is_empty) {
+            return Ok(());
+        }
+        let mut sides = [lhs, collect(operands[1], &labels[1])?];
         // With `fill`, unmatched series of the "one" side follow the ordered results.
         if operands[many_side].is_ordered && !operands[1 - many_side].is_ordered {
             self.sort_by_labels(&mut sides[1 - many_side]);

@@ -127,6 +127,9 @@ impl Evaluator<'_> {
         let [left_labels, right_labels] = self.labels_needed_by_matching(binary, matching);
         let mut lhs = (self.with_needed_labels(left_labels.as_ref()))
             .evaluate_and_collect_vector(&binary.lhs)?;
+        if binary.may_skip_rhs && lhs.list.iter().all(Column::is_empty) {
+            return Ok(());
+        }
         let rhs = (self.with_needed_labels(right_labels.as_ref()))
             .evaluate_and_collect_vector(&binary.rhs)?;
         self.filter_by_matching_series(&mut lhs, &rhs, matching, binary.op == BinaryOp::And);

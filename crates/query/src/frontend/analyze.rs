@@ -56,10 +56,11 @@ impl Frontend {
         range: QueryRange,
         options: &Options,
     ) -> Result<serde_json::Value, QueryError> {
-        let root = self.parse_expr(text)?;
+        let mut root = self.parse_expr(text)?;
         // Without this check, the subexpressions of a blocked query would still run.
         let grid = model::StepGrid::for_range_query(range.0, range.1, range.2);
         self.check_query_is_allowed(text, &root, grid, (range.1, range.0 == range.1), options)?;
+        engine::narrow_joins(&mut root);
         let limit = self.expression_limits(&options.tenant).timeout;
         let deadline = Instant::now() + options.timeout.map_or(limit, |timeout| timeout.min(limit));
         let options = || Options {
