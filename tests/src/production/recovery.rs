@@ -37,10 +37,14 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
     let report = api.post_without_body(&format!(
         "/api/v1/cluster/recover?lost={lost}&accept_data_loss=true"
     ))?;
-    let recovered = production
-        .cluster
-        .count_log_lines(survivor, "recovered a group from the replica on this node");
-    ensure!(recovered > 0, "no shard had lost its quorum: {report}");
+    let step = format!(
+        "continues from node {} ",
+        production.cluster.node_name(survivor)
+    );
+    ensure!(
+        report.to_string().contains(&step),
+        "no shard had lost its quorum: {report}"
+    );
     production.await_progress_and_verify_workloads()?;
 
     pause_replica_repair_until(&api, now_ms())?;
