@@ -42,9 +42,9 @@ enum Corruption {
     WalEntry,
     /// The whole WAL is deleted.
     MissingWal,
-    /// A flipped bit in an SST file of the database.
+    /// A flipped bit in each SST file of the database. A single one may hold only obsolete data.
     Table,
-    /// An SST file is deleted.
+    /// The SST files are deleted.
     MissingTable,
     /// The `CURRENT` file, which identifies the files of the database, is deleted.
     MissingCurrent,
@@ -65,12 +65,8 @@ impl Corruption {
     }
 
     fn corrupt_data_dir(self, data: &Path) -> Result<()> {
-        let table = || {
-            list_files_largest_first(&data.join("db"), ".sst")?
-                .into_iter()
-                .next()
-                .context("a table")
-        };
+        let tables = list_files_largest_first(&data.join("db"), ".sst")?;
+        ensure!(!self.affects_database() || !tables.is_empty(), "no table");
         match self {
             Self::WalEntry => {
                 let mut segments = list_files_largest_first(&data.join("log"), ".log")?;
@@ -91,12 +87,10 @@ impl Corruption {
                 anyhow::bail!("no entry is long enough")
             }
             Self::MissingWal => Ok(std::fs::remove_dir_all(data.join("log"))?),
-            Self::Table => {
-                let path = table()?;
-                let middle = std::fs::metadata(&path)?.len() as usize / 3;
-                flip_bit_in_file(&path, middle)
-            }
-            Self::MissingTable => Ok(std::fs::remove_file(table()?)?),
+            Self::Table => tables.iter().try_for_each(|path| {
+                flip_bit_in_file(path, std::fs::metadata(path)?.len() as usize / 3)
+            }),
+            Self::MissingTable => Ok(tables.iter().try_for_each(std::fs::remove_file)?),
             Self::MissingCurrent => Ok(std::fs::remove_file(data.join("db/CURRENT"))?),
         }
     }
