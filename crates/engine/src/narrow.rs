@@ -145,7 +145,8 @@ fn add_matchers(selector: &mut Selector, wanted: &[&Matcher], room: &mut usize) 
 struct Flow {
     /// Each result has the value that a series of the operand has.
     is_kept: bool,
-    /// A series of the operand affects only the results that have its value.
+    /// Without the operand's series of one value, exactly the results with that value disappear.
+    /// Results that nobody needs must not appear or change either, because they could be duplicates.
     is_separable: bool,
 }
 
@@ -239,12 +240,10 @@ fn flow_through_join(join: &Binary, position: usize, label: &str) -> Flow {
             BinaryOp::Unless => is_left,
             _ => needs_partner(join, 1 - position),
         };
-        return Flow::new(is_in_every_result, true);
+        return Flow::unchanged_if(is_in_every_result);
     }
     let has_fill = matching.is_some_and(|it| it.has_fill());
     match (join.op, matching.map(|it| it.cardinality)) {
-        // A series on the left also hides its partners.
-        (BinaryOp::Or, _) => Flow::new(false, !is_left),
         (BinaryOp::And | BinaryOp::Unless, _) => Flow::unchanged_if(is_left),
         (_, Some(Cardinality::ManyToOne)) => Flow::unchanged_if(is_left && !has_fill),
         (_, Some(Cardinality::OneToMany)) => Flow::unchanged_if(!is_left && !has_fill),
@@ -292,12 +291,12 @@ mod tests {
             "a{+} and on (n) b{!}",
             "a{!} unless ignoring (m) b{+}",
             "rate(a{!}[5m]) * on (n, p) group_left (m) topk by (n, p) (1, max by (n, p, m) (b{+}))",
-            "topk(1, a{!}) / (b{+} or -c{+} > 2)",
+            "topk(1, a{!}) / (b{+} + -c{+} > 2)",
             "(a{!} or b{!}) + max_over_time(c{+}[1h:])",
             "a{!} + fill_right (0) b{+}",
             "a{!} and (b{+} * on (m) group_left c)",
-            "a{!} and (b or on (m) c{+})",
-            "a{!} and (b{+} + fill (0) c{+})",
+            "a{!} and (b{+} unless c)",
+            "a{!} and (b{+} + fill_right (0) c)",
             "a{!} and histogram_quantile(scalar(q), sum without (m) (b{+}))",
             "a{!} and label_replace(b{+}, 'm', '$1', 'n', '(.*)')",
             "absent(a{!} and b{+})",
@@ -318,6 +317,8 @@ mod tests {
             "a{!} * on (m) b",
             "sum(a{!}) * b",
             "(a{!} or b) * c",
+            "a{!} * (topk(1, b) or c)",
+            "a{!} * (topk(1, b) + fill (0) c)",
             "a{!} * topk(1, b)",
             "a{!} * limitk by (m) (1, b)",
             "a{!} * count_values by (n) ('n', b)",
