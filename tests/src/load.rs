@@ -183,7 +183,14 @@ impl Load {
         let readers = readers.collect::<std::io::Result<_>>()?;
 
         let watching = Arc::clone(&shared);
-        let watcher = std::thread::Builder::new().spawn(move || watch_leaders(&watching))?;
+        // A fault may begin before the first poll, whose leaders would then count as the original ones.
+        let mut leaders = LeadersByNode::new();
+        for (node, address) in addresses.iter().enumerate() {
+            let known = fetch_leaders(address).into_iter().flatten();
+            leaders.extend(known.map(|(shard, leader)| ((node, shard), leader)));
+        }
+        let watcher =
+            std::thread::Builder::new().spawn(move || watch_leaders(&watching, leaders))?;
         Ok(Self {
             shared,
             specs,
@@ -358,9 +365,11 @@ fn run_query_client_loop(
     }
 }
 
+/// The leader that each node has last reported for each shard.
+type LeadersByNode = BTreeMap<(usize, u64), String>;
+
 /// Polls the shard leaders on each node in turn, and counts the changes.
-fn watch_leaders(shared: &Shared) {
-    let mut last_leaders: BTreeMap<(usize, u64), String> = BTreeMap::new();
+fn watch_leaders(shared: &Shared, mut last_leaders: LeadersByNode) {
     let mut changes = vec![0; shared.addresses.len()];
     let mut node = 0;
 
