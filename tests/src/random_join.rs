@@ -119,7 +119,7 @@ fn side(random: &mut Random, depth: usize) -> String {
     text
 }
 
-/// Whether `message` is an error of PromQL about series that cannot be told apart.
+/// Whether `message` is an error of PromQL about duplicate series.
 pub fn is_error_about_duplicates(message: &str) -> bool {
     ["duplicate series", "multiple matches", "same labelset"]
         .iter()
