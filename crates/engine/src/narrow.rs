@@ -16,6 +16,8 @@ use promql::functions::{Action, RangeFn};
 
 /// The maximum number of matchers that are known about one expression, or carried into it.
 const MAX_MATCHERS: usize = 16;
+/// The maximum number of labels whose matchers are carried into `or`.
+const MAX_LABELS: usize = 16;
 /// How much a query may grow, in bytes. Each selector could otherwise get the matchers of all others.
 const MAX_ADDED_BYTES: usize = 1 << 20;
 
@@ -24,8 +26,29 @@ const MAX_ADDED_BYTES: usize = 1 << 20;
 pub fn narrow_joins(expr: &mut Expr) {
     if has_join(expr) {
         let originals = expr.clone();
-        let mut room = MAX_ADDED_BYTES;
-        narrow(expr, &Known::of(&originals), &[], &mut room);
+        let (mut labels, mut room) = (Vec::new(), MAX_ADDED_BYTES);
+        collect_labels(&originals, &mut labels);
+        if narrow(expr, &Known::of(&originals, &labels), &[], &mut room).is_none() {
+            *expr = originals;
+        }
+    }
+}
+
+/// Adds the first labels that have portable matchers to `labels`.
+fn collect_labels<'e>(expr: &'e Expr, labels: &mut Vec<&'e str>) {
+    for matcher in selector_of(expr).into_iter().flat_map(portable_matchers) {
+        if labels.len() < MAX_LABELS && !labels.contains(&matcher.name()) {
+            labels.push(matcher.name());
+        }
+    }
+    (expr.children().into_iter()).for_each(|child| collect_labels(child, labels));
+}
+
+fn selector_of(expr: &Expr) -> Option<&Selector> {
+    match &expr.kind {
+        ExprKind::Selector(selector) => Some(selector),
+        ExprKind::Matrix(matrix) => Some(&matrix.selector),
+        _ => None,
     }
 }
 
@@ -47,6 +70,9 @@ fn as_join(expr: &Expr) -> Option<&Binary> {
 struct Known<'e> {
     expr: &'e Expr,
     matchers: Vec<&'e Matcher>,
+    /// The labels for which a matcher that is carried into the expression removes every result
+    /// that fails it.
+    filterable: Vec<&'e str>,
     /// In the order of [`Expr::children`].
     operands: Vec<Self>,
     /// The operation, if it is one between two vectors.
@@ -54,11 +80,12 @@ struct Known<'e> {
 }
 
 impl<'e> Known<'e> {
-    fn of(expr: &'e Expr) -> Self {
+    fn of(expr: &'e Expr, labels: &[&'e str]) -> Self {
         let mut known = Self {
             expr,
             matchers: Vec::new(),
-            operands: expr.children().into_iter().map(Self::of).collect(),
+            filterable: Vec::new(),
+            operands: Vec::from_iter(expr.children().into_iter().map(|it| Self::of(it, labels))),
             join: as_join(expr),
         };
         let matchers = match (&expr.kind, &known.operands[..]) {
@@ -80,6 +107,14 @@ impl<'e> Known<'e> {
             }
         };
         known.matchers = matchers;
+
+        let is_filterable = |label: &&str| match selector_of(expr) {
+            Some(selector) => selector.extended == Extended::None,
+            None => known.operands.iter().enumerate().any(|(position, it)| {
+                it.filterable.contains(label) && flow_of_label(&known, position, label).is_separable
+            }),
+        };
+        known.filterable = labels.iter().copied().filter(is_filterable).collect();
         known
     }
 }
@@ -106,8 +141,14 @@ fn distinct<'e>(matchers: impl Iterator<Item = &'e Matcher>) -> Vec<&'e Matcher>
     kept
 }
 
-/// Narrows `expr`, of whose result only the series that satisfy `wanted` are needed.
-fn narrow<'e>(expr: &mut Expr, known: &Known<'e>, wanted: &[&'e Matcher], room: &mut usize) {
+/// Narrows `expr`, of whose result only the series that satisfy `wanted` are needed. Returns
+/// `None` if that takes more than `room` bytes.
+fn narrow<'e>(
+    expr: &mut Expr,
+    known: &Known<'e>,
+    wanted: &[&'e Matcher],
+    room: &mut usize,
+) -> Option<()> {
     match &mut expr.kind {
         ExprKind::Selector(selector) => return add_matchers(selector, wanted, room),
         ExprKind::Matrix(matrix) => return add_matchers(&mut matrix.selector, wanted, room),
@@ -121,23 +162,24 @@ fn narrow<'e>(expr: &mut Expr, known: &Known<'e>, wanted: &[&'e Matcher], room: 
                 .filter(move |it| needs_partner(join, position) && is_matched(join, it.name()))
         });
         let wanted = distinct(inherited.chain(of_partners));
-        narrow(operand, &known.operands[position], &wanted, room);
+        narrow(operand, &known.operands[position], &wanted, room)?;
     }
+    Some(())
 }
 
-fn add_matchers(selector: &mut Selector, wanted: &[&Matcher], room: &mut usize) {
+fn add_matchers(selector: &mut Selector, wanted: &[&Matcher], room: &mut usize) -> Option<()> {
     // These modifiers fail on histograms, which must not go unnoticed.
     if selector.extended != Extended::None {
-        return;
+        return Some(());
     }
     for matcher in wanted {
-        let bytes = matcher.name().len() + matcher.value().len();
-        if bytes <= *room && !selector.matchers.contains(matcher) {
-            *room -= bytes;
+        if !selector.matchers.contains(matcher) {
+            *room = room.checked_sub(matcher.name().len() + matcher.value().len())?;
             // The metric name stays last.
             selector.matchers.insert(0, (*matcher).clone());
         }
     }
+    Some(())
 }
 
 /// What an operation does with one label of one operand.
@@ -167,6 +209,12 @@ impl Flow {
 /// matchers and passes none on, because `scalar()` loses every label.
 fn flow_of_label(operation: &Known<'_>, position: usize, label: &str) -> Flow {
     match (&operation.expr.kind, operation.join) {
+        // Both sides must lose the same series, or one would fill in for the other.
+        (_, Some(join)) if join.op == BinaryOp::Or => {
+            let mut sides = operation.operands.iter();
+            let is_filterable = sides.all(|it| it.filterable.contains(&label));
+            Flow::new(false, is_filterable && is_matched(join, label))
+        }
         (_, Some(join)) => flow_through_join(join, position, label),
         (ExprKind::Aggregate(aggregate), _) => flow_through_aggregation(aggregate, label),
         (ExprKind::Call(call), _) => Flow::unchanged_if(does_function_keep(call, label)),
@@ -236,7 +284,6 @@ fn flow_through_join(join: &Binary, position: usize, label: &str) -> Flow {
     if is_matched(join, label) {
         // Match groups are independent, and a result has the value of its group.
         let is_in_every_result = match join.op {
-            BinaryOp::Or => false,
             BinaryOp::Unless => is_left,
             _ => needs_partner(join, 1 - position),
         };
@@ -300,6 +347,7 @@ mod tests {
             "a{!} and histogram_quantile(scalar(q), sum without (m) (b{+}))",
             "a{!} and label_replace(b{+}, 'm', '$1', 'n', '(.*)')",
             "absent(a{!} and b{+})",
+            "a{!} * (b{+} or sum by (n) (c{+} or d{+}))",
         ] {
             assert_narrowed(query);
         }
@@ -318,6 +366,8 @@ mod tests {
             "sum(a{!}) * b",
             "(a{!} or b) * c",
             "a{!} * (topk(1, b) or c)",
+            "a{!} * (b or c or vector(0))",
+            "a{!} * (b or on (m) c)",
             "a{!} * (topk(1, b) + fill (0) c)",
             "a{!} * topk(1, b)",
             "a{!} * limitk by (m) (1, b)",
@@ -347,6 +397,6 @@ mod tests {
         let before = expr.to_string().len();
         narrow_joins(&mut expr);
         let added = expr.to_string().len() - before;
-        assert!((MAX_ADDED_BYTES / 2..MAX_ADDED_BYTES * 2).contains(&added));
+        assert!(added <= MAX_ADDED_BYTES);
     }
 }
