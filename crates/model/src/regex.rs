@@ -192,6 +192,11 @@ impl Regex {
         self.plan.literal_prefix()
     }
 
+    /// Returns a text that every matching string contains; empty if none is known.
+    pub fn required_substring(&self) -> &str {
+        self.plan.required_substring()
+    }
+
     /// Whether every text matches, as with `.*`.
     pub fn matches_any_string(&self) -> bool {
         self.plan.matches_every_string()

@@ -112,6 +112,15 @@ impl Plan {
         }
     }
 
+    pub(super) fn required_substring(&self) -> &str {
+        let Self::Gaps(gaps) = self else { return "" };
+        let literals = gaps.middle.iter().chain(&gaps.last).map(|part| match part {
+            Part::Literal(literal) => literal.text.as_str(),
+            Part::Dotted(_) => "",
+        });
+        literals.max_by_key(|text| text.len()).unwrap_or_default()
+    }
+
     pub(super) fn matches_every_string(&self) -> bool {
         let is_empty = |part: &Part| matches!(part, Part::Literal(it) if it.text.is_empty());
         match self {

@@ -501,6 +501,22 @@ impl IndexView for MemIndex {
         Ok(())
     }
 
+    fn visit_values_that_may_contain<'s>(
+        &'s self,
+        name: u32,
+        substring: &str,
+        visit: &mut query::ValueVisitor<'_, 's>,
+    ) -> Result<(), IndexError> {
+        let values = &self.names[name as usize].values;
+        for value in values.values_that_may_contain(substring) {
+            let postings = || Ok(self.pairs[value.pair].postings.as_postings_view());
+            if !visit(&values[value], &postings)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     fn sorted_value_count(&self, name: u32) -> Result<usize, IndexError> {
         let values = &self.names[name as usize].values;
         Ok(values.len() - values.unsorted().len())

@@ -50,6 +50,15 @@ pub(super) trait IndexView {
         prefix: &str,
         visit: &mut ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError>;
+    /// Visits at least those values of label `name` that contain `substring`.
+    fn visit_values_that_may_contain<'s>(
+        &'s self,
+        name: u32,
+        _substring: &str,
+        visit: &mut ValueVisitor<'_, 's>,
+    ) -> Result<(), IndexError> {
+        self.visit_label_values(name, "", visit)
+    }
     /// Returns the values of the label `name` that pass `is_wanted`, each with the highest-numbered
     /// series that has it. If `within` is set, only those series are considered.
     fn label_values_with_highest_series_ordinal(
@@ -282,12 +291,18 @@ fn select_series_by_label_value<V: IndexView>(
         }
     };
 
-    view.visit_label_values(name, prefix, &mut |value, ids| {
+    let add_if_selected: &mut ValueVisitor<'_, '_> = &mut |value, ids| {
         if accepts_all || matcher.matches(value) == should_match {
             union.add_postings(&ids()?);
         }
         Ok(true)
-    })?;
+    };
+    match (matcher.regex()).map_or("", |regex| regex.required_substring()) {
+        substring if wants_expression_matches && prefix.is_empty() && !substring.is_empty() => {
+            view.visit_values_that_may_contain(name, substring, add_if_selected)?;
+        }
+        _ => view.visit_label_values(name, prefix, add_if_selected)?,
+    }
     Ok(union.into_union_bitmap())
 }
 

@@ -4,6 +4,8 @@
 
 use std::ops::Index;
 
+use memchr::memmem::Finder;
+
 /// The number of unsorted label values that must be exceeded before they are merged into the sorted
 /// ones.
 const MIN_UNSORTED: usize = 32;
@@ -128,6 +130,31 @@ impl LabelValues {
             .chain(self.unsorted.iter().copied().filter(has_prefix))
     }
 
+    /// Returns the values that contain `substring`, and a few others. One search of the whole buffer
+    /// is several times faster than one of each value.
+    pub(super) fn values_that_may_contain(
+        &self,
+        substring: &str,
+    ) -> impl Iterator<Item = ValueRef> {
+        const CELL_BYTES: usize = 64;
+        let (finder, texts) = (Finder::new(substring), self.texts.as_bytes());
+        let mut has_match = vec![false; texts.len() / CELL_BYTES + 1];
+        let mut start = 0;
+        while let Some(found) = texts.get(start..).and_then(|rest| finder.find(rest)) {
+            let cell = (start + found) / CELL_BYTES;
+            has_match[cell] = true;
+            start = (cell + 1) * CELL_BYTES;
+        }
+        self.iter().filter(move |value| {
+            let (first, last) = (
+                value.start / CELL_BYTES,
+                (value.start + value.len as usize) / CELL_BYTES,
+            );
+            has_match[first] | has_match[last]
+                || last > first + 1 && has_match[first..last].contains(&true)
+        })
+    }
+
     /// Returns all values of the label, sorted by text.
     pub(super) fn to_sorted(&self) -> Vec<ValueRef> {
         let mut unsorted = self.unsorted.clone();
@@ -162,7 +189,7 @@ mod tests {
     proptest! {
         #[test]
         fn removing_label_values_keeps_the_others_sorted_and_frees_memory(
-            rounds in prop::collection::vec((prop::collection::vec("[abé]{1,6}", 0..120), 1..5u32), 1..5),
+            rounds in prop::collection::vec((prop::collection::vec("[abé]{1,6}|x{70}[abé]{4}x{70}", 0..120), 1..5u32), 1..5),
             prefix in "[abé]{0,2}",
         ) {
             let mut values = LabelValues::default();
@@ -185,6 +212,9 @@ mod tests {
                 let mut found: Vec<_> = values.values_with_prefix(&prefix).map(|value| &values[value]).collect();
                 found.sort_unstable();
                 prop_assert!(found.into_iter().eq(model.keys().filter(|text| text.starts_with(&prefix))));
+                let substring = prefix.repeat(2);
+                let found: Vec<_> = values.values_that_may_contain(&substring).map(|value| &values[value]).collect();
+                prop_assert!(model.keys().all(|text| !text.contains(&substring) || found.contains(&text.as_str())));
             }
         }
     }
