@@ -149,12 +149,16 @@ fn split_says_why_it_waits_and_writes_no_new_format_until_all_nodes_accept_it() 
     })?;
     wait_for_reason(&mut cluster, "node b does not respond")?;
     ensure!(cluster.data_format("a")? == 3);
-    let metric = |name| scrape_node_metric_value(cluster.node(), name);
-    ensure!(metric("isobar_cluster_shards")? == 2.0);
-    ensure!(metric("isobar_cluster_wanted_shards")? == 3.0);
+    cluster.wait_until("the gauges are refreshed", |node| {
+        let metric = |name| scrape_node_metric_value(node, name);
+        Ok(metric("isobar_cluster_shards")? == 2.0
+            && metric("isobar_cluster_wanted_shards")? == 3.0)
+    })?;
 
     cluster.start(&["b"])?;
-    wait_for_shards(&mut cluster, 3)
+    wait_for_shards(&mut cluster, 3)?;
+    ensure!(cluster.data_format("a")? == 5);
+    Ok(())
 }
 
 #[test]
