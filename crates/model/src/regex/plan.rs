@@ -26,7 +26,50 @@ pub(super) enum Plan {
     /// The pattern consists of fixed-length parts separated by gaps (`.*`).
     Gaps(Gaps),
     /// The pattern needs the regex engine, which runs only if the text starts with `prefix`.
-    Engine { prefix: String },
+    Engine { prefix: Prefix },
+}
+
+/// What every match of a pattern starts with.
+pub(super) struct Prefix {
+    literal: String,
+    /// ASCII characters that may have any case, as in `(?i)error.*`.
+    in_any_case: String,
+}
+
+/// See [`Literal`] for why this shows no more.
+impl fmt::Debug for Prefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.literal, f)
+    }
+}
+
+impl Prefix {
+    fn of(node: &Node) -> Self {
+        let mut literal = String::new();
+        append_regex_literal_prefix(node, &mut literal);
+        let nodes = match node {
+            Node::Concat(nodes) if literal.is_empty() => strip_regex_anchors(nodes),
+            _ => &[],
+        };
+        let in_any_case = nodes.iter().map_while(|node| match node {
+            Node::Literal { c, .. } if c.is_ascii() => Some(*c),
+            _ => None,
+        });
+        Self {
+            literal,
+            in_any_case: in_any_case.collect(),
+        }
+    }
+
+    fn may_start(&self, text: &str) -> bool {
+        // Some other characters, such as the Kelvin sign, are a case of an ASCII letter.
+        let mut pairs = text
+            .bytes()
+            .take_while(u8::is_ascii)
+            .zip(self.in_any_case.bytes());
+        (self.literal.is_empty() || text.starts_with(&self.literal))
+            && pairs.all(|(found, wanted)| found.eq_ignore_ascii_case(&wanted))
+    }
 }
 
 /// A pattern of fixed-length parts separated by gaps (`.*`). A matching text starts with the first
@@ -70,9 +113,9 @@ pub(super) fn choose_regex_matching_strategy(node: &Node) -> Plan {
     if let Some(gaps) = split_regex_at_wildcards(node) {
         return Plan::Gaps(gaps);
     }
-    let mut prefix = String::new();
-    append_regex_literal_prefix(node, &mut prefix);
-    Plan::Engine { prefix }
+    Plan::Engine {
+        prefix: Prefix::of(node),
+    }
 }
 
 impl Plan {
@@ -84,9 +127,7 @@ impl Plan {
                 Some(texts.binary_search_by(|t| t.as_str().cmp(text)).is_ok())
             }
             Self::Gaps(gaps) => Some(gaps.matches(text)),
-            Self::Engine { prefix } if prefix.is_empty() || text.starts_with(prefix.as_str()) => {
-                None
-            }
+            Self::Engine { prefix } if prefix.may_start(text) => None,
             Self::Engine { .. } => Some(false),
         }
     }
@@ -104,7 +145,8 @@ impl Plan {
 
     pub(super) fn literal_prefix(&self) -> &str {
         match self {
-            Self::Set { prefix, .. } | Self::Engine { prefix } => prefix,
+            Self::Set { prefix, .. } => prefix,
+            Self::Engine { prefix } => &prefix.literal,
             Self::Gaps(gaps) => match &gaps.first {
                 Part::Literal(literal) => &literal.text,
                 Part::Dotted(_) => "",
