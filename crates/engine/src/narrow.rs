@@ -16,7 +16,7 @@ use promql::functions::{Action, RangeFn};
 
 /// The maximum number of matchers that are known about one expression, or carried into it.
 const MAX_MATCHERS: usize = 16;
-/// The maximum number of labels whose matchers are carried into `or`.
+/// The maximum number of labels whose matchers are carried into both sides of `or`, `unless` and `fill`.
 const MAX_LABELS: usize = 16;
 /// How much a query may grow, in bytes. Each selector could otherwise get the matchers of all others.
 const MAX_ADDED_BYTES: usize = 1 << 20;
@@ -209,13 +209,11 @@ impl Flow {
 /// matchers and passes none on, because `scalar()` loses every label.
 fn flow_of_label(operation: &Known<'_>, position: usize, label: &str) -> Flow {
     match (&operation.expr.kind, operation.join) {
-        // Both sides must lose the same series, or one would fill in for the other.
-        (_, Some(join)) if join.op == BinaryOp::Or => {
+        (_, Some(join)) => {
             let mut sides = operation.operands.iter();
-            let is_filterable = sides.all(|it| it.filterable.contains(&label));
-            Flow::new(false, is_filterable && is_matched(join, label))
+            let are_filterable = sides.all(|it| it.filterable.contains(&label));
+            flow_through_join(join, position, (label, are_filterable))
         }
-        (_, Some(join)) => flow_through_join(join, position, label),
         (ExprKind::Aggregate(aggregate), _) => flow_through_aggregation(aggregate, label),
         (ExprKind::Call(call), _) => Flow::unchanged_if(does_function_keep(call, label)),
         _ => Flow::unchanged_if(true),
@@ -274,7 +272,11 @@ fn names_other_label(argument: Option<&Expr>, label: &str) -> bool {
     }
 }
 
-fn flow_through_join(join: &Binary, position: usize, label: &str) -> Flow {
+fn flow_through_join(
+    join: &Binary,
+    position: usize,
+    (label, are_both_filterable): (&str, bool),
+) -> Flow {
     let is_left = position == 0;
     let matching = join.matching.as_ref();
     let is_included = matching.is_some_and(|it| it.include.iter().any(|name| name == label));
@@ -284,10 +286,15 @@ fn flow_through_join(join: &Binary, position: usize, label: &str) -> Flow {
     if is_matched(join, label) {
         // Match groups are independent, and a result has the value of its group.
         let is_in_every_result = match join.op {
+            BinaryOp::Or => false,
             BinaryOp::Unless => is_left,
             _ => needs_partner(join, 1 - position),
         };
-        return Flow::unchanged_if(is_in_every_result);
+        // If only one side of `or` lost a group, the other would fill in for it.
+        return Flow::new(
+            is_in_every_result,
+            is_in_every_result || are_both_filterable,
+        );
     }
     let has_fill = matching.is_some_and(|it| it.has_fill());
     match (join.op, matching.map(|it| it.cardinality)) {
@@ -342,8 +349,9 @@ mod tests {
             "(a{!} or b{!}) + max_over_time(c{+}[1h:])",
             "a{!} + fill_right (0) b{+}",
             "a{!} and (b{+} * on (m) group_left c)",
-            "a{!} and (b{+} unless c)",
-            "a{!} and (b{+} + fill_right (0) c)",
+            "a{!} and (b{+} unless c{+})",
+            "a{!} and (b{+} unless on (m) c)",
+            "a{!} and (b{+} + fill (0) c{+})",
             "a{!} and histogram_quantile(scalar(q), sum without (m) (b{+}))",
             "a{!} and label_replace(b{+}, 'm', '$1', 'n', '(.*)')",
             "absent(a{!} and b{+})",
@@ -368,6 +376,7 @@ mod tests {
             "a{!} * (topk(1, b) or c)",
             "a{!} * (b or c or vector(0))",
             "a{!} * (b or on (m) c)",
+            "a{!} and (topk(1, b) unless c)",
             "a{!} * (topk(1, b) + fill (0) c)",
             "a{!} * topk(1, b)",
             "a{!} * limitk by (m) (1, b)",
