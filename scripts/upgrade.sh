@@ -183,16 +183,16 @@ if [ "$old_format" -ge 3 ]; then
     await "cold storage waits for node c" grep -q 'must first run this version without --storage.format: c"' "$folder/b.log"
 fi
 # The empty marker only tests the credentials, and every version with cold storage takes it for its own.
-if grep -x 'isobar-data 4' "$folder"/{a,b,c}/NODE || find "$folder/bucket" -type f ! \( -name marker -empty \) | grep .; then
+if grep -x 'isobar-data [4-7]' "$folder"/{a,b,c}/NODE || find "$folder/bucket" -type f ! \( -name marker -empty \) | grep .; then
     echo "cold storage has written although node c is old"
     exit 1
 fi
 echo "cold storage moves nothing while node c is old"
 roll c new "$new"
 for name in a b c; do await "node $name has a cold day" has_cold_files "$name"; done
-await "all nodes use format 4" use_format 4
+await "all nodes use format 7" use_format 7
 curl -fsS "http://127.0.0.1:9490/api/v1/query?query=old&time=$old_time" | grep '"42"' >/dev/null
-echo "all nodes use format 4, and the old version's day is read from the bucket"
+echo "all nodes use format 7, and the old version's day is read from the bucket"
 kill -0 "${pids[load]}" || { echo "the load ended before the last node was back"; exit 1; }
 touch "$folder/upgraded"
 wait "${pids[load]}"

@@ -166,7 +166,7 @@ fn bench_label_index(c: &mut Criterion) {
     );
 
     bench_label_index_lookups(c, "index in memory", &mem_index);
-    let sealed = SealedIndex::open(&block).expect("a block just sealed");
+    let sealed = SealedIndex::open(block).expect("a block just sealed");
     bench_label_index_lookups(c, "index sealed", &sealed);
 }
 

@@ -17,8 +17,10 @@ use serde::{Deserialize, Serialize};
 use storage::FileId;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The newest version of manifests. Only one whose groups share day files has it.
-pub(crate) const VERSION: u32 = 2;
+/// The version of a manifest whose groups share day files.
+const SHARED_FILES_VERSION: u32 = 2;
+/// The newest version of manifests, which marks a backup of data format 7.
+pub(crate) const VERSION: u32 = 3;
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const GROUPS: &str = "groups";
 /// The size in bytes of the parts into which a day file is split. The parts are separate objects
@@ -287,6 +289,16 @@ impl Manifest {
         }
     }
 
+    /// Makes versions before data format 7 reject the backup, if it `has_series_times`.
+    pub(crate) fn with_series_times(self, has_series_times: bool) -> Self {
+        let version = if has_series_times {
+            VERSION
+        } else {
+            self.version
+        };
+        Self { version, ..self }
+    }
+
     /// Returns each content once.
     pub(crate) fn day_files_and_snapshot_records(&self) -> Vec<Content> {
         let (groups, mut seen) = (self.groups.iter(), HashSet::new());
@@ -296,7 +308,7 @@ impl Manifest {
 
     pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {
         if (self.groups.iter()).any(|group| !group.stored_with.is_empty()) {
-            self.version = VERSION;
+            self.version = self.version.max(SHARED_FILES_VERSION);
         }
         self.checksum.clear();
         self.checksum = compute_manifest_checksum(&serde_json::to_string_pretty(&self)?);

@@ -124,6 +124,7 @@ impl BackupSource for MockCluster {
                 cluster_id: self.id.to_owned(),
                 groups: vec![0],
                 may_share_day_files: true,
+                may_have_series_times: false,
             })
         })
     }

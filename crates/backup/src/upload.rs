@@ -69,6 +69,7 @@ pub async fn create_backup(
         cluster_id,
         groups,
         may_share_day_files,
+        may_have_series_times,
     } = source.fetch_cluster_identity_and_raft_groups().await?;
     let name = format!(
         "{}-{:08x}",
@@ -114,7 +115,10 @@ pub async fn create_backup(
             on_progress,
         };
         upload
-            .upload_raft_groups_and_manifest(Manifest::new(header), groups)
+            .upload_raft_groups_and_manifest(
+                Manifest::new(header).with_series_times(may_have_series_times),
+                groups,
+            )
             .await?;
         Ok(CompleteBackup {
             progress: upload.progress,

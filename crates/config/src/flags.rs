@@ -89,9 +89,9 @@ pub struct ServeFlags {
     /// move to cold storage scale with it.
     #[arg(long = "storage.maintenance-interval", value_name = "DURATION", default_value = "10s", value_parser = parse_maintenance_interval)]
     pub maintenance_interval: Millis,
-    /// Newest data format that this node agrees to. While any node has 2, an upgraded cluster can
-    /// be rolled back.
-    #[arg(long = "storage.format", value_name = "N", default_value = "6", value_parser = clap::value_parser!(u32).range(2..=6))]
+    /// Newest data format that this node agrees to. While any node has that of an earlier version,
+    /// an upgraded cluster can be rolled back to it.
+    #[arg(long = "storage.format", value_name = "N", default_value = "7", value_parser = clap::value_parser!(u32).range(2..=7))]
     pub storage_format: u32,
     /// Caches, buffers and thread pools.
     #[command(flatten)]

@@ -11,15 +11,17 @@ use storage::{SelectorTable, StoreConfig};
 /// The format that adds day files, the retirement of sources (the series of one target) and
 /// retention rules to format 2.
 pub const DAY_FILE_DATA_FORMAT: u32 = 3;
-/// The format with skeletons of day files. A cluster switches to it only when it uses cold storage.
+/// The format with skeletons of day files. A cluster needs it only when it uses cold storage.
 pub const COLD_DATA_FORMAT: u32 = 4;
-/// The format with shards that were split. A cluster switches to it at its first split.
+/// The format with shards that were split. A cluster needs it from its first split on.
 pub const SPLIT_DATA_FORMAT: u32 = 5;
 /// The format with pending day files and adopted objects. Only a cluster that was restored in the
-/// background, or recovered from its bucket, has it.
+/// background, or recovered from its bucket, needs it.
 pub const RESTORE_DATA_FORMAT: u32 = 6;
+/// The format whose indexes have the times of each series, and are stored in blocks or segments.
+pub const SERIES_TIMES_DATA_FORMAT: u32 = 7;
 /// The newest format that this version reads.
-pub const NEWEST_DATA_FORMAT: u32 = RESTORE_DATA_FORMAT;
+pub const NEWEST_DATA_FORMAT: u32 = SERIES_TIMES_DATA_FORMAT;
 
 /// The source of the shared secret with which nodes prove that they belong to the cluster.
 #[derive(Clone, Default)]

@@ -13,6 +13,7 @@
 //! | `boundaries.rs` | the samples of a rising chunk that a rate needs |
 //! | `write.rs` | series → a file, in bounded memory |
 //! | `read.rs` | a file → the samples of a series; all series in order |
+//! | `index.rs` | a file → the label index of a tenant, and the series of a time range |
 //! | `skeleton.rs`, `fetch.rs` | files whose samples are in cold storage |
 //! | `inherited.rs` | files that a split has handed down, which also have the sibling's series |
 //! | `origin.rs` | the inherited files from which a file was trimmed |
@@ -24,6 +25,7 @@ mod boundaries;
 mod cache;
 mod fetch;
 pub(crate) mod fuzz;
+mod index;
 mod inherited;
 mod layout;
 mod origin;
@@ -53,8 +55,9 @@ use crate::cold::ColdAccess;
 use crate::head::DAY_MS;
 use crate::kv::Files;
 
-pub(crate) use cache::{DayCache, LoadedIndex};
+pub(crate) use cache::DayCache;
 pub(crate) use fetch::FetchPlan;
+pub(crate) use layout::FileLayout;
 pub(crate) use origin::Origin;
 pub(crate) use read::{DayReader, SeriesScan};
 pub(crate) use skeleton::{ColdRecord, download_skeleton};

@@ -3,7 +3,7 @@
 use model::{Code, Failure};
 
 /// An error of the storage layer.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// A disk or database operation failed. A retry may succeed when `full` is set (no space left).
     #[error("{what}: {message}")]

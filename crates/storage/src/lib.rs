@@ -74,6 +74,7 @@ pub mod meta;
 pub mod metrics;
 mod out_of_order;
 pub mod page;
+mod periods;
 mod retention;
 pub mod salvage;
 pub mod scheduling;

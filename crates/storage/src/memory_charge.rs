@@ -6,6 +6,7 @@ use model::Failure;
 use model::seam::QueryBudget;
 
 /// Memory charged to a query's budget, released on drop.
+#[derive(Debug)]
 pub(crate) struct MemoryCharge {
     pub(crate) budget: Arc<QueryBudget>,
     bytes: u64,

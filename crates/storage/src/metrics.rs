@@ -56,6 +56,12 @@ pub struct Metrics {
     pub index_cache_misses: Counter,
     /// The number of cache misses for blocks of day files.
     pub block_cache_misses: Counter,
+    /// The uncompressed bytes of label indexes and series tables that were read from disk.
+    pub loaded_index_bytes: Counter,
+    /// The number of series that queries have found in indexes and had to look at.
+    pub queried_series: Counter,
+    /// The number of samples that queries have decoded.
+    pub queried_samples: Counter,
     /// The number of samples dropped because the other Prometheus of their HA pair had already
     /// written that period.
     pub ha_deduplicated: Counter,
@@ -173,6 +179,21 @@ impl Metrics {
                 "block_cache_misses",
                 "Blocks of day files that were not cached",
                 &metrics.block_cache_misses,
+            ),
+            (
+                "loaded_index_bytes",
+                "Uncompressed bytes of label indexes and series tables that were read from disk",
+                &metrics.loaded_index_bytes,
+            ),
+            (
+                "queried_series",
+                "Series that queries have decoded from an index",
+                &metrics.queried_series,
+            ),
+            (
+                "queried_samples",
+                "Samples that queries have decoded",
+                &metrics.queried_samples,
             ),
         ] {
             sub.register(name, help, counter.clone());

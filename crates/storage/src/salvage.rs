@@ -18,6 +18,7 @@ use crate::day_file::{self, FileRecord};
 use crate::index::SealedIndex;
 use crate::kv::{Batch, Family, Kv, RocksConfig, RocksKv};
 use crate::page::{PageReader, PageScratch};
+use crate::shard::page_index::{PART_LABELS, PARTS_PER_INDEX};
 use crate::shard::{
     PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key,
 };
@@ -584,13 +585,13 @@ fn find_corrupt_label_index_records(
 
 /// Checks a database record of a day's label index for corruption.
 pub(crate) fn verify_label_index_record(key: &[u8], value: &[u8]) -> Result<(), String> {
-    // The key layout is: day prefix of 9 bytes, tenant as `u32`, record number as `u32`. Record 0
-    // of a tenant is the sealed label index itself.
+    // The key layout is: day prefix of 9 bytes, tenant as `u32`, part as `u32`.
     let is_index = key.len() == DAY_PREFIX_LEN + 8
-        && key[DAY_PREFIX_LEN + 4..] == [0; 4]
+        && (key.last_chunk())
+            .is_some_and(|it| u32::from_be_bytes(*it) % PARTS_PER_INDEX == PART_LABELS)
         && key[DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4] != [0xff; 4];
     if is_index {
-        SealedIndex::open(value)
+        SealedIndex::open(value.to_vec())
             .map(|_| ())
             .map_err(|e| e.to_string())
     } else if parse_day_file_key(key).is_some() {

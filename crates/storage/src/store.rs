@@ -240,6 +240,12 @@ impl Store {
             .store(true, Ordering::Relaxed);
     }
 
+    /// Enables storing the times of each series in indexes, and the indexes of day files in blocks.
+    /// Versions before data format 7 can read neither.
+    pub fn enable_series_times(&self) {
+        (self.shared.compaction.writes_series_times).store(true, Ordering::Relaxed);
+    }
+
     /// Returns the bucket and the cache from which cold day files are read.
     pub fn cold_access(&self) -> &Arc<ColdAccess> {
         &self.shared.cold

@@ -8,6 +8,7 @@ mod restored;
 mod s3;
 mod split;
 mod support;
+mod work;
 
 use anyhow::{Result, ensure};
 use support::*;
@@ -30,7 +31,7 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
     history.delete_ten_minutes_of_samples(&node, 3)?;
     let before = history.run_range_queries(&node)?;
     node.stop()?;
-    ensure!(day_file_names(&data).is_empty() && !data_dir_has_format_version_3(&data)?);
+    ensure!(day_file_names(&data).is_empty() && data_format_of_dir(&data)? == 2);
 
     for cut in 0..4 {
         let mut node = Node::spawn(&data, &[NO_CONFIG, TWO_SHARDS])?;
@@ -39,7 +40,7 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
         drop(node);
         disk.remount()?;
         ensure!(
-            data_dir_has_format_version_3(&data)? && !day_file_names(&data).is_empty(),
+            data_format_of_dir(&data)? == 7 && !day_file_names(&data).is_empty(),
             "after cut {cut}"
         );
     }
@@ -56,7 +57,7 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
         .join("snapshots")
         .join(snapshot["data"]["name"].as_str().unwrap_or_default());
     ensure!(
-        data_dir_has_format_version_3(&snapshot_dir)?
+        data_format_of_dir(&snapshot_dir)? == 7
             && day_file_names(&snapshot_dir) == day_file_names(&data)
     );
     history.verify_query_results_unchanged(&Node::start(&snapshot_dir, &[NO_CONFIG])?, &before)
@@ -78,7 +79,7 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
         );
         for data in &data {
             ensure!(
-                day_file_names(data).is_empty() && !data_dir_has_format_version_3(data)?,
+                day_file_names(data).is_empty() && data_format_of_dir(data)? == 2,
                 "before {name} was upgraded"
             );
         }
@@ -138,6 +139,70 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
         nodes.push(node);
     }
     Ok(())
+}
+
+#[test]
+fn replicas_that_seal_on_both_sides_of_the_switch_to_format_7_agree_and_repair() -> Result<()> {
+    const HELD: &str = "--storage.format=6";
+    let (dir, history) = (tempfile::tempdir()?, History::new(3));
+    let (mut nodes, mut address) = three_nodes::start_cluster(dir.path(), &[TWO_SHARDS, HELD])?;
+    let data = ["a", "b", "c"].map(|name| dir.path().join(name));
+    let mut start = |name: &str, flags: &[&str]| {
+        let flags = [flags, &[TWO_SHARDS, QUICK_MAINTENANCE]].concat();
+        let (mut node, peer_address) = three_nodes::spawn_node_of_three_node_cluster(
+            dir.path(),
+            name,
+            Some(&address),
+            &flags,
+        )?;
+        node.wait_until_ready()?;
+        node.wait_for_some("the cluster is healthy", poll_healthy)?;
+        if name == "b" {
+            address = peer_address;
+        }
+        anyhow::Ok(node)
+    };
+
+    for name in ["a", "b"] {
+        nodes.remove(0).stop()?;
+        nodes.push(start(name, &[QUICK_SEALING])?);
+    }
+    let status = cluster::run_cluster_command(&nodes[0], &["status"])?;
+    ensure!(status.contains("accept data format 7: c"), "{status}");
+    nodes.remove(0).stop()?;
+    history.write_samples(&nodes[0])?;
+    let before = history.run_range_queries(&nodes[0])?;
+    for (node, data) in nodes.iter_mut().zip(&data) {
+        wait_for_day_file_count(node, data, 6)?;
+        ensure!(data_format_of_dir(data)? == 3);
+    }
+
+    // With the default delay, it does not seal the last day yet.
+    let mut last = start("c", &[])?;
+    last.wait_for_some("the format is switched", |_| {
+        Ok((data_format_of_dir(&data[2])? == 7).then_some(()))
+    })?;
+    last.stop()?;
+    let mut last = start("c", &[QUICK_SEALING])?;
+    wait_for_day_file_count(&mut last, &data[2], 6)?;
+    let [old, also_old, new] = data.each_ref().map(|data| {
+        let mut names = day_file_names(data).into_iter();
+        names
+            .find(|name| name.contains(&history.date(2)))
+            .unwrap_or_default()
+    });
+    ensure!(old == also_old && old != new, "{old} {also_old} {new}");
+    for node in nodes.iter().chain([&last]) {
+        history.verify_query_results_unchanged(node, &before)?;
+    }
+
+    // No other replica has this file, so the whole replica is rebuilt from theirs.
+    last.stop()?;
+    std::fs::remove_file(data[2].join("db/days").join(&new))?;
+    start("c", &[QUICK_SEALING])?.wait_for_some("the day is back", |node| {
+        ensure!(day_file_names(&data[2]).contains(&old));
+        (history.verify_query_results_unchanged(node, &before)).map(Some)
+    })
 }
 
 #[test]

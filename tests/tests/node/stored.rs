@@ -9,6 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use tempfile::TempDir;
 use testkit::node::{Node, binary_path};
 use tests::cluster::poll_healthy;
 
@@ -224,17 +225,60 @@ fn backups_of_earlier_versions_restore() -> Result<()> {
 
 #[test]
 fn cold_days_of_data_format_4_are_read_from_their_bucket() -> Result<()> {
-    check_archive_with_bucket("format-4", "cold")
+    check_archive_with_bucket("format-4", "cold").map(drop)
 }
 
 #[test]
 fn split_shards_of_data_format_5_read_only_their_own_series() -> Result<()> {
-    check_archive_with_bucket("format-5", "split")
+    check_archive_with_bucket("format-5", "split").map(drop)
 }
 
 #[test]
 fn adopted_objects_of_data_format_6_are_read_from_their_bucket() -> Result<()> {
-    check_archive_with_bucket("format-6", "adopted")
+    check_archive_with_bucket("format-6", "adopted").map(drop)
+}
+
+#[test]
+fn index_blocks_and_segments_of_data_format_7_are_read() -> Result<()> {
+    let (_dir, node) = check_archive_with_bucket("format-7", "times")?;
+    // One of 3,000 pods began in each 20 seconds of this day, and ended ten minutes later.
+    for (metric, midnight) in [
+        ("sealed_pod", 1_798_761_600.0),
+        ("ended_pod", 1_798_848_000.0),
+    ] {
+        let count = |query: String, time| node.query_value(&query, Some(midnight + time));
+        ensure!(count(format!("count(count_over_time({metric}[1d]))"), 86_399.0)? == Some(3000.0));
+        ensure!(count(format!("count({metric})"), 30_010.0)? == Some(15.0));
+    }
+    Ok(())
+}
+
+#[test]
+fn an_object_that_26dc860b_trimmed_after_a_split_is_repaired_from_an_earlier_backup() -> Result<()>
+{
+    let dir = unpack_archive_with_bucket("26dc860b", "trimmed")?;
+    let lost = remove_day_objects(&dir.path().join("bucket"))?;
+    ensure!(lost > 8, "only {lost} objects");
+
+    let output = Command::new(binary_path())
+        .current_dir(dir.path())
+        .args([
+            "tsdb",
+            "cold",
+            "verify",
+            "--objstore.config-file=bucket.yml",
+        ])
+        .arg(format!(
+            "--repair-from=file://{}/backup",
+            dir.path().display()
+        ))
+        .output()?;
+    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+    ensure!(
+        text.contains(&format!("repaired {lost} of {lost}")),
+        "{text}"
+    );
+    check_directory_with_bucket(dir.path()).map(drop)
 }
 
 #[test]
@@ -253,25 +297,51 @@ fn pending_days_of_data_format_6_arrive_from_a_backup_whose_shards_share_files()
     check_queries_match_recorded_results(&node, &stored.join("7f01253.json"))
 }
 
-fn check_archive_with_bucket(format: &str, kind: &str) -> Result<()> {
+/// Returns the number of removed objects.
+fn remove_day_objects(directory: &Path) -> Result<usize> {
+    let mut count = 0;
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            count += remove_day_objects(&path)?;
+        } else if path.to_string_lossy().contains("/2026-") {
+            std::fs::remove_file(path)?;
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
+fn check_archive_with_bucket(format: &str, kind: &str) -> Result<(TempDir, Node)> {
+    let dir = unpack_archive_with_bucket(format, kind)?;
+    let node = check_directory_with_bucket(dir.path())?;
+    Ok((dir, node))
+}
+
+fn unpack_archive_with_bucket(format: &str, kind: &str) -> Result<TempDir> {
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored");
     let dir = tempfile::tempdir()?;
     unpack_data_dir_archive(&stored.join(format), kind, dir.path())?;
     let bucket = dir.path().join("bucket");
     let bucket = serde_json::json!({"type": "FILESYSTEM", "config": {"directory": bucket}});
     std::fs::write(dir.path().join("bucket.yml"), bucket.to_string())?;
-    let config = dir.path().join("config.yml");
+    Ok(dir)
+}
+
+fn check_directory_with_bucket(dir: &Path) -> Result<Node> {
+    let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored");
+    let config = dir.join("config.yml");
     let section = "isobar: {cold_storage: {objstore_config_file: bucket.yml, after: 1d}}";
     std::fs::write(&config, section)?;
 
     let config = format!("--config.file={}", config.display());
-    let node = Node::start(&dir.path().join("data"), &[&config, FLAGS[1]])?;
+    let node = Node::start(&dir.join("data"), &[&config, FLAGS[1]])?;
     check_queries_match_recorded_results(&node, &stored.join("7f01253.json"))?;
     let (_, metrics) = node.http_get("/metrics")?;
     let reads = "isobar_cold_storage_requests_total{operation=\"get\"} ";
     let reads = metrics.lines().find_map(|line| line.strip_prefix(reads));
     ensure!(reads.is_some_and(|reads| reads != "0"), "no day was cold");
-    Ok(())
+    Ok(node)
 }
 
 #[test]

@@ -71,8 +71,13 @@ async fn serve_raft_groups_to_back_up(State(state): SharedState) -> Result<Respo
         .fetch_cluster_identity_and_raft_groups()
         .await?;
     Ok(success_response(|out| {
-        *out +=
-            &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups, "mayShareDayFiles": plan.may_share_day_files}).to_string()
+        *out += &serde_json::json!({
+            "clusterId": plan.cluster_id,
+            "groups": plan.groups,
+            "mayShareDayFiles": plan.may_share_day_files,
+            "mayHaveSeriesTimes": plan.may_have_series_times,
+        })
+        .to_string()
     }))
 }
 

@@ -1,13 +1,13 @@
 //! Upgrades of the cluster's on-disk data format. The meta group records a format once all members
 //! accept it, and never downgrades. Until then no node writes anything that the previous version
-//! cannot read. Format 3 is recorded automatically, and later ones once cold storage or a
-//! split needs them.
+//! cannot read. Formats 3 and 7 are recorded automatically, and those between them once cold
+//! storage, a split or a restore needs them.
 
 use model::Failure;
-use storage::MetaWrite;
+use storage::{MetaTable, MetaWrite};
 
 use super::Context;
-use crate::config::DAY_FILE_DATA_FORMAT;
+use crate::config::{DAY_FILE_DATA_FORMAT, SERIES_TIMES_DATA_FORMAT};
 use crate::error::RETRY_AFTER;
 use crate::meta::members::node_accepts_data_format;
 use crate::raft::command::Command;
@@ -16,11 +16,16 @@ use crate::raft::command::Command;
 /// format. Present from version 3 on.
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
 
+/// Returns the data format that a meta state records, or `None` before 3.
+pub(crate) fn read_data_format(table: &MetaTable) -> Option<u32> {
+    let recorded = table.get(FORMAT_KEY).ok()??;
+    str::from_utf8(&recorded).ok()?.parse().ok()
+}
+
 impl Context {
     /// Returns the cluster's data format according to the local meta state, or `None` before 3.
     pub(crate) fn recorded_data_format(&self) -> Option<u32> {
-        let recorded = self.store.meta_table().get(FORMAT_KEY).ok()??;
-        str::from_utf8(&recorded).ok()?.parse().ok()
+        read_data_format(self.store.meta_table())
     }
 
     /// Returns whether the cluster writes day files, according to the local meta state.
@@ -41,44 +46,35 @@ impl Context {
             .collect()
     }
 
-    /// Commits the upgrade to the format of day files if this node leads the meta group and all
-    /// members accept that format. Once the upgrade is committed, switches the local storage to it.
-    /// The node must belong to a cluster.
+    /// Returns whether this node and all other members accept the data format `format`.
+    pub(crate) fn all_members_accept_data_format(&self, format: u32) -> bool {
+        // This node's member record may date from its previous run.
+        self.config.format >= format && self.members_rejecting_data_format(format).is_empty()
+    }
+
+    /// Commits the newest automatic format that all members accept, if this node leads the meta
+    /// group, and switches the local storage to the committed format. The node must belong to a
+    /// cluster.
     pub(crate) async fn upgrade_data_format_if_all_members_support_it(
         &self,
     ) -> Result<(), Failure> {
-        // Check the local configuration too, because this node's member record may date from its
-        // previous run.
-        let is_agreed = || {
-            self.config.format >= DAY_FILE_DATA_FORMAT
-                && self
-                    .members_rejecting_data_format(DAY_FILE_DATA_FORMAT)
-                    .is_empty()
-        };
-        if !self.uses_day_files() && self.meta_group()?.leader_term().is_some() && is_agreed() {
-            let writes = vec![MetaWrite::Put {
-                key: FORMAT_KEY.to_vec(),
-                value: DAY_FILE_DATA_FORMAT.to_string().into_bytes(),
-            }];
-            if self
-                .commit_meta_command(&Command {
-                    conditions: vec![(FORMAT_KEY.to_vec(), None)],
-                    writes,
-                })
-                .await?
-            {
-                tracing::info!(
-                    format = DAY_FILE_DATA_FORMAT,
-                    "all nodes accept the data format of day files; using it"
-                );
-            }
+        let mut automatic = [SERIES_TIMES_DATA_FORMAT, DAY_FILE_DATA_FORMAT].into_iter();
+        let mut result = Ok(());
+        if let Some(format) = automatic.find(|it| self.all_members_accept_data_format(*it))
+            && self.recorded_data_format() < Some(format)
+            && self.meta_group()?.leader_term().is_some()
+        {
+            result = self.upgrade_to_data_format(format).await;
         }
 
         if let Some(format) = self.recorded_data_format() {
             self.data_dir.upgrade_format(format)?;
+            if format >= SERIES_TIMES_DATA_FORMAT {
+                self.store.enable_series_times();
+            }
             self.store.enable_day_files();
         }
-        Ok(())
+        result
     }
 
     /// Switches the cluster and this node's directory to `format`, unless they have a later one.

@@ -827,10 +827,10 @@ mod tests {
             );
         }
 
-        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 7")).unwrap();
+        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 8")).unwrap();
         assert!(
             open_data_dir_expecting_error(temp.path(), None)
-                .contains("has format 7, this binary reads up to 6")
+                .contains("has format 8, this binary reads up to 7")
         );
 
         std::fs::remove_file(&path).unwrap();

@@ -11,7 +11,7 @@ use storage::{MetaWrite, SelectorTable, Subject};
 use tokio::sync::mpsc;
 
 use super::Replication;
-use crate::config::RESTORE_DATA_FORMAT;
+use crate::config::{RESTORE_DATA_FORMAT, SERIES_TIMES_DATA_FORMAT};
 use crate::context::Context;
 use crate::data_dir::random_nonzero_id;
 use crate::error::RETRY_AFTER;
@@ -154,6 +154,10 @@ impl BackupSource for Replication {
                 groups: groups_to_back_up(&cluster),
                 may_share_day_files: (context.members_rejecting_data_format(RESTORE_DATA_FORMAT))
                     .is_empty(),
+                // The switch may happen during the backup.
+                may_have_series_times: context
+                    .all_members_accept_data_format(SERIES_TIMES_DATA_FORMAT)
+                    || context.recorded_data_format() >= Some(SERIES_TIMES_DATA_FORMAT),
             })
         })
     }

@@ -15,8 +15,10 @@ use storage::{MetaPair, Shard};
 
 use super::Replication;
 use crate::ReplicationError;
-use crate::config::COLD_DATA_FORMAT;
+use crate::config::{COLD_DATA_FORMAT, RESTORE_DATA_FORMAT};
 use crate::context::Context;
+use crate::context::format::FORMAT_KEY;
+use crate::coordination::prefixed_coordination_store_key;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::retention_record::RETENTION_KEY;
 use crate::maintenance::size_limit::estimate_day_sizes;
@@ -137,10 +139,16 @@ pub(super) fn read_object_list(path: &Path) -> io::Result<Vec<ColdObject>> {
 /// Records that the data directory is a copy which no original node has confirmed. The original
 /// cluster may then still exist, and need the same objects.
 pub(crate) fn mark_cluster_as_copy(context: &Context) -> Result<(), ReplicationError> {
-    if context.data_dir.data_format() < COLD_DATA_FORMAT {
+    // Without cold storage, the mark would stay until a later first upload, and stop deletions then.
+    let (dir, catalog) = (
+        context.data_dir.dir(),
+        prefixed_coordination_store_key(b"cold/"),
+    );
+    if (context.store.meta_table().scan_by_prefix(&catalog)?).is_empty()
+        && matches!(dir.join(UPLOADS_FILE).try_exists(), Ok(false))
+    {
         return Ok(());
     }
-    let dir = context.data_dir.dir();
     let path = dir.join(COPY_FILE);
     durable_file::replace(&path, b"")
         .map_err(ReplicationError::io(path.display().to_string(), "write"))
@@ -262,6 +270,9 @@ impl Replication {
                 .get(RETENTION_KEY)?
                 .map(|it| (RETENTION_KEY.to_vec(), it)),
         );
+        // A recovery starts with the format of restores, unless the files need a later one.
+        let format = (context.recorded_data_format()).filter(|it| *it > RESTORE_DATA_FORMAT);
+        records.extend(format.map(|it| (FORMAT_KEY.to_vec(), it.to_string().into_bytes())));
         if read_cluster_state(table)?.as_ref() != Some(&*cluster) {
             return Err(Failure::unavailable("the cluster is changing", RETRY_AFTER));
         }

@@ -227,6 +227,11 @@ impl Replication {
             )?)
         })?;
 
+        // A flush during the replay of the WAL would otherwise forget the first timestamps.
+        if data_dir.data_format() >= crate::config::SERIES_TIMES_DATA_FORMAT {
+            store.enable_series_times();
+        }
+
         let raft_runtime = build_tokio_runtime("raft", 1)?;
         let data_runtime = build_tokio_runtime("shards", config.apply_threads.max(2))?;
 

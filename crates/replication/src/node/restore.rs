@@ -16,7 +16,7 @@ use super::new_cluster::{NewNode, RestorePart, ShardLocation, hash_to_nonzero_id
 use crate::config::{
     COLD_DATA_FORMAT, DAY_FILE_DATA_FORMAT, RESTORE_DATA_FORMAT, SPLIT_DATA_FORMAT,
 };
-use crate::context::format::FORMAT_KEY;
+use crate::context::format::{FORMAT_KEY, read_data_format};
 use crate::data_dir::{
     DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, random_nonzero_id,
     restrict_to_owner, write_identity_to_node_file,
@@ -164,10 +164,10 @@ impl RestoreDir {
     /// Stages the state of the meta group for a recovery from cold storage. Performs blocking I/O.
     pub fn stage_cluster_outline(&self, outline: &ClusterOutline) -> Result<(), StorageError> {
         let mut records = outline.records.clone();
-        records.push((
-            FORMAT_KEY.to_vec(),
-            RESTORE_DATA_FORMAT.to_string().into_bytes(),
-        ));
+        if !records.iter().any(|(key, _)| key == FORMAT_KEY) {
+            let format = RESTORE_DATA_FORMAT.to_string().into_bytes();
+            records.push((FORMAT_KEY.to_vec(), format));
+        }
         let mut incoming = self.open_download_staging_area(Subject::Meta)?;
         MetaTable::stage_snapshot_of_pairs(&mut incoming, &outline.mark, &records)
     }
@@ -250,10 +250,9 @@ impl RestoreDir {
             );
         }
 
-        let recorded_format = store.meta_table().get(FORMAT_KEY)?;
-        let has_restore_format = recorded_format
-            == Some(RESTORE_DATA_FORMAT.to_string().into_bytes())
-            || dir.join(SOURCE_FILE).try_exists().map_err(failed())?;
+        // The restore decides whether the directory needs cold storage, but later formats stay.
+        let recorded_format = read_data_format(store.meta_table());
+        let recorded_format = recorded_format.filter(|format| *format >= RESTORE_DATA_FORMAT);
         let (node, membership_state) = NewNode {
             original: &cluster,
             id: self.derive_ids(&store, &cluster, target)?.cluster,
@@ -272,7 +271,9 @@ impl RestoreDir {
                 node,
                 membership: membership_state,
             },
-            if has_restore_format {
+            if let Some(format) = recorded_format {
+                format
+            } else if dir.join(SOURCE_FILE).try_exists().map_err(failed())? {
                 RESTORE_DATA_FORMAT
             } else if cluster.map.epoch() > model::Epoch(1) {
                 SPLIT_DATA_FORMAT

@@ -108,6 +108,11 @@ impl BlockTable {
         self.end.offset
     }
 
+    /// Returns the number of records in all blocks.
+    pub(super) fn end_record(&self) -> u32 {
+        self.end.record
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         self.encoded.capacity() + self.checkpoints.capacity() * size_of::<Checkpoint>()
     }

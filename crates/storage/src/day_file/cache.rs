@@ -10,29 +10,11 @@ use prometheus_client::metrics::counter::Counter;
 use quick_cache::sync::Cache;
 use quick_cache::{OptionsBuilder, Weighter};
 
-use super::SeriesLocation;
 use crate::StorageError;
-use crate::index::{SealedIndex, SeriesIndex as _};
 use crate::metrics::Metrics;
 
 /// The memory overhead of a cache entry in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
-
-/// The label index of a day and tenant.
-#[derive(Debug)]
-pub(crate) struct LoadedIndex {
-    pub(crate) index: SealedIndex<Vec<u8>>,
-    /// Where the samples of each series are stored, by the series' ordinal in the label index.
-    /// Empty for a day file, whose series table is read piece by piece instead.
-    pub(crate) locations: Vec<SeriesLocation>,
-}
-
-impl LoadedIndex {
-    pub(crate) fn with_memory_size(self) -> (Self, usize) {
-        let bytes = self.index.memory_bytes() + size_of_val(&*self.locations);
-        (self, bytes)
-    }
-}
 
 /// A key of the caches for past days' data: a day file's hash (or an id from
 /// [`DayCache::new_owner_id`]), and the number of a block or label index within it. The value of a
@@ -101,6 +83,8 @@ pub(crate) struct DayCache {
     /// The cache of sample blocks, of pages of series tables, and of the series, label names and
     /// label values that selectors match.
     pub(crate) blocks: PartCache,
+    /// Counts the bytes of label indexes and series tables that are loaded into the caches.
+    pub(crate) loaded_index_bytes: Counter,
     next_owner_id: AtomicU64,
 }
 
@@ -110,6 +94,7 @@ impl DayCache {
             // The index cache is not sharded, because a cache entry must fit into one cache shard.
             indexes: PartCache::new(index_bytes, 1, &metrics.index_cache_misses),
             blocks: PartCache::new(block_bytes, 8, &metrics.block_cache_misses),
+            loaded_index_bytes: metrics.loaded_index_bytes.clone(),
             next_owner_id: AtomicU64::new(0),
         })
     }

@@ -11,12 +11,14 @@ use crate::codec::{Reader, encode_checksummed_record};
 /// the chunks of a series.
 pub fn fuzz_decoders(data: &[u8]) {
     let block = encode_checksummed_record(VERSION, data);
-    if let Ok(directory) = layout::FileDirectory::decode(&block, 145) {
-        let _ = directory.sample_byte_range();
+    for layout in layout::FileLayout::ALL {
+        if let Ok(directory) = layout::FileDirectory::decode(&block, (145, layout)) {
+            let _ = (directory.sample_byte_range(), directory.index_records(0));
+        }
+        let _ = layout::decode_series_table_page(data, layout);
     }
     let _ = crate::ColdInventory::decode(&block);
     let _ = layout::RecordBlock::decode(&block, 0..3);
-    let _ = layout::decode_series_table_page(data);
 
     for (width, is_increase) in [(7000, false), (7000, true), (9100, true)] {
         let mut windows = Windows::new((4000, 22_000), 9000, width).expect("the windows are valid");

@@ -56,40 +56,40 @@ impl DayFile {
     }
 
     /// Returns the ordinals of the shard's series in the file.
-    pub(crate) fn owned_ordinals(&self) -> Result<RoaringBitmap, StorageError> {
+    pub(crate) fn owned_ordinals(self: &Arc<Self>) -> Result<RoaringBitmap, StorageError> {
         let mut ordinals = RoaringBitmap::new();
         if self.owned_series_filter().is_none() {
             ordinals.insert_range(0..self.get_or_load_block_directory()?.n_series);
             return Ok(ordinals);
         }
         for tenant in self.tenant_numbers()? {
-            if let Some(loaded) = self.load_index(tenant)? {
-                ordinals |= &*loaded.index.all_series();
+            if let Some(index) = self.load_index(tenant, None)? {
+                ordinals |= &*index.all_series();
             }
         }
         Ok(ordinals)
     }
 
-    /// Restricts the file's `index` of `tenant` to the shard's series. A split divides no source, so
-    /// the labels of one series decide for all others of its source.
-    pub(super) fn hide_series_of_other_shards(
+    /// Returns the shard's series in the file's `index` of `tenant`, or `None` if it owns all. A split
+    /// divides no source, so the labels of one series decide for all others of its source.
+    pub(super) fn find_owned_series(
         &self,
         directory: &FileDirectory,
         tenant: u32,
-        index: &mut SealedIndex<Vec<u8>>,
-    ) -> Result<(), StorageError> {
+        index: &SealedIndex,
+    ) -> Result<Option<RoaringBitmap>, StorageError> {
         let Some(owned) = self.owned_series_filter() else {
-            return Ok(());
+            return Ok(None);
         };
         let tenant = (owned.tenants.get(tenant as usize))
             .ok_or_else(|| self.report_corruption(&"it has a tenant that the shard lacks"))?;
         let (mut visible, mut window) = (RoaringBitmap::new(), BlockWindow::default());
         for (page, (_, record)) in directory.pages.iter().enumerate() {
-            let entries = self.load_series_table_page(&mut window, *record)?;
+            let entries = self.load_series_table_page(&mut window, (*record, directory.layout))?;
             let mut first = (page * PAGE_SERIES) as u32;
             for source in entries.chunk_by(|a, b| a.location.0 == b.location.0) {
                 let end = first + source.len() as u32;
-                let labels = (index.get_labels(first)).map_err(|e| self.report_corruption(&e))?;
+                let labels = (index.get_labels(first)).map_err(|e| self.report_index_error(e))?;
                 let key = labels.map(|labels| topology::placement_key(tenant, &labels));
                 if key.is_some_and(|key| owned.keys.contains(&key)) {
                     visible.insert_range(first..end);
@@ -97,7 +97,6 @@ impl DayFile {
                 first = end;
             }
         }
-        index.restrict_to_series(visible);
-        Ok(())
+        Ok(Some(visible))
     }
 }

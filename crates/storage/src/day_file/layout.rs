@@ -10,15 +10,39 @@ use crate::codec::{
     DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_signed_varint,
     put_varint,
 };
+use crate::periods::{Periods, decode_periods, encode_periods};
 
 /// The number of series in one page of a day file's series table, which maps each series to the
 /// record with its samples.
 pub(super) const PAGE_SERIES: usize = 1024;
 /// The size in bytes of the trailer at the end of the file, which locates the directory.
 pub(super) const TRAILER_BYTES: usize = 21;
-const MAGIC: &[u8] = b"ISOBDAY\n";
+/// The size in bytes of the blocks into which the body of a label index is divided.
+pub(super) const INDEX_BLOCK_BYTES: usize = 8 << 10;
 /// The maximum compression ratio, which bounds a reader's allocation for a block.
 const MAX_COMPRESSION_RATIO: usize = 4096;
+
+/// What a day file has besides its samples.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum FileLayout {
+    /// Each label index is one block. Repairs compare hashes, so these bytes must never change.
+    #[default]
+    WholeIndexes,
+    /// Label indexes are divided into blocks, and the series table has the periods of each series.
+    /// It exists from data format 7 on.
+    IndexBlocks,
+}
+
+impl FileLayout {
+    pub(crate) const ALL: [Self; 2] = [Self::IndexBlocks, Self::WholeIndexes];
+
+    fn magic(self) -> &'static [u8] {
+        match self {
+            Self::WholeIndexes => b"ISOBDAY\n",
+            Self::IndexBlocks => b"ISOBDA2\n",
+        }
+    }
+}
 
 /// Encodes `contents` as a checksummed block of a day file. It is compressed only if that saves
 /// enough space to justify the cost of decompression.
@@ -47,18 +71,21 @@ pub(super) fn decode_compressed_checksummed_block(block: &[u8]) -> Result<Vec<u8
     contents.ok_or_else(|| reader.invalid_field("compressed block"))
 }
 
-pub(super) fn encode_day_file_trailer(directory_offset: u64) -> Vec<u8> {
-    encode_checksummed_record(VERSION, &[&directory_offset.to_le_bytes(), MAGIC].concat())
+pub(super) fn encode_day_file_trailer(directory_offset: u64, layout: FileLayout) -> Vec<u8> {
+    let body = [&directory_offset.to_le_bytes(), layout.magic()].concat();
+    encode_checksummed_record(VERSION, &body)
 }
 
-pub(super) fn decode_day_file_trailer(trailer: &[u8]) -> Result<u64, DecodeError> {
+/// Returns the offset of the directory, and the file's layout.
+pub(super) fn decode_day_file_trailer(trailer: &[u8]) -> Result<(u64, FileLayout), DecodeError> {
     let mut reader = Reader::new(decode_checksummed_record(VERSION, trailer)?);
     let offset = reader.read_u64()?;
-    if reader.remaining_bytes() == MAGIC {
-        Ok(offset)
-    } else {
-        Err(reader.invalid_field("magic number"))
-    }
+    let mut layouts = FileLayout::ALL.into_iter();
+    let layout = layouts.find(|layout| layout.magic() == reader.remaining_bytes());
+    Ok((
+        offset,
+        layout.ok_or_else(|| reader.invalid_field("magic number"))?,
+    ))
 }
 
 /// A decompressed block of a day file, with the byte range of each record in it.
@@ -114,19 +141,28 @@ impl RecordBlock {
 
 /// An entry of a day file's series table, which is ordered by source (a target's series) and slot
 /// (the index within it). The entry's position is the series' ordinal in the label index.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TableEntry {
     pub(super) location: SeriesLocation,
     /// The number of the record that holds the series' samples.
     pub(super) record: u32,
+    pub(super) periods: Periods,
 }
 
-pub(super) fn encode_series_table_page(entries: impl Iterator<Item = TableEntry>) -> Vec<u8> {
+pub(super) fn encode_series_table_page(
+    entries: impl Iterator<Item = TableEntry> + Clone,
+    layout: FileLayout,
+) -> Vec<u8> {
     let mut out = Vec::new();
+    if layout == FileLayout::IndexBlocks {
+        put_varint(&mut out, 2 * entries.clone().count() as u64);
+        encode_periods(entries.clone().map(|entry| entry.periods), &mut out);
+    }
     let mut previous = [0; 4];
     for TableEntry {
         location: (source, slot, reference),
         record,
+        ..
     } in entries
     {
         let numbers = [
@@ -143,8 +179,15 @@ pub(super) fn encode_series_table_page(entries: impl Iterator<Item = TableEntry>
     out
 }
 
-pub(super) fn decode_series_table_page(record: &[u8]) -> Result<Vec<TableEntry>, DecodeError> {
+pub(super) fn decode_series_table_page(
+    record: &[u8],
+    layout: FileLayout,
+) -> Result<Vec<TableEntry>, DecodeError> {
     let mut reader = Reader::new(record);
+    let mut periods = decode_periods(match layout {
+        FileLayout::WholeIndexes => &[],
+        FileLayout::IndexBlocks => reader.read_bytes()?,
+    });
     let mut numbers = [0i64; 4];
     let mut entries = Vec::with_capacity(PAGE_SERIES.min(record.len() / 4));
     while !reader.is_empty() {
@@ -156,6 +199,7 @@ pub(super) fn decode_series_table_page(record: &[u8]) -> Result<Vec<TableEntry>,
         entries.push(TableEntry {
             location,
             record: record as u32,
+            periods: periods.next().unwrap_or(Periods::WHOLE_DAY),
         });
     }
     Ok(entries)
@@ -165,7 +209,8 @@ pub(super) fn decode_series_table_page(record: &[u8]) -> Result<Vec<TableEntry>,
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TenantEntry {
     pub(super) number: u32,
-    /// The number of the record that holds the tenant's label index.
+    /// The number of the first record of the tenant's label index. Its blocks follow, up to the
+    /// index of the next tenant.
     pub(super) index_record: u32,
     /// The timestamp of the tenant's oldest sample, in ms.
     pub(super) min_time: i64,
@@ -175,13 +220,25 @@ pub(super) struct TenantEntry {
 /// of its first series, and the number of the record that holds the page.
 pub(super) type TablePages = Vec<((u32, u32), u32)>;
 
+/// The periods of all series on a page of the series table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PagePeriods {
+    /// No series overlaps what this does not overlap.
+    pub(super) union: Periods,
+    /// Every series overlaps what this overlaps.
+    pub(super) intersection: Periods,
+}
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct FileDirectory {
+    pub(super) layout: FileLayout,
     pub(super) shard: u32,
     pub(super) day: i64,
     pub(super) blocks: BlockTable,
     pub(super) n_series: u32,
     pub(super) pages: Arc<TablePages>,
+    /// One element for each page, or none if the layout has no periods.
+    pub(super) page_periods: Vec<PagePeriods>,
     /// The tenants that have series in the day file, in ascending order of their numbers.
     pub(super) tenants: Vec<TenantEntry>,
 }
@@ -206,6 +263,13 @@ impl FileDirectory {
         )
     }
 
+    /// Returns the records of a tenant's label index.
+    pub(super) fn index_records(&self, tenant: u32) -> Option<Range<u32>> {
+        let next = self.tenants.partition_point(|it| it.number <= tenant);
+        let end = (self.tenants.get(next)).map_or(self.blocks.end_record(), |it| it.index_record);
+        Some(self.find_tenant(tenant)?.index_record..end)
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_varint(&mut out, self.shard.into());
@@ -218,6 +282,18 @@ impl FileDirectory {
                 .into_iter()
                 .for_each(|number| put_varint(&mut out, (*number).into()));
         }
+        for PagePeriods {
+            union,
+            intersection,
+        } in &self.page_periods
+        {
+            out.extend([
+                union.first,
+                union.last,
+                intersection.first,
+                intersection.last,
+            ]);
+        }
         for tenant in &self.tenants {
             put_varint(&mut out, tenant.number.into());
             put_varint(&mut out, tenant.index_record.into());
@@ -229,10 +305,14 @@ impl FileDirectory {
 
     /// Decodes the block directory of a day file. `offset` is the position in the file at which the
     /// directory begins.
-    pub(super) fn decode(block: &[u8], offset: u64) -> Result<Self, DecodeError> {
+    pub(super) fn decode(
+        block: &[u8],
+        (offset, layout): (u64, FileLayout),
+    ) -> Result<Self, DecodeError> {
         let contents = decode_compressed_checksummed_block(block)?;
         let mut reader = Reader::new(&contents);
         let mut directory = Self {
+            layout,
             shard: reader.read_varint32("shard")?,
             day: reader.read_signed_varint()?,
             blocks: BlockTable::decode_from(&mut reader, offset)?,
@@ -248,6 +328,17 @@ impl FileDirectory {
             Arc::make_mut(&mut directory.pages).push((first, reader.read_varint32("record")?));
         }
 
+        for _ in (0..directory.pages.len()).filter(|_| layout == FileLayout::IndexBlocks) {
+            let mut read_periods = || {
+                let (first, last) = (reader.read_u8()?, reader.read_u8()?);
+                Ok::<_, DecodeError>(Periods { first, last })
+            };
+            directory.page_periods.push(PagePeriods {
+                union: read_periods()?,
+                intersection: read_periods()?,
+            });
+        }
+
         while !reader.is_empty() {
             let number = reader.read_varint32("tenant")?;
             let index = reader.read_varint32("record")?;
@@ -261,6 +352,7 @@ impl FileDirectory {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.blocks.memory_bytes() + size_of_val(&**self.pages) + size_of_val(&*self.tenants)
+        let pages = size_of_val(&**self.pages) + size_of_val(&*self.page_periods);
+        self.blocks.memory_bytes() + pages + size_of_val(&*self.tenants)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use model::seam::SeriesData;
 use model::{ShardId, TenantId};
 
-use super::{DayFile, DayWriter, FileId, FileRecord, SeriesScan};
+use super::{DayFile, DayWriter, FileId, FileLayout, FileRecord, SeriesScan};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, put_varint};
 
@@ -52,13 +52,20 @@ impl Origin {
         tenants: &[TenantId],
     ) -> Result<Arc<DayFile>, StorageError> {
         ancestor.shard.set_owned_range(Some(self.keys), tenants);
-        let mut scan = SeriesScan::new(ancestor, &ancestor.tenant_numbers()?)?;
-        let mut writer = DayWriter::new(&ancestor.shard, ancestor.day)?;
-        let mut data = SeriesData::default();
-        while let Some(series) = scan.next(&mut data)? {
-            writer.add_series(&series, &data)?;
+        let mut id = None;
+        // The origin does not say which data format the cluster had.
+        for layout in FileLayout::ALL {
+            let mut scan = SeriesScan::new(ancestor, &ancestor.tenant_numbers()?)?;
+            let mut writer = DayWriter::new(&ancestor.shard, ancestor.day, layout)?;
+            let mut data = SeriesData::default();
+            while let Some(series) = scan.next(&mut data)? {
+                writer.add_series(&series, &data)?;
+            }
+            id = writer.finish_day_file_with_hash(Some(self.hash))?;
+            if id.is_some() {
+                break;
+            }
         }
-        let id = writer.finish_day_file()?.filter(|id| id.hash == self.hash);
         let reason = "this version does not write the same bytes; use the one that split the shard";
         let record = FileRecord {
             id: id.ok_or_else(|| model::Failure::internal(reason))?,

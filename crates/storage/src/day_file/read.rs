@@ -1,4 +1,4 @@
-//! Reads a day file: its indexes, the samples of a series, and all series in order.
+//! Reads a day file: its directory, the samples of a series, and all series in order.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,12 +8,14 @@ use model::seam::{SeriesData, Windows};
 use roaring::RoaringBitmap;
 
 use super::blocks::{Block, BlockWindow};
+use super::cache::PartCache;
 use super::fetch::{ColdBlockReader, FetchPlan};
 use super::layout::{
-    self, FileDirectory, PAGE_SERIES, RecordBlock, TRAILER_BYTES, TableEntry, TablePages,
+    self, FileDirectory, FileLayout, PAGE_SERIES, RecordBlock, TRAILER_BYTES, TableEntry,
+    TablePages,
 };
 use super::samples::{ChunkScratch, Timeline};
-use super::{DayFile, LoadedIndex, SeriesIdentity, SeriesLocation, VERSION};
+use super::{DayFile, SeriesIdentity, SeriesLocation, VERSION};
 use crate::StorageError;
 use crate::codec::{Reader, decode_checksummed_record};
 use crate::index::{SealedIndex, SeriesIndex as _};
@@ -28,14 +30,14 @@ impl DayFile {
     pub(super) fn read_block_directory(&self) -> Result<FileDirectory, StorageError> {
         let end = self.whole_id().size.saturating_sub(TRAILER_BYTES as u64);
         let trailer = self.read_at(self.local_offset(end), TRAILER_BYTES, 0)?;
-        let offset = layout::decode_day_file_trailer(&trailer)
+        let (offset, layout) = layout::decode_day_file_trailer(&trailer)
             .map_err(|error| self.report_corruption(&error))?;
         let block = self.read_at(
             self.local_offset(offset),
             end.saturating_sub(offset) as usize,
             0,
         )?;
-        FileDirectory::decode(&block, offset)
+        FileDirectory::decode(&block, (offset, layout))
             .map_err(|error| self.report_corruption(&format!("directory: {error}")))
     }
 
@@ -65,13 +67,15 @@ impl DayFile {
             .map_err(|error| self.report_corruption(&format!("block at offset {start}: {error}")))
     }
 
-    /// Reads a record that has a block of the day file to itself.
-    fn read_single_record_block(
+    /// Reads a record of a label index or of the series table, which has a block to itself.
+    pub(super) fn read_single_record_block(
         &self,
         window: &mut BlockWindow,
         record: u32,
     ) -> Result<Vec<u8>, StorageError> {
         let block = self.read_block(&window.locate(self, record)?[0], 0)?;
+        let bytes = block.decompressed_len() as u64;
+        self.shard.cache.loaded_index_bytes.inc_by(bytes);
         Ok(block.into_record(record))
     }
 
@@ -79,12 +83,12 @@ impl DayFile {
     pub(super) fn load_series_table_page(
         &self,
         window: &mut BlockWindow,
-        record: u32,
+        (record, layout): (u32, FileLayout),
     ) -> Result<Arc<Vec<TableEntry>>, StorageError> {
         let key = (self.record.id.hash, record.into());
         self.shard.cache.blocks.get_or_load(key, || {
             let bytes = self.read_single_record_block(window, record)?;
-            let entries = layout::decode_series_table_page(&bytes);
+            let entries = layout::decode_series_table_page(&bytes, layout);
             let entries = entries.map_err(|error| self.report_corruption(&error))?;
             let bytes = size_of_val(&*entries);
             Ok((entries, bytes))
@@ -110,39 +114,6 @@ impl DayFile {
             .get_or_load_block_directory()?
             .find_tenant(tenant)
             .map(|tenant| tenant.min_time))
-    }
-
-    /// Loads the label index of a tenant. Returns `None` if the tenant has no series in the file.
-    pub(crate) fn load_index(&self, tenant: u32) -> Result<Option<Arc<LoadedIndex>>, StorageError> {
-        let directory = self.get_or_load_block_directory()?;
-        let Some(record) = directory
-            .find_tenant(tenant)
-            .map(|tenant| tenant.index_record)
-        else {
-            return Ok(None);
-        };
-        let load = || {
-            let bytes = self.read_single_record_block(&mut BlockWindow::default(), record)?;
-            let mut index =
-                SealedIndex::open(bytes).map_err(|error| self.report_corruption(&error))?;
-            self.hide_series_of_other_shards(&directory, tenant, &mut index)?;
-            Ok(LoadedIndex {
-                index,
-                locations: Vec::new(),
-            }
-            .with_memory_size())
-        };
-        self.shard
-            .cache
-            .indexes
-            .get_or_load(
-                (
-                    self.record.id.hash,
-                    self.view_id() << 32 | u64::from(record),
-                ),
-                load,
-            )
-            .map(Some)
     }
 
     /// Reads up to `len` bytes at `offset` of the local file, verifying the checksums of all blocks
@@ -194,10 +165,9 @@ impl DayFile {
     }
 }
 
-/// The block of series or of timestamps that a day file reader currently holds, and its readahead
-/// state.
+/// The block that a reader of a day file currently holds, and its readahead state.
 #[derive(Debug, Default)]
-struct BlockCursor {
+pub(super) struct BlockCursor {
     block: Option<Arc<RecordBlock>>,
     window: BlockWindow,
     /// The number of blocks that were read consecutively before `block`, and the offset of its end.
@@ -214,16 +184,19 @@ impl BlockCursor {
         record: u32,
     ) -> Result<&[u8], StorageError> {
         if (self.block.as_ref()).is_none_or(|block| block.get(record).is_none()) {
-            self.block = Some(self.load_block(file, record)?);
+            self.block = Some(self.load_block(file, record, &file.shard.cache.blocks, |_| {})?);
         }
         let found = self.block.as_ref().and_then(|block| block.get(record));
         Ok(found.unwrap_or_default())
     }
 
-    fn load_block(
+    /// Returns the block with `record`. If `cache` lacks it, it is passed to `on_miss` too.
+    pub(super) fn load_block(
         &mut self,
         file: &Arc<DayFile>,
         record: u32,
+        cache: &PartCache,
+        on_miss: impl FnOnce(&RecordBlock),
     ) -> Result<Arc<RecordBlock>, StorageError> {
         let blocks = self.window.locate(file, record)?;
         let Block { records, bytes } = &blocks[0];
@@ -235,7 +208,7 @@ impl BlockCursor {
         self.sequential_run = (run, bytes.end);
 
         let key = (file.record.id.hash, records.start.into());
-        file.shard.cache.blocks.get_or_load(key, || {
+        cache.get_or_load(key, || {
             let block = if file.record.cold.is_some_and(|cold| cold.lacks(bytes.start)) {
                 self.cold.read_block(file, &blocks[0])?
             } else if bytes.end <= self.requested_until {
@@ -247,6 +220,7 @@ impl BlockCursor {
                 self.requested_until = blocks[ahead].bytes.end;
                 file.read_block(&blocks[0], self.requested_until - bytes.end)?
             };
+            on_miss(&block);
             let bytes = block.memory_bytes();
             Ok((block, bytes))
         })
@@ -262,6 +236,7 @@ impl BlockCursor {
 #[derive(Debug)]
 pub(crate) struct DayReader {
     pub(crate) file: Arc<DayFile>,
+    layout: FileLayout,
     n_series: u32,
     pages: Arc<TablePages>,
     table_window: BlockWindow,
@@ -284,6 +259,7 @@ impl DayReader {
         let directory = file.get_or_load_block_directory()?;
         Ok(Self {
             file: Arc::clone(file),
+            layout: directory.layout,
             n_series: directory.n_series,
             pages: Arc::clone(&directory.pages),
             table_window: BlockWindow::default(),
@@ -334,9 +310,13 @@ impl DayReader {
         self.n_series
     }
 
-    fn load_series_table_page(&mut self, page_index: usize) -> Result<&[TableEntry], StorageError> {
+    pub(super) fn load_series_table_page(
+        &mut self,
+        page_index: usize,
+    ) -> Result<&[TableEntry], StorageError> {
         let Self {
             file,
+            layout,
             pages,
             table_window,
             page,
@@ -349,7 +329,7 @@ impl DayReader {
             let Some((_, record)) = pages.get(page_index).copied() else {
                 return Ok(&[]);
             };
-            let entries = file.load_series_table_page(table_window, record)?;
+            let entries = file.load_series_table_page(table_window, (record, *layout))?;
             *page = Some((page_index, entries));
         }
         Ok(page.as_ref().map_or(&[], |(_, entries)| entries))
@@ -514,7 +494,7 @@ pub(crate) struct SeriesScan {
     reader: DayReader,
     /// The day file's label index of each tenant, with the tenant's number. The index that holds
     /// the most recently returned series comes first.
-    indexes: Vec<(u32, Arc<LoadedIndex>)>,
+    indexes: Vec<(u32, SealedIndex)>,
     /// The ordinals of the remaining series, descending.
     ordinals: Vec<u32>,
 }
@@ -525,7 +505,10 @@ impl SeriesScan {
         let reader = DayReader::new(file)?;
         let mut indexes = Vec::new();
         for tenant in tenants {
-            indexes.extend(file.load_index(*tenant)?.map(|index| (*tenant, index)));
+            indexes.extend(
+                file.load_index(*tenant, None)?
+                    .map(|index| (*tenant, index)),
+            );
         }
         Ok(Self {
             ordinals: file.owned_ordinals()?.iter().rev().collect(),
@@ -556,16 +539,15 @@ impl SeriesScan {
         let position = self
             .indexes
             .iter()
-            .position(|(_, loaded)| loaded.index.all_series().contains(ordinal));
+            .position(|(_, index)| index.all_series().contains(ordinal));
         self.indexes.swap(
             0,
             position.ok_or_else(|| file.report_corruption(&"a series has no labels"))?,
         );
-        let (tenant, loaded) = &self.indexes[0];
-        let labels = loaded
-            .index
+        let (tenant, index) = &self.indexes[0];
+        let labels = index
             .get_labels(ordinal)
-            .map_err(|error| file.report_corruption(&error))?
+            .map_err(|error| file.report_index_error(error))?
             .unwrap_or_default();
 
         let location = self.reader.locate_series_by_ordinal(ordinal)?;

@@ -117,11 +117,12 @@ fn copy_intact_series_to_new_day_file(
     };
     let mut tenants = Vec::new();
     for tenant in all_tenants {
-        tenants.extend(none_if_corrupt(file.load_index(tenant))?.map(|_| tenant));
+        tenants.extend(none_if_corrupt(file.load_index(tenant, None))?.map(|_| tenant));
     }
 
     let mut scan = SeriesScan::new(file, &tenants)?;
-    let mut writer = DayWriter::new(&file.shard, file.day)?;
+    let layout = file.get_or_load_block_directory()?.layout;
+    let mut writer = DayWriter::new(&file.shard, file.day, layout)?;
     let mut data = SeriesData::default();
     let mut lost = 0;
     loop {

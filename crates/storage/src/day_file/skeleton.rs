@@ -299,8 +299,8 @@ pub(crate) fn download_skeleton(
 
     let end = size.saturating_sub(TRAILER_BYTES as u64);
     let corrupt = |error: DecodeError| bad(end / PART_BYTES, format!("is corrupt: {error}"));
-    let offset = decode_day_file_trailer(&read(end..size)?).map_err(corrupt)?;
-    let directory = FileDirectory::decode(&read(offset..end)?, offset).map_err(corrupt)?;
+    let trailer = decode_day_file_trailer(&read(end..size)?).map_err(corrupt)?;
+    let directory = FileDirectory::decode(&read(trailer.0..end)?, trailer).map_err(corrupt)?;
     let written = directory.write_skeleton(object, target, |part, range| {
         let (bounds, bytes) = (directory.block_bounds(&range, size), read(range)?);
         verify_blocks(&bytes, &bounds).map_err(|problem| bad(part, problem))?;

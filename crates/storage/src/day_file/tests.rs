@@ -180,7 +180,12 @@ fn day_file_reads_skip_samples_outside_query_windows_or_not_needed_by_increase()
 /// Pins the byte encoding of day files. If the same samples were encoded differently, backups and
 /// replicas of different versions would copy days that they already have.
 #[test]
-fn format_md_example_matches_writer_and_reader() {
+fn format_md_examples_match_writer_and_reader() {
+    check_format_md_example(FileLayout::WholeIndexes, "day file");
+    check_format_md_example(FileLayout::IndexBlocks, "day file of format 7");
+}
+
+fn check_format_md_example(layout: FileLayout, name: &str) {
     let metrics = Metrics::default();
     let shard = ShardFiles::new(
         ShardId(3),
@@ -200,7 +205,7 @@ fn format_md_example_matches_writer_and_reader() {
         ..SeriesData::default()
     };
 
-    let mut writer = DayWriter::new(&shard, 0).unwrap();
+    let mut writer = DayWriter::new(&shard, 0, layout).unwrap();
     writer.add_series(&series, &data).unwrap();
     let file = DayFile::new(
         &shard,
@@ -215,7 +220,7 @@ fn format_md_example_matches_writer_and_reader() {
     );
     let bytes = file.read_checksum_verified_bytes(0, u64::MAX).unwrap();
     assert!(
-        bytes == crate::page::example::read_example_bytes_from_format_doc("day file"),
+        bytes == crate::page::example::read_example_bytes_from_format_doc(name),
         "{bytes:02x?}"
     );
 

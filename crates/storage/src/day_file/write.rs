@@ -10,14 +10,18 @@ use chunk::Encoder;
 use model::seam::SeriesData;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::layout::{self, FileDirectory, PAGE_SERIES, TableEntry, TenantEntry};
+use super::layout::{
+    self, FileDirectory, FileLayout, INDEX_BLOCK_BYTES, PAGE_SERIES, PagePeriods, TableEntry,
+    TenantEntry,
+};
 use super::{
     FileId, SeriesIdentity, ShardFiles, day_file_name, format_day_as_date, samples,
     shard_file_name_prefix,
 };
 use crate::StorageError;
 use crate::codec::{put_length_prefixed_bytes, put_varint};
-use crate::index::MemIndex;
+use crate::index::{IndexError, MemIndex};
+use crate::periods::Periods;
 
 /// The size in bytes at which a block of series records is closed.
 const SERIES_BLOCK_BYTES: usize = 16 << 10;
@@ -102,6 +106,44 @@ impl BlockWriter {
         self.records - 1
     }
 
+    fn append_series_table_page(&mut self, page: &[PendingSeries]) {
+        let (entries, layout) = (page.iter().map(|it| it.entry), self.directory.layout);
+        let bytes = layout::encode_series_table_page(entries.clone(), layout);
+        let record = self.append_record_to_block(&bytes, 0);
+        let TableEntry {
+            location: (source, slot, _),
+            periods: first,
+            ..
+        } = page[0].entry;
+        Arc::make_mut(&mut self.directory.pages).push(((source, slot), record));
+
+        if layout == FileLayout::IndexBlocks {
+            let periods = entries.map(|entry| entry.periods);
+            self.directory.page_periods.push(PagePeriods {
+                union: periods.clone().fold(first, Periods::union),
+                intersection: periods.fold(first, Periods::intersection),
+            });
+        }
+    }
+
+    /// Returns the number of the index's first record.
+    fn append_label_index(&mut self, index: &MemIndex) -> Result<u32, IndexError> {
+        let (mut first, mut body) = (Vec::new(), Vec::new());
+        match self.directory.layout {
+            FileLayout::WholeIndexes => index.serialize_index_into(&mut first)?,
+            FileLayout::IndexBlocks => (first, body) = index.serialize_index_with_body()?,
+        }
+        // One read is then enough, and the two parts compress better together.
+        if first.len() + body.len() <= INDEX_BLOCK_BYTES {
+            first.append(&mut body);
+        }
+        let record = self.append_record_to_block(&first, 0);
+        for block in body.chunks(INDEX_BLOCK_BYTES) {
+            self.append_record_to_block(block, 0);
+        }
+        Ok(record)
+    }
+
     fn end_block(&mut self) {
         if !self.block.is_empty() {
             self.append_bytes(&layout::encode_compressed_checksummed_block(&self.block));
@@ -119,8 +161,13 @@ impl BlockWriter {
 
 impl DayWriter {
     /// Creates a writer of a day file. At most one writer per shard and day may exist at a time.
-    pub(crate) fn new(shard: &Arc<ShardFiles>, day: i64) -> Result<Self, StorageError> {
+    pub(crate) fn new(
+        shard: &Arc<ShardFiles>,
+        day: i64,
+        layout: FileLayout,
+    ) -> Result<Self, StorageError> {
         let directory = FileDirectory {
+            layout,
             shard: shard.shard.0,
             day,
             ..FileDirectory::default()
@@ -160,7 +207,7 @@ impl DayWriter {
         series: &SeriesIdentity,
         data: &SeriesData,
     ) -> Result<u64, StorageError> {
-        let Some(oldest) = data.timestamps.first() else {
+        let Some((oldest, newest)) = data.timestamps.first().zip(data.timestamps.last()) else {
             return Ok(0);
         };
         if self
@@ -198,6 +245,7 @@ impl DayWriter {
         let entry = TableEntry {
             location: series.location,
             record: 0,
+            periods: Periods::between(self.output.directory.day, *oldest, *newest),
         };
         let size = record.len() as u64;
         let bytes = start as u64..start as u64 + size;
@@ -346,7 +394,15 @@ impl DayWriter {
 
     /// Completes the file, which is durable under its final name when this returns. Returns `None`
     /// and creates no file if there are no series.
-    pub(crate) fn finish_day_file(mut self) -> Result<Option<FileId>, StorageError> {
+    pub(crate) fn finish_day_file(self) -> Result<Option<FileId>, StorageError> {
+        self.finish_day_file_with_hash(None)
+    }
+
+    /// Like [`Self::finish_day_file`], but also creates no file unless it has the `expected` hash.
+    pub(super) fn finish_day_file_with_hash(
+        mut self,
+        expected: Option<u128>,
+    ) -> Result<Option<FileId>, StorageError> {
         if self.series.is_empty() {
             return Ok(None);
         }
@@ -357,20 +413,12 @@ impl DayWriter {
 
         output.directory.n_series = self.series.len() as u32;
         for page in self.series.chunks(PAGE_SERIES) {
-            let record = output.append_record_to_block(
-                &layout::encode_series_table_page(page.iter().map(|series| series.entry)),
-                0,
-            );
-            let (source, slot, _) = page[0].entry.location;
-            Arc::make_mut(&mut output.directory.pages).push(((source, slot), record));
+            output.append_series_table_page(page);
         }
 
         for (number, (index, min_time)) in std::mem::take(&mut self.tenants) {
-            let mut sealed = Vec::new();
-            index
-                .serialize_index_into(&mut sealed)
+            let index = (output.append_label_index(&index))
                 .map_err(|error| model::Failure::internal(error.to_string()))?;
-            let index = output.append_record_to_block(&sealed, 0);
             output.directory.tenants.push(TenantEntry {
                 number,
                 index_record: index,
@@ -381,7 +429,7 @@ impl DayWriter {
         output.append_bytes(
             &[
                 output.directory.encode(),
-                layout::encode_day_file_trailer(output.size),
+                layout::encode_day_file_trailer(output.size, output.directory.layout),
             ]
             .concat(),
         );
@@ -389,6 +437,9 @@ impl DayWriter {
             hash: output.hasher.digest128(),
             size: output.size,
         };
+        if expected.is_some_and(|hash| hash != id.hash) {
+            return Ok(None);
+        }
         self.flush_if_buffered_at_least(0)?;
         let name = day_file_name(self.shard.shard, self.output.directory.day, id);
         self.shard

@@ -53,7 +53,7 @@ pub(crate) fn append_sample_row_to_head(
     for (&slot, &bits) in slots.iter().zip(values) {
         let state = &mut source.slots[slot as usize];
         if timestamp > state.last_timestamp {
-            state.last_timestamp = timestamp;
+            state.advance_to(timestamp);
             state.bits = bits;
             if !source.slots_with_newest_deleted.is_empty() {
                 source.slots_with_newest_deleted.remove(&slot);
@@ -154,7 +154,7 @@ pub(crate) fn append_histogram_to_head(
 ) -> Result<bool, RejectReason> {
     let state = &mut source.slots[slot as usize];
     if timestamp > state.last_timestamp {
-        state.last_timestamp = timestamp;
+        state.advance_to(timestamp);
         // A stale histogram sets the series' latest float value to the staleness marker, because
         // staleness checks read only that value.
         state.bits = if histogram.is_stale() {

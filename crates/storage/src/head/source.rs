@@ -28,6 +28,9 @@ pub(crate) const MAX_SLOTS: usize = 1 << 14;
 /// The in-memory state of one of a target's series.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
+    /// No sample of the series is older. It only lets queries skip the series, and is not part of
+    /// the replicated state: a replica that does not know it has `i64::MIN`.
+    pub(crate) first_timestamp: i64,
     /// The timestamp of the series' newest sample, or [`NEVER`].
     pub(crate) last_timestamp: i64,
     /// The float bits of the newest sample. They are 0 before the first sample and for a histogram,
@@ -41,11 +44,19 @@ pub(crate) struct Slot {
 
 impl Slot {
     pub(crate) const EMPTY: Self = Self {
+        first_timestamp: i64::MAX,
         last_timestamp: NEVER,
         bits: 0,
         series: NO_SERIES,
         target: 0,
     };
+
+    /// Records a sample that is newer than the newest one.
+    #[inline]
+    pub(crate) fn advance_to(&mut self, timestamp: i64) {
+        self.first_timestamp = self.first_timestamp.min(timestamp);
+        self.last_timestamp = timestamp;
+    }
 
     /// Returns whether this entry in a target's list of series was ever used for a series, even if
     /// that series has since been evicted from memory.
@@ -343,6 +354,8 @@ impl Source {
 
     /// Adds an out-of-order sample.
     pub(crate) fn push_out_of_order_sample(&mut self, sample: OutOfOrderSample) {
+        let first = &mut self.slots[sample.slot as usize].first_timestamp;
+        *first = sample.timestamp.min(*first);
         Arc::make_mut(self.out_of_order.get_or_insert_default()).push(sample);
     }
 

@@ -352,16 +352,21 @@ impl MemIndex {
         );
     }
 
-    /// Returns the number of values of label `name`.
-    pub(crate) fn n_label_values(&self, name: &str) -> usize {
-        self.name_numbers
-            .get(name)
-            .map_or(0, |number| self.names[*number as usize].values.len())
-    }
-
     /// Appends the serialized form of the index, which [`super::SealedIndex`] reads.
     pub fn serialize_index_into(&self, out: &mut Vec<u8>) -> Result<(), IndexError> {
-        seal::serialize_immutable_label_index(self, out)
+        let (block, _) = seal::serialize_immutable_label_index(self, seal::VERSION)?;
+        if out.is_empty() {
+            *out = block;
+        } else {
+            out.extend_from_slice(&block);
+        }
+        Ok(())
+    }
+
+    /// Returns the block with which a [`super::SealedIndex`] is opened, and the body that it loads
+    /// on demand.
+    pub(crate) fn serialize_index_with_body(&self) -> Result<(Vec<u8>, Vec<u8>), IndexError> {
+        seal::serialize_immutable_label_index(self, seal::SPLIT_VERSION)
     }
 
     pub(super) fn label_pairs_in_use(&self) -> impl Iterator<Item = &LabelPair> {
@@ -641,6 +646,11 @@ impl SeriesIndex for MemIndex {
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
         query::find_label_names_or_values_with_example_series(self, terms, within, is_wanted)
+    }
+
+    fn n_label_values(&self, name: &str) -> Result<usize, IndexError> {
+        let number = self.find_label_name_number(name)?;
+        number.map_or(Ok(0), |number| self.label_value_count(number))
     }
 
     fn first_label_values(

@@ -14,6 +14,7 @@
 //! | `query.rs` | matchers, label names and values, for both kinds of index |
 //! | `seal.rs` | serializes the index of an ended partition (see `FORMAT.md`) |
 //! | `sealed.rs` | lookups in a serialized index |
+//! | `reader.rs` | reads the bytes of a serialized index, which may be loaded in blocks |
 //! | `cardinality.rs` | statistics for the status page |
 //! | `table.rs` | the labels of many series as numbers, for the cardinality explorer |
 //!
@@ -25,6 +26,7 @@ mod forward;
 mod mem;
 mod postings;
 mod query;
+mod reader;
 mod seal;
 mod sealed;
 mod shared;
@@ -34,6 +36,7 @@ mod tests;
 mod values;
 
 pub use mem::MemIndex;
+pub(crate) use reader::IndexBlocks;
 pub use sealed::SealedIndex;
 pub(crate) use shared::SharedIndex;
 pub use table::{LabelTable, TableLabel};
@@ -44,11 +47,13 @@ use model::seam::Terms;
 use model::{Labels, Matcher};
 use roaring::RoaringBitmap;
 
+use crate::StorageError;
+
 /// An error from building or reading a sealed index. An in-memory index never fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     /// The index was written by a newer version, or the bytes are not an index.
-    #[error("index has format version {0}, this binary supports {known}", known = seal::VERSION)]
+    #[error("index has format version {0}, this binary supports {known}", known = seal::SPLIT_VERSION)]
     Version(u8),
     /// The checksum does not match the data.
     #[error("index checksum is {found:08x}, computed {expected:08x}")]
@@ -64,6 +69,22 @@ pub enum IndexError {
     /// The serialized index would be larger than 4 GiB.
     #[error("index is too large to be sealed")]
     TooLarge,
+    /// A block of the index could not be loaded. Corruption of the block is reported already.
+    #[error(transparent)]
+    Load(Box<StorageError>),
+}
+
+impl IndexError {
+    /// Converts the error, with `report` if it means that the loaded bytes are corrupt.
+    pub(crate) fn into_storage_error(
+        self,
+        report: impl FnOnce(&Self) -> StorageError,
+    ) -> StorageError {
+        match self {
+            Self::Load(error) => *error,
+            corrupt => report(&corrupt),
+        }
+    }
 }
 
 /// The queries that both in-memory and sealed indexes support.
@@ -83,6 +104,9 @@ pub trait SeriesIndex {
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError>;
+
+    /// Returns an upper bound on the number of values of the label `name`.
+    fn n_label_values(&self, name: &str) -> Result<usize, IndexError>;
 
     /// Returns the lowest `count` values of the label `name` among the series `within`, or among all.
     /// They are ascending, and each has an example series.

@@ -4,7 +4,6 @@
 //! satisfy every matcher, where an absent label is the empty string.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
 use model::digest::Digest;
@@ -347,16 +346,7 @@ pub(super) fn first_label_values<V: IndexView>(
     let Some(number) = view.find_label_name_number(name)? else {
         return Ok(TermsWithSeries::default());
     };
-    let mut first = BTreeMap::<String, u32>::new();
-    let is_beyond = |first: &BTreeMap<String, u32>, value: &str| {
-        first.len() >= count && (first.last_key_value()).is_none_or(|(last, _)| **last < *value)
-    };
-    let add = |first: &mut BTreeMap<String, u32>, value: &str, series: Option<u32>| {
-        first.extend(series.map(|series| (value.to_owned(), series)));
-        if first.len() > count {
-            first.pop_last();
-        }
-    };
+    let mut found = TermsWithSeries::default();
 
     // If the values of `within` are spread evenly, this many are visited to find `count` of them.
     let n_values = view.label_value_count(number)? as u64;
@@ -366,38 +356,36 @@ pub(super) fn first_label_values<V: IndexView>(
     if let Some(set) = within.filter(|set| set.len() * V::PAIRS_COST < visits(set)) {
         let value_of = |(name, value): &(u32, u32)| (*name == number).then_some(*value);
         for (value, series) in highest_series_ordinal_per_label(view, set, value_of)? {
-            let value = view.label_value_text(number, value)?;
-            if !is_beyond(&first, &value) {
-                add(&mut first, &value, Some(series));
-            }
+            found.add_label_name_or_value(&view.label_value_text(number, value)?, Some(series));
         }
     } else {
+        let add = |found: &mut TermsWithSeries, value: &str, ids: PostingsView<'_>| {
+            found.add_label_name_or_value(value, highest_series_ordinal_in_postings(&ids, within));
+        };
         let mut sorted = 0..view.sorted_value_count(number)?;
         view.visit_label_values(number, "", &mut |value, ids| {
-            let goes_on = sorted.next().is_some() && first.len() < count;
+            let goes_on = sorted.next().is_some() && found.series.len() < count;
             if goes_on {
-                add(
-                    &mut first,
-                    value,
-                    highest_series_ordinal_in_postings(&ids()?, within),
-                );
+                add(&mut found, value, ids()?);
             }
             Ok(goes_on)
         })?;
+        let last = (found.terms.iter().nth(count.saturating_sub(1))).map(str::to_owned);
         view.visit_unsorted_values(number, &mut |value, ids| {
-            if !is_beyond(&first, value) {
-                add(
-                    &mut first,
-                    value,
-                    highest_series_ordinal_in_postings(&ids()?, within),
-                );
+            if last.as_deref().is_none_or(|last| value < last) {
+                add(&mut found, value, ids()?);
             }
             Ok(true)
         })?;
     }
+
+    // Most are in order already, which a stable sort makes use of.
+    let mut first = Vec::from_iter(found.terms.iter().zip(found.series));
+    first.sort_by_key(|(value, _)| *value);
+    first.truncate(count);
     Ok(TermsWithSeries {
-        terms: first.keys().collect(),
-        series: first.into_values().collect(),
+        terms: first.iter().map(|(value, _)| *value).collect(),
+        series: first.iter().map(|(_, series)| *series).collect(),
     })
 }
 

@@ -15,6 +15,9 @@
 //!            the values that differ, or shape number + 1 varint, all values follow | numbers of values varint
 //! all        a bitmap
 //! ```
+//!
+//! Version 2 moves the groups, values, postings and forward index into a *body*, which follows the
+//! block and has its own offsets. A reader can then load just the parts of the body that it needs.
 
 use hashbrown::HashMap;
 use model::varint;
@@ -25,6 +28,8 @@ use super::{IndexError, MemIndex};
 
 /// The format version of a sealed index, stored in its first byte.
 pub(super) const VERSION: u8 = 1;
+/// The version of an index with a separate body, which exists from data format 7 on.
+pub(super) const SPLIT_VERSION: u8 = 2;
 pub(super) const HEADER_LEN: usize = 40;
 /// The size in bytes of one entry in the sealed index's directory of label names.
 pub(super) const NAME_LEN: usize = 16;
@@ -39,13 +44,13 @@ pub(super) const BITMAP: u64 = 0;
 pub(super) const SINGLE: u64 = 1;
 pub(super) const LIST: u64 = 2;
 
-/// Serializes `index` as a sealed index and appends it to `out`.
+/// Serializes `index` as a sealed index of `version`. Returns its block and its body.
 pub(super) fn serialize_immutable_label_index(
     index: &MemIndex,
-    out: &mut Vec<u8>,
-) -> Result<(), IndexError> {
-    let start = out.len();
+    version: u8,
+) -> Result<(Vec<u8>, Vec<u8>), IndexError> {
     let mut block = vec![0; HEADER_LEN];
+    let mut separate_body = Vec::new();
 
     let mut names: Vec<_> = index.label_names_in_use().collect();
     names.sort_unstable_by(|a, b| a.1.text.cmp(&b.1.text));
@@ -62,17 +67,21 @@ pub(super) fn serialize_immutable_label_index(
         let text_offset = block.len();
         block.extend_from_slice(name.text.as_bytes());
 
+        let body = match version {
+            VERSION => &mut block,
+            _ => &mut separate_body,
+        };
         let values = name.values.to_sorted();
-        let groups = block.len();
-        block.resize(
+        let groups = body.len();
+        body.resize(
             groups + GROUP_ENTRY_LEN * values.len().div_ceil(VALUES_PER_GROUP),
             0,
         );
         for (group, group_values) in values.chunks(VALUES_PER_GROUP).enumerate() {
             let entry = groups + GROUP_ENTRY_LEN * group;
-            let values_offset = try_convert_to_u32(block.len())?;
-            write_u32_at(&mut block, entry, values_offset);
-            write_u32_at(&mut block, entry + 4, try_convert_to_u32(postings.len())?);
+            let values_offset = try_convert_to_u32(body.len())?;
+            write_u32_at(body, entry, values_offset);
+            write_u32_at(body, entry + 4, try_convert_to_u32(postings.len())?);
 
             let mut previous: &[u8] = &[];
             for (index_in_group, value) in group_values.iter().enumerate() {
@@ -87,10 +96,10 @@ pub(super) fn serialize_immutable_label_index(
                     .zip(value)
                     .take_while(|(a, b)| a == b)
                     .count();
-                varint::push_varint(&mut block, shared as u64);
-                varint::push_varint(&mut block, (value.len() - shared) as u64);
-                block.extend_from_slice(&value[shared..]);
-                write_postings(pair.postings.as_postings_view(), &mut block, &mut postings)?;
+                varint::push_varint(body, shared as u64);
+                varint::push_varint(body, (value.len() - shared) as u64);
+                body.extend_from_slice(&value[shared..]);
+                write_postings(pair.postings.as_postings_view(), body, &mut postings)?;
                 previous = value;
             }
         }
@@ -120,12 +129,22 @@ pub(super) fn serialize_immutable_label_index(
     let mut all_bytes = Vec::with_capacity(all_series.serialized_size());
     serialize_bitmap(all_series.clone(), &mut all_bytes)?;
 
-    for section in [&shape_bytes, &postings, &forward, &all_bytes] {
-        header.push(try_convert_to_u32(block.len())?);
-        block.extend_from_slice(section);
+    for (section, is_in_body) in [
+        (&shape_bytes, false),
+        (&postings, true),
+        (&forward, true),
+        (&all_bytes, false),
+    ] {
+        let out = match is_in_body && version != VERSION {
+            true => &mut separate_body,
+            false => &mut block,
+        };
+        header.push(try_convert_to_u32(out.len())?);
+        out.extend_from_slice(section);
     }
 
-    block[0] = VERSION;
+    block[0] = version;
+    try_convert_to_u32(separate_body.len())?;
     let len = try_convert_to_u32(block.len())?;
     write_u32_at(&mut block, 8, len);
     for (i, number) in header.into_iter().enumerate() {
@@ -133,13 +152,7 @@ pub(super) fn serialize_immutable_label_index(
     }
     let checksum = crc32c::crc32c(&block[8..]);
     write_u32_at(&mut block, 4, checksum);
-
-    if start == 0 {
-        *out = block;
-    } else {
-        out.extend_from_slice(&block);
-    }
-    Ok(())
+    Ok((block, separate_body))
 }
 
 fn write_postings(

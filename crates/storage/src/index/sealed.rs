@@ -2,28 +2,38 @@
 //! layout is in `seal.rs`.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use hashbrown::HashMap;
 use model::labels::push_label_pair;
 use model::seam::Terms;
-use model::varint::{self, VarintError};
-use model::{Labels, Matcher};
+use model::{Labels, Matcher, StringList};
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::postings::PostingsView;
 use super::query::{self, IndexView};
+use super::reader::{IndexBlocks, Reader};
 use super::seal::{
-    BITMAP, GROUP_ENTRY_LEN, HEADER_LEN, LIST, NAME_LEN, SERIES_PER_GROUP, SINGLE,
+    BITMAP, GROUP_ENTRY_LEN, HEADER_LEN, LIST, NAME_LEN, SERIES_PER_GROUP, SINGLE, SPLIT_VERSION,
     VALUES_PER_GROUP, VERSION,
 };
 use super::{IndexError, SeriesIndex, TermsWithSeries};
 
-/// The immutable label index of a past day. It reads directly from the serialized bytes, which were
-/// verified when it was opened.
+/// The immutable label index of a past day. It reads directly from the serialized bytes. Clones
+/// share them.
 #[derive(Clone, Debug)]
-pub struct SealedIndex<B> {
-    bytes: B,
+pub struct SealedIndex {
+    resident: Arc<ResidentPart>,
+    blocks: Option<Arc<dyn IndexBlocks>>,
+}
+
+/// The part of an index that is in memory as long as it is open.
+#[derive(Clone, Debug)]
+struct ResidentPart {
+    bytes: Vec<u8>,
+    /// The position in `bytes` from which the offsets of values, postings and series count.
+    body_start: usize,
     all_series: RoaringBitmap,
     /// If set, lookups find only these series.
     visible: Option<RoaringBitmap>,
@@ -43,17 +53,18 @@ struct NameEntry<'a> {
     groups_offset: usize,
 }
 
-impl<B: AsRef<[u8]>> SealedIndex<B> {
-    /// Opens an index after verifying its version and checksum. `bytes` must be exactly one block.
-    pub fn open(bytes: B) -> Result<Self, IndexError> {
-        let block = bytes.as_ref();
-        let version = *block.first().ok_or(IndexError::Format("length"))?;
-        if version != VERSION {
+impl SealedIndex {
+    /// Opens an index after verifying its version and checksum. `bytes` must be one block, followed
+    /// by any prefix of its body.
+    pub fn open(bytes: Vec<u8>) -> Result<Self, IndexError> {
+        let version = *bytes.first().ok_or(IndexError::Format("length"))?;
+        if !(VERSION..=SPLIT_VERSION).contains(&version) {
             return Err(IndexError::Version(version));
         }
-        if block.len() < HEADER_LEN || read_u32_at(block, 8)? as usize != block.len() {
-            return Err(IndexError::Format("length"));
-        }
+        let len = read_u32_at(&bytes, 8)? as usize;
+        let block = (bytes.get(..len))
+            .filter(|_| len >= HEADER_LEN && (version == SPLIT_VERSION || len == bytes.len()))
+            .ok_or(IndexError::Format("length"))?;
 
         let found = read_u32_at(block, 4)?;
         let expected = crc32c::crc32c(&block[8..]);
@@ -74,21 +85,14 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
                 .get(all_offset..)
                 .ok_or(IndexError::Format("offset"))?,
         )?;
-        let ordered = shapes_offset <= postings_offset
-            && postings_offset <= forward_offset
-            && forward_offset <= all_offset;
-        if !ordered
-            || all_series.len() != n_series as u64
+        if all_series.len() != n_series as u64
             || n_names > block.len() / NAME_LEN
             || n_shapes > block.len()
         {
             return Err(IndexError::Format("header"));
         }
 
-        let mut reader = Reader {
-            bytes: block,
-            offset: shapes_offset,
-        };
+        let mut reader = Reader::new(block, None, shapes_offset);
         let mut shapes = Vec::with_capacity(n_shapes);
         for _ in 0..n_shapes {
             let len = reader.read_u32_varint()?;
@@ -103,7 +107,8 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
             }
             shapes.push(shape);
         }
-        Ok(Self {
+        let resident = Arc::new(ResidentPart {
+            body_start: if version == VERSION { 0 } else { len },
             all_series,
             visible: None,
             shapes,
@@ -111,16 +116,39 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
             postings_offset,
             forward_offset,
             bytes,
+        });
+        Ok(Self {
+            resident,
+            blocks: None,
         })
+    }
+
+    /// Returns an index that reads the rest of its body from `blocks`.
+    pub(crate) fn with_blocks(&self, blocks: Arc<dyn IndexBlocks>) -> Self {
+        Self {
+            resident: Arc::clone(&self.resident),
+            blocks: Some(blocks),
+        }
     }
 
     /// Hides all other series from lookups. The digest still covers them.
     pub(crate) fn restrict_to_series(&mut self, visible: RoaringBitmap) {
-        self.visible = Some(visible & &self.all_series);
+        let resident = Arc::make_mut(&mut self.resident);
+        resident.visible = Some(visible & &resident.all_series);
+    }
+
+    /// Returns the label names without reading the body, or `None` if series are hidden.
+    pub(crate) fn label_names_of_all_series(&self) -> Result<Option<StringList>, IndexError> {
+        if self.resident.visible.is_some() {
+            return Ok(None);
+        }
+        let mut names = StringList::default();
+        self.visit_label_names(&mut |_, name| names.push(name))?;
+        Ok(Some(names))
     }
 
     fn keep_visible(&self, series: RoaringBitmap) -> RoaringBitmap {
-        match &self.visible {
+        match &self.resident.visible {
             Some(visible) => series & visible,
             None => series,
         }
@@ -131,7 +159,7 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         &'s self,
         series: Option<&'s RoaringBitmap>,
     ) -> Option<Cow<'s, RoaringBitmap>> {
-        match (series, &self.visible) {
+        match (series, &self.resident.visible) {
             (Some(series), Some(visible)) => Some(Cow::Owned(series & visible)),
             (series, visible) => series.or(visible.as_ref()).map(Cow::Borrowed),
         }
@@ -139,12 +167,12 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
 
     /// Returns the number of series, including hidden ones.
     pub fn len(&self) -> u64 {
-        self.all_series.len()
+        self.resident.all_series.len()
     }
 
     /// Returns whether the index has no series.
     pub fn is_empty(&self) -> bool {
-        self.all_series.is_empty()
+        self.resident.all_series.is_empty()
     }
 
     /// Calls `visit` for each series in `within`, in ascending order, with those of its labels that
@@ -202,12 +230,13 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         })
     }
 
-    fn serialized_bytes(&self) -> &[u8] {
-        self.bytes.as_ref()
+    fn read_body_at(&self, offset: usize) -> Reader<'_> {
+        let body = &self.resident.bytes[self.resident.body_start..];
+        Reader::new(body, self.blocks.as_deref(), offset)
     }
 
     fn read_label_name_entry(&self, number: usize) -> Result<NameEntry<'_>, IndexError> {
-        if number >= self.n_names {
+        if number >= self.resident.n_names {
             return Err(IndexError::Format("name number"));
         }
         let text = std::str::from_utf8(self.read_label_name_bytes(number)?);
@@ -220,15 +249,13 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
 
     fn read_label_name_field(&self, number: usize, field: usize) -> Result<usize, IndexError> {
         let offset = HEADER_LEN + NAME_LEN * number + 4 * field;
-        Ok(read_u32_at(self.serialized_bytes(), offset)? as usize)
+        Ok(read_u32_at(&self.resident.bytes, offset)? as usize)
     }
 
     fn read_label_name_bytes(&self, number: usize) -> Result<&[u8], IndexError> {
-        let mut reader = Reader {
-            bytes: self.serialized_bytes(),
-            offset: self.read_label_name_field(number, 0)?,
-        };
-        reader.take_bytes(self.read_label_name_field(number, 1)?)
+        let start = self.read_label_name_field(number, 0)?;
+        let end = start + self.read_label_name_field(number, 1)?;
+        (self.resident.bytes.get(start..end)).ok_or(IndexError::Format("length"))
     }
 
     /// Returns a reader at the start of the prefix-compressed group number `group` among the sorted
@@ -238,19 +265,15 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         name: NameEntry<'_>,
         group: usize,
     ) -> Result<GroupReader<'_>, IndexError> {
-        let entry = name.groups_offset + GROUP_ENTRY_LEN * group;
-        let offset = read_u32_at(self.serialized_bytes(), entry)? as usize;
-        let postings_offset =
-            self.postings_offset + read_u32_at(self.serialized_bytes(), entry + 4)? as usize;
+        let mut entry = self.read_body_at(name.groups_offset + GROUP_ENTRY_LEN * group);
+        let offset = entry.read_u32()? as usize;
+        let postings_offset = self.resident.postings_offset + entry.read_u32()? as usize;
         let remaining = name
             .n_values
             .saturating_sub(VALUES_PER_GROUP * group)
             .min(VALUES_PER_GROUP);
         Ok(GroupReader {
-            reader: Reader {
-                bytes: self.serialized_bytes(),
-                offset,
-            },
+            reader: self.read_body_at(offset),
             postings_offset,
             remaining,
             text: Vec::new(),
@@ -283,19 +306,15 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         match location {
             PostingsLocation::Single(ordinal) => Ok(PostingsView::Few(Cow::Owned(vec![ordinal]))),
             PostingsLocation::Stored { kind, at, len } => {
-                let bytes = Reader {
-                    bytes: self.serialized_bytes(),
-                    offset: at,
-                }
-                .take_bytes(len)?;
+                let mut reader = self.read_body_at(at);
                 if kind == BITMAP {
-                    return Ok(PostingsView::Many(Cow::Owned(deserialize_bitmap(bytes)?)));
+                    let bitmap = deserialize_bitmap(&reader.take_bytes(len)?)?;
+                    return Ok(PostingsView::Many(Cow::Owned(bitmap)));
                 }
 
-                let mut reader = Reader { bytes, offset: 0 };
-                let mut ids = Vec::with_capacity(len);
+                let mut ids = Vec::new();
                 let mut last = 0u32;
-                while reader.offset < bytes.len() {
+                while reader.offset() - at < len {
                     last = last
                         .checked_add(reader.read_u32_varint()?)
                         .ok_or(IndexError::Format("ordinal"))?;
@@ -338,7 +357,7 @@ impl GroupReader<'_> {
         }
         self.text.truncate(prefix_len);
         self.text
-            .extend_from_slice(self.reader.take_bytes(suffix_len)?);
+            .extend_from_slice(&self.reader.take_bytes(suffix_len)?);
 
         let packed = self.reader.read_varint()?;
         let kind = packed & 3;
@@ -363,16 +382,16 @@ impl GroupReader<'_> {
     }
 }
 
-impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
+impl IndexView for SealedIndex {
     const PAIRS_COST: u64 = 4;
 
     fn all_series_ordinals(&self) -> &RoaringBitmap {
-        &self.all_series
+        &self.resident.all_series
     }
 
     fn find_label_name_number(&self, name: &str) -> Result<Option<u32>, IndexError> {
         let mut low = 0;
-        let mut high = self.n_names;
+        let mut high = self.resident.n_names;
         while low < high {
             let middle = low.midpoint(high);
             match self.read_label_name_bytes(middle)?.cmp(name.as_bytes()) {
@@ -385,7 +404,7 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
     }
 
     fn visit_label_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
-        for number in (0..).take(self.n_names) {
+        for number in (0..).take(self.resident.n_names) {
             visit(number, self.read_label_name_entry(number as usize)?.text);
         }
         Ok(())
@@ -461,27 +480,24 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         within: &RoaringBitmap,
         visit: &mut query::PairsVisitor<'_>,
     ) -> Result<(), IndexError> {
-        let block = self.serialized_bytes();
-        let mut reader = Reader {
-            bytes: block,
-            offset: 0,
-        };
+        let mut reader = self.read_body_at(0);
         let mut pairs: Vec<(u32, u32)> = Vec::new();
         let mut shape = 0usize;
         // The position, in the forward index, of the series that `reader` decodes next.
         let mut next_row = usize::MAX;
 
         for ordinal in within {
-            if !self.all_series.contains(ordinal) {
+            if !self.resident.all_series.contains(ordinal) {
                 continue;
             }
 
-            let row = usize::try_from(self.all_series.rank(ordinal) - 1)
+            let row = usize::try_from(self.resident.all_series.rank(ordinal) - 1)
                 .map_err(|_| IndexError::Format("ordinal"))?;
             if next_row > row || next_row / SERIES_PER_GROUP != row / SERIES_PER_GROUP {
                 let group = row / SERIES_PER_GROUP;
-                reader.offset = self.forward_offset
-                    + read_u32_at(block, self.forward_offset + 4 * group)? as usize;
+                let start = self.resident.forward_offset;
+                let offset = self.read_body_at(start + 4 * group).read_u32()?;
+                reader = self.read_body_at(start + offset as usize);
                 next_row = group * SERIES_PER_GROUP;
             }
 
@@ -490,6 +506,7 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
                 if tag > 0 {
                     shape = tag - 1;
                     let names = self
+                        .resident
                         .shapes
                         .get(shape)
                         .ok_or(IndexError::Format("shape number"))?;
@@ -500,6 +517,7 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
                 } else {
                     if next_row % SERIES_PER_GROUP == 0
                         || self
+                            .resident
                             .shapes
                             .get(shape)
                             .is_none_or(|s| s.len() != pairs.len())
@@ -524,9 +542,14 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
     }
 }
 
-impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
+impl SeriesIndex for SealedIndex {
     fn all_series(&self) -> Cow<'_, RoaringBitmap> {
-        Cow::Borrowed(self.visible.as_ref().unwrap_or(&self.all_series))
+        Cow::Borrowed(
+            self.resident
+                .visible
+                .as_ref()
+                .unwrap_or(&self.resident.all_series),
+        )
     }
 
     fn select_series(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
@@ -542,6 +565,11 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         let within = self.visible_among(within);
         let within = within.as_deref();
         query::find_label_names_or_values_with_example_series(self, terms, within, is_wanted)
+    }
+
+    fn n_label_values(&self, name: &str) -> Result<usize, IndexError> {
+        let number = self.find_label_name_number(name)?;
+        number.map_or(Ok(0), |number| self.label_value_count(number))
     }
 
     fn first_label_values(
@@ -601,15 +629,17 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
 
     fn memory_bytes(&self) -> usize {
         let shapes: usize = self
+            .resident
             .shapes
             .iter()
             .map(|shape| 24 + 4 * shape.capacity())
             .sum();
         let visible = self
+            .resident
             .visible
             .as_ref()
             .map_or(0, RoaringBitmap::serialized_size);
-        self.serialized_bytes().len() + self.all_series.serialized_size() + visible + shapes
+        self.resident.bytes.len() + self.resident.all_series.serialized_size() + visible + shapes
     }
 }
 
@@ -628,40 +658,4 @@ fn read_u32_at(bytes: &[u8], offset: usize) -> Result<u32, IndexError> {
         .and_then(|rest| rest.first_chunk())
         .ok_or(IndexError::Format("offset"))?;
     Ok(u32::from_le_bytes(*word))
-}
-
-/// A cursor into the bytes of a sealed index. Every read is bounds-checked.
-struct Reader<'a> {
-    bytes: &'a [u8],
-    offset: usize,
-}
-
-impl<'a> Reader<'a> {
-    fn take_bytes(&mut self, len: usize) -> Result<&'a [u8], IndexError> {
-        let end = self
-            .offset
-            .checked_add(len)
-            .filter(|end| *end <= self.bytes.len());
-        let end = end.ok_or(IndexError::Format("length"))?;
-        let part = self
-            .bytes
-            .get(self.offset..end)
-            .ok_or(IndexError::Format("offset"))?;
-        self.offset = end;
-        Ok(part)
-    }
-
-    fn read_varint(&mut self) -> Result<u64, IndexError> {
-        let (value, len) = varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default())
-            .map_err(|error| match error {
-            VarintError::Truncated => IndexError::Format("length"),
-            VarintError::Overflow => IndexError::Format("varint"),
-        })?;
-        self.offset += len;
-        Ok(value)
-    }
-
-    fn read_u32_varint(&mut self) -> Result<u32, IndexError> {
-        u32::try_from(self.read_varint()?).map_err(|_| IndexError::Format("number"))
-    }
 }

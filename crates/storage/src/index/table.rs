@@ -80,7 +80,7 @@ impl LabelTable {
     /// series.
     pub(crate) fn add_series_from_sealed_index(
         &mut self,
-        index: &SealedIndex<Vec<u8>>,
+        index: &SealedIndex,
         series: &RoaringBitmap,
     ) -> Result<(), IndexError> {
         self.label_numbers.clear();

@@ -131,6 +131,17 @@ fn assert_label_index_matches_linear_scan(
     assert_eq!(labels, expected);
 }
 
+/// The body of an index in blocks that end within most numbers and texts.
+#[derive(Debug)]
+struct SmallBlocks(Vec<u8>);
+
+impl super::IndexBlocks for SmallBlocks {
+    fn bytes_from(&self, offset: usize) -> Result<&[u8], crate::StorageError> {
+        let block = self.0.chunks(7).nth(offset / 7).unwrap_or_default();
+        Ok(block.get(offset % 7..).unwrap_or_default())
+    }
+}
+
 fn assert_mem_and_sealed_index_match_scan(
     index: &MemIndex,
     model: &Model,
@@ -138,13 +149,18 @@ fn assert_mem_and_sealed_index_match_scan(
 ) {
     let mut block = Vec::new();
     index.serialize_index_into(&mut block).unwrap();
-    let sealed = SealedIndex::open(&block).unwrap();
+    let sealed = SealedIndex::open(block.clone()).unwrap();
+    let (mut first, mut body) = index.serialize_index_with_body().unwrap();
+    first.extend(body.drain(..body.len().min(model.len() % 5)));
+    let in_blocks =
+        (SealedIndex::open(first).unwrap()).with_blocks(std::sync::Arc::new(SmallBlocks(body)));
     assert_eq!(index.len(), model.len() as u64);
     assert_eq!(sealed.len(), model.len() as u64);
 
     for matchers in queries {
         assert_label_index_matches_linear_scan(index, model, matchers);
         assert_label_index_matches_linear_scan(&sealed, model, matchers);
+        assert_label_index_matches_linear_scan(&in_blocks, model, matchers);
     }
     let pairs: BTreeSet<(&str, &str)> = model.values().flat_map(|l| l.iter()).collect();
     assert_eq!(index.label_pair_count(), pairs.len());
@@ -153,7 +169,7 @@ fn assert_mem_and_sealed_index_match_scan(
         let mut corrupted = block.clone();
         corrupted[offset] ^= 0x10;
         let is_version_byte = offset == 0;
-        match SealedIndex::open(&corrupted) {
+        match SealedIndex::open(corrupted) {
             Err(IndexError::Version(_)) => assert!(is_version_byte),
             Err(_) => {}
             Ok(_) => assert!(
@@ -169,7 +185,7 @@ fn arbitrary_matcher() -> impl Strategy<Value = Matcher> {
     let plain = prop::sample::select(vec!["", "v1", "v12", "v3", "w4", "up", "node_7"]);
     let expression = prop::sample::select(vec![
         "", ".*", ".+", "v1", "v1|v3", "(v1|w4)", "v.*", "v1.*|w.*", "[vw]1?", "|v1", "v1?",
-        "no|.*7", "v\\d+", "(?i)V1",
+        "no|.*7", "v\\d+", "(?i)V1", ".*1.*", ".*2", ".+e_.*7", ".*1.",
     ]);
     prop_oneof![
         (name.clone(), prop::bool::ANY, plain).prop_map(|(name, negated, value)| {
@@ -348,7 +364,7 @@ fn series_counts_by_pair_skip_excluded_series() {
 #[test]
 fn format_md_sealed_index_example_round_trips() {
     let bytes = crate::page::example::read_example_bytes_from_format_doc("sealed index");
-    let sealed = SealedIndex::open(&bytes).unwrap();
+    let sealed = SealedIndex::open(bytes.clone()).unwrap();
     let mut index = MemIndex::new();
     let mut model = Model::new();
     for (ordinal, (name, job)) in (0..).zip([("up", "a"), ("up", "b"), ("down", "a")]) {

@@ -1,48 +1,87 @@
-//! The label indexes of a day. A day file contains an index. The day's pages have an index in the
+//! The label indexes of a day. A day file contains an index. The day's pages have indexes in the
 //! database if some of their series have left memory, or if the day was sealed without a file.
 
 use std::sync::Arc;
 
-use hashbrown::HashMap;
-use model::Failure;
-use model::seam::QueryBudget;
-use parking_lot::Mutex;
+use model::seam::{QueryBudget, SelectRequest};
+use model::{Failure, TimeRange};
+use roaring::RoaringBitmap;
 
-use super::days::{PART_INDEX, PART_LOCATIONS};
-use super::{Shard, keys};
+use super::Shard;
+use super::page_index::PageIndex;
+use super::read::selection::corrupt_label_index_error;
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, decode_checksummed_record};
-use crate::day_file::{DayFile, DayReader, LoadedIndex, SeriesLocation};
+use crate::day_file::{DayFile, DayReader, SeriesLocation};
 use crate::index::{SealedIndex, SeriesIndex as _};
-use crate::kv::Family;
 use crate::memory_charge::MemoryCharge;
-
-const LOCATIONS_VERSION: u8 = 1;
+use crate::periods::Periods;
 
 /// The label index of one tenant for one day, from a day file or from the database.
 #[derive(Debug)]
-pub(super) struct DayIndex {
-    loaded: Arc<LoadedIndex>,
-    file: Option<Arc<DayFile>>,
+pub(super) enum DayIndex {
+    File(Arc<DayFile>, SealedIndex),
+    Pages {
+        day: i64,
+        index: Arc<PageIndex>,
+        /// The index may outlast the cache's entry.
+        _charge: Option<MemoryCharge>,
+    },
 }
 
 impl DayIndex {
-    /// Loads a tenant's index from a day file. Returns `None` if the tenant has no series in the
-    /// file.
-    pub(super) fn from_file(file: Arc<DayFile>, tenant: u32) -> Result<Option<Self>, StorageError> {
-        Ok(file.load_index(tenant)?.map(|loaded| Self {
-            loaded,
-            file: Some(file),
-        }))
+    /// Opens a tenant's index in a day file, and charges its memory to `budget`. Returns `None` if
+    /// the tenant has no series in the file.
+    pub(super) fn from_file(
+        file: &Arc<DayFile>,
+        tenant: u32,
+        budget: Option<&Arc<QueryBudget>>,
+    ) -> Result<Option<Self>, StorageError> {
+        let index = file.load_index(tenant, budget)?;
+        Ok(index.map(|index| Self::File(Arc::clone(file), index)))
     }
 
-    /// Charges the index to a query for as long as it uses it, which may outlast the cache's entry.
-    pub(super) fn charge_memory(&self, budget: &Arc<QueryBudget>) -> Result<MemoryCharge, Failure> {
-        MemoryCharge::new(budget, self.loaded.index.memory_bytes() as u64)
+    pub(super) fn label_index(&self) -> &SealedIndex {
+        match self {
+            Self::File(_, index) => index,
+            Self::Pages { index, .. } => &index.labels,
+        }
     }
 
-    pub(super) fn label_index(&self) -> &SealedIndex<Vec<u8>> {
-        &self.loaded.index
+    /// Returns the series that match `request` and may have samples in `range`.
+    pub(super) fn select_series(
+        &self,
+        request: &SelectRequest,
+        range: TimeRange,
+    ) -> Result<RoaringBitmap, Failure> {
+        let mut ordinals = (self.label_index().select_series(&request.matchers))
+            .map_err(|error| corrupt_label_index_error(&error))?;
+        self.retain_series_in_range(&mut ordinals, range)?;
+        Ok(ordinals)
+    }
+
+    /// Removes the series that are known to have no sample in `range` from `ordinals`.
+    pub(super) fn retain_series_in_range(
+        &self,
+        ordinals: &mut RoaringBitmap,
+        range: TimeRange,
+    ) -> Result<(), StorageError> {
+        match self {
+            _ if ordinals.is_empty() => {}
+            Self::File(file, _) => {
+                if let Some(periods) = file.periods_that_exclude_series(range)? {
+                    file.retain_series_in_periods(ordinals, periods)?;
+                }
+            }
+            Self::Pages { index, .. } if index.periods.is_empty() => {}
+            Self::Pages { day, index, .. } => {
+                let wanted = Periods::of_range(*day, range);
+                let is_inside = |ordinal: &u32| {
+                    (index.periods.get(*ordinal as usize)).is_none_or(|it| it.overlaps(wanted))
+                };
+                *ordinals = ordinals.iter().filter(is_inside).collect();
+            }
+        }
+        Ok(())
     }
 
     /// Returns the storage location of each series whose number in the label index is in
@@ -51,125 +90,59 @@ impl DayIndex {
         &self,
         ordinals: impl IntoIterator<Item = u32>,
     ) -> Result<Vec<SeriesLocation>, StorageError> {
-        let mut reader = self.file.as_ref().map(DayReader::new).transpose()?;
-        let missing = || StorageError::corrupt("a label index", "a series has no location");
-        let locate = |ordinal| match &mut reader {
-            Some(reader) => reader.locate_series_by_ordinal(ordinal),
-            None => self
-                .loaded
-                .locations
-                .get(ordinal as usize)
-                .copied()
-                .ok_or_else(missing),
-        };
-        ordinals.into_iter().map(locate).collect()
+        let ordinals = ordinals.into_iter();
+        match self {
+            Self::File(file, _) => {
+                let mut reader = DayReader::new(file)?;
+                (ordinals.map(|ordinal| reader.locate_series_by_ordinal(ordinal))).collect()
+            }
+            Self::Pages { index, .. } => {
+                let missing = || StorageError::corrupt("a label index", "a series has no location");
+                let locate = |ordinal| index.locations.get(ordinal as usize).copied();
+                (ordinals.map(|ordinal| locate(ordinal).ok_or_else(missing))).collect()
+            }
+        }
     }
 }
-
-/// The cache key of each day's page indexes in the node's index cache. A day's key changes when its
-/// indexes are rewritten.
-#[derive(Debug, Default)]
-pub(super) struct IndexCacheKeys(Mutex<HashMap<i64, u128>>);
 
 impl Shard {
-    /// Returns the indexes of `day` in which a tenant has series.
+    /// Returns the indexes of the pages of `day` that may have series of a tenant with samples in
+    /// `range`, and charges their memory to `budget`.
+    ///
+    /// A reader must call this before it looks up the day's file. A new file is published before
+    /// these indexes are deleted, so that order misses no series.
+    pub(super) fn label_indexes_of_pages(
+        &self,
+        (day, range): (i64, TimeRange),
+        tenant: u32,
+        budget: Option<&Arc<QueryBudget>>,
+    ) -> Result<Vec<DayIndex>, StorageError> {
+        let charged = |index: Arc<PageIndex>| {
+            let charge = budget.map(|it| MemoryCharge::new(it, index.memory_bytes() as u64));
+            Ok(DayIndex::Pages {
+                day,
+                index,
+                _charge: charge.transpose()?,
+            })
+        };
+        (self
+            .page_indexes(day, tenant, range)?
+            .into_iter()
+            .map(charged))
+        .collect()
+    }
+
+    /// Returns the indexes of the pages and of the file of `day`, like
+    /// [`Self::label_indexes_of_pages`].
     pub(super) fn label_indexes_of_day(
         &self,
-        day: i64,
+        (day, range): (i64, TimeRange),
         tenant: u32,
     ) -> Result<Vec<DayIndex>, StorageError> {
-        // Read the day's label index in the database before the one in its day file. A new day file
-        // is published before the index in the database is deleted, so this order misses no series.
-        let page_index = self
-            .cached_day_label_index_from_database(day, tenant)?
-            .map(|loaded| DayIndex { loaded, file: None });
-        let file_index = self
-            .days
-            .get(day)
-            .file
-            .map(|file| DayIndex::from_file(file, tenant))
-            .transpose()?;
-        Ok(page_index.into_iter().chain(file_index.flatten()).collect())
-    }
-
-    /// Returns the index of a day's pages for a tenant, or `None` if the tenant has no series in
-    /// it.
-    pub(super) fn cached_day_label_index_from_database(
-        &self,
-        day: i64,
-        tenant: u32,
-    ) -> Result<Option<Arc<LoadedIndex>>, StorageError> {
-        if !self.days.get(day).has_pages {
-            return Ok(None);
+        let mut indexes = self.label_indexes_of_pages((day, range), tenant, None)?;
+        if let Some(file) = self.days.get(day).file {
+            indexes.extend(DayIndex::from_file(&file, tenant, None)?);
         }
-        let cache = &self.files.cache;
-        let owner = *self
-            .index_cache_keys
-            .0
-            .lock()
-            .entry(day)
-            .or_insert_with(|| cache.new_owner_id());
-        let cached = cache.indexes.get_or_load((owner, tenant.into()), || {
-            let (index, bytes) = self
-                .read_day_label_index_from_database(day, tenant)?
-                .map(LoadedIndex::with_memory_size)
-                .unzip();
-            Ok((index.map(Arc::new), bytes.unwrap_or(0)))
-        })?;
-        Ok(Option::clone(&cached))
+        Ok(indexes)
     }
-
-    /// Drops the cached page indexes of the days that were rewritten.
-    pub(super) fn invalidate_page_label_indexes(&self, is_rewritten: impl Fn(i64) -> bool) {
-        let owners: Vec<u128> = self
-            .index_cache_keys
-            .0
-            .lock()
-            .extract_if(|day, _| is_rewritten(*day))
-            .map(|(_, owner)| owner)
-            .collect();
-        self.files.cache.evict_cached_day_files_and_indexes(&owners);
-    }
-
-    fn read_day_label_index_from_database(
-        &self,
-        day: i64,
-        tenant: u32,
-    ) -> Result<Option<LoadedIndex>, StorageError> {
-        let name = format!("index of day {day}, tenant {tenant}");
-        // Read the label index and its series locations through one cursor for a consistent view,
-        // because both may be rewritten meanwhile.
-        let mut cursor = self.kv.open_uncached_cursor(Family::Index);
-        let mut read_part = |read_part| -> Result<Option<Vec<u8>>, StorageError> {
-            let key = keys::day_index_key(day, self.id, tenant, read_part);
-            cursor.seek(&key);
-            let found = cursor.current_record()?.filter(|(found, _)| *found == key);
-            Ok(found.map(|(_, value)| value.to_vec()))
-        };
-
-        let Some(bytes) = read_part(PART_INDEX)? else {
-            return Ok(None);
-        };
-        let locations_record = read_part(PART_LOCATIONS)?.ok_or_else(|| {
-            self.report_corruption(&name, "its series locations are missing".into())
-        })?;
-        let locations = decode_series_locations(&locations_record)
-            .map_err(|e| self.report_corruption(&name, e.to_string()))?;
-        let index =
-            SealedIndex::open(bytes).map_err(|e| self.report_corruption(&name, e.to_string()))?;
-        Ok(Some(LoadedIndex { index, locations }))
-    }
-}
-
-fn decode_series_locations(record: &[u8]) -> Result<Vec<SeriesLocation>, DecodeError> {
-    let mut reader = Reader::new(decode_checksummed_record(LOCATIONS_VERSION, record)?);
-    let mut last = (0u32, 0u32, 0u64);
-    (0..reader.read_count(3)?)
-        .map(|_| {
-            last.0 = last.0.wrapping_add(reader.read_varint32("source")?);
-            last.1 = last.1.wrapping_add(reader.read_varint32("slot")?);
-            last.2 = last.2.wrapping_add(reader.read_varint()?);
-            Ok(last)
-        })
-        .collect()
 }

@@ -14,18 +14,10 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{Shard, keys};
 use crate::StorageError;
-use crate::codec::{encode_checksummed_record, put_varint};
 use crate::day_file::{DayFile, FileRecord, ShardFiles, format_day_as_date};
 use crate::head::day_number_of_timestamp;
 use crate::kv::{Family, Kv, key_prefix_exclusive_upper_bound};
 
-const LOCATIONS_VERSION: u8 = 1;
-
-/// The last component of the database key of the label index that is written when a day is sealed.
-pub(super) const PART_INDEX: u32 = 0;
-/// The last component of the database key of the series locations of a sealed day's index: for each
-/// series, its source (target), slot (position in the source) and ref, in index order.
-pub(super) const PART_LOCATIONS: u32 = 1;
 /// The reserved tenant number in the database keys of the markers that record whether a day is
 /// sealed (completely indexed).
 pub(super) const SEAL_TENANT: u32 = u32::MAX;
@@ -359,21 +351,6 @@ impl Days {
         self.set_day_file(day, None);
         self.stored.write().remove(&day);
     }
-}
-
-/// Encodes the location (source, slot and ref) of each series in a sealed day's index as a database
-/// record.
-pub(super) fn encode_series_locations(locations: &[(u32, u32, u64)]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(locations.len() * 4);
-    put_varint(&mut out, locations.len() as u64);
-    let mut last = (0u32, 0u32, 0u64);
-    for location in locations {
-        put_varint(&mut out, u64::from(location.0.wrapping_sub(last.0)));
-        put_varint(&mut out, u64::from(location.1.wrapping_sub(last.1)));
-        put_varint(&mut out, location.2.wrapping_sub(last.2));
-        last = *location;
-    }
-    encode_checksummed_record(LOCATIONS_VERSION, &out)
 }
 
 impl Shard {

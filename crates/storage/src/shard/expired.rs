@@ -63,7 +63,7 @@ impl Shard {
                 }
                 floors
                     .expired_series(&tenant, index, day_number_of_timestamp(until))
-                    .map_err(|error| self.report_corrupt_index(&error))
+                    .map_err(|error| self.report_index_error(error))
             };
 
             let in_head = expired(&*index.read_lock_index())?;
@@ -77,7 +77,7 @@ impl Shard {
 
             for day in &days {
                 let result = self
-                    .label_indexes_of_day(*day, tenant_number)
+                    .label_indexes_of_day((*day, TimeRange::ALL), tenant_number)
                     .and_then(|indexes| {
                         for index in indexes {
                             let locations =
@@ -139,33 +139,33 @@ impl Shard {
             let index = index.read_lock_index();
             expired += floors
                 .expired_series(tenant, &*index, day)
-                .map_err(|error| self.report_corrupt_index(&error))?
+                .map_err(|error| self.report_index_error(error))?
                 .len();
             total += index.len();
         }
         Ok(bytes + (in_pages as f64 * (expired as f64 / total.max(1) as f64)).ceil() as u64)
     }
 
-    fn report_corrupt_index(&self, error: &IndexError) -> StorageError {
-        self.report_corruption("label index", error.to_string())
+    pub(super) fn report_index_error(&self, error: IndexError) -> StorageError {
+        error.into_storage_error(|error| self.report_corruption("label index", error.to_string()))
     }
 }
 
 /// Returns the ordinals of the expired series in a day file. `tenants` are the shard's tenants,
 /// indexed by number.
 pub(super) fn expired_series_in_day_file(
-    file: &DayFile,
+    file: &Arc<DayFile>,
     tenants: &[TenantId],
     floors: &SeriesFloors,
 ) -> Result<RoaringBitmap, StorageError> {
     let mut expired = RoaringBitmap::new();
     for (number, tenant) in (0..).zip(tenants) {
         if file.day < day_number_of_timestamp(floors.highest_retention_floor(tenant))
-            && let Some(loaded) = file.load_index(number)?
+            && let Some(index) = file.load_index(number, None)?
         {
             expired |= floors
-                .expired_series(tenant, &loaded.index, file.day)
-                .map_err(|error| file.report_corruption(&error))?;
+                .expired_series(tenant, &index, file.day)
+                .map_err(|error| file.report_index_error(error))?;
         }
     }
     Ok(expired)

@@ -16,7 +16,7 @@ use crate::entry::{decode_histogram, decode_values, read_scrape_target_bucket_nu
 use crate::head::exemplar_budget::ExemplarBudget;
 use crate::head::exemplars::NumberedExemplar;
 use crate::head::series::SeriesTable;
-use crate::head::source::{NO_SERIES, Slot, Source};
+use crate::head::source::{NEVER, NO_SERIES, Slot, Source};
 use crate::head::tile::Tile;
 use crate::head::{Head, Tombstone};
 use crate::kv::{Family, Kv, for_each_key_with_prefix};
@@ -78,6 +78,7 @@ fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     for _ in 0..n_slots {
         last = last.wrapping_add(reader.read_signed_varint()?);
         source.slots.push(Slot {
+            first_timestamp: if last == NEVER { i64::MAX } else { i64::MIN },
             last_timestamp: last,
             target: reader.read_varint32("target")?,
             ..Slot::EMPTY
@@ -106,15 +107,32 @@ fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     }
 
     let tile_kind = reader.read_u8()?;
-    if tile_kind == 0 {
-        return Ok(source);
+    if tile_kind != 0 {
+        decode_open_tile(&mut reader, tile_kind == 2, &mut source)?;
     }
+
+    // Records have the first timestamps from data format 7 on.
+    if !reader.is_empty() {
+        let mut first = 0i64;
+        for slot in &mut source.slots {
+            first = first.wrapping_add(reader.read_signed_varint()?);
+            slot.first_timestamp = first;
+        }
+    }
+    Ok(source)
+}
+
+fn decode_open_tile(
+    reader: &mut Reader<'_>,
+    is_sparse: bool,
+    source: &mut Source,
+) -> Result<(), DecodeError> {
     let slots = reader.read_varint32("tile slots")? as usize;
-    if slots > n_slots {
+    if slots > source.slots.len() {
         return Err(reader.invalid_field("tile slots"));
     }
 
-    let mut tile = Tile::new(tile_kind == 2, slots);
+    let mut tile = Tile::new(is_sparse, slots);
     let mut timestamps = Vec::new();
     let mut last = 0i64;
     for _ in 0..reader.read_count(1)? {
@@ -148,7 +166,7 @@ fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     }
 
     source.tile = Some(Arc::new(tile));
-    Ok(source)
+    Ok(())
 }
 
 struct SeriesRecord {

@@ -7,7 +7,7 @@
 //! | `read` | series selection, samples, label names and values |
 //! | `compact` | compaction, day files, retention, eviction, checks for corruption |
 //! | `persist`, `load`, `keys` | head ⇄ records of the database |
-//! | `days`, `day_index` | partitions and their sealed indexes |
+//! | `days`, `day_index`, `page_index` | partitions and their sealed indexes |
 //! | `replacement` | new values for stored samples |
 //! | `changes` | which sample times have changed, for the cache of query results |
 //! | `split` | the two shards that replace this one |
@@ -23,6 +23,7 @@ mod keys;
 mod load;
 pub(crate) mod memory_need;
 mod origins;
+pub(crate) mod page_index;
 mod pending;
 mod persist;
 mod read;
@@ -51,8 +52,8 @@ use crate::metrics::Metrics;
 use crate::out_of_order::OutOfOrderPolicy;
 use crate::store::SharedResources;
 use crate::{StorageError, StoreConfig};
-use day_index::IndexCacheKeys;
 use days::Days;
+use page_index::IndexCacheKeys;
 use persist::{FlushImage, Mark};
 use read::spans::Spans;
 use write::lookup::SampleLookup;
@@ -637,7 +638,9 @@ impl Shard {
             return Err(log_error());
         }
 
-        let mut batch = pending.image.build_flush_write_batch(self.id);
+        let mut batch = pending
+            .image
+            .build_flush_write_batch(self.id, self.compaction.writes_series_times());
         for series in pending.image.series.chunks(SERIES_PER_LOCK) {
             persist::add_series_records_to_database_batch(
                 &self.state.read().head,

@@ -207,8 +207,9 @@ impl FlushImage {
         }
     }
 
-    /// Encodes all changes of the flush, except the series records, into one database batch.
-    pub(crate) fn build_flush_write_batch(&mut self, shard: ShardId) -> Batch {
+    /// Encodes all changes of the flush, except the series records, into one database batch. The
+    /// first timestamps of series are included only `with_times`.
+    pub(crate) fn build_flush_write_batch(&mut self, shard: ShardId, with_times: bool) -> Batch {
         let mut batch = Batch::default();
         let mut scratch = TileScratch::default();
         let mut builder = PageBuilder::new();
@@ -259,7 +260,7 @@ impl FlushImage {
             batch.put(
                 Family::State,
                 key,
-                encode_in_memory_state_of_target_series(source, &mut scratch),
+                encode_in_memory_state_of_target_series(source, with_times, &mut scratch),
             );
         }
 
@@ -464,6 +465,7 @@ pub(super) fn encode_raft_state_and_head_counters(
 
 fn encode_in_memory_state_of_target_series(
     source: &SourceImage,
+    with_times: bool,
     scratch: &mut TileScratch,
 ) -> Vec<u8> {
     let mut out = Vec::with_capacity(source.slots.len() * 4 + 64);
@@ -542,6 +544,12 @@ fn encode_in_memory_state_of_target_series(
                 put_length_prefixed_bytes(&mut out, &page);
             }
         }
+    }
+
+    let mut previous = 0i64;
+    for slot in source.slots.iter().filter(|_| with_times) {
+        put_signed_varint(&mut out, slot.first_timestamp.wrapping_sub(previous));
+        previous = slot.first_timestamp;
     }
     encode_checksummed_record(STATE_VERSION, &out)
 }

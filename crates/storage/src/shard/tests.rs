@@ -11,6 +11,8 @@
 //! | `pages.rs` | creation of pages, pages per read, and the page cache |
 //! | `pieces.rs` | large batches in several entries |
 //! | `present.rs` | label calls, series that left memory |
+//! | `lifetimes.rs` | series that live for a part of a day, across the switch to data format 7 |
+//! | `work.rs` | series that cannot affect a result add little to the work of a query |
 //! | `projections.rs` | queries that read only some labels or samples of day files, or read in parts |
 //! | `sealed_labels.rs` | label calls over spans of day files |
 //! | `arrivals.rs` | eviction and sealing during an import |
@@ -37,6 +39,7 @@ mod extras;
 mod fences;
 mod format;
 mod late_pages;
+mod lifetimes;
 mod order;
 mod pages;
 mod pairs;
@@ -50,6 +53,7 @@ mod sealed_labels;
 mod split;
 mod status;
 mod steps;
+mod work;
 mod zeros;
 
 use std::collections::BTreeMap;
@@ -90,6 +94,7 @@ fn open_shard(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
         StoreConfig::default(),
         &mut Registry::default(),
     )?;
+    store.enable_series_times();
     store.get_or_open_shard(ShardId(3), ReplicaId(1))
 }
 
@@ -101,6 +106,7 @@ fn memory_store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
         &mut Registry::default(),
     )
     .unwrap();
+    store.enable_series_times();
     (kv, store)
 }
 
@@ -192,12 +198,30 @@ impl Node {
         self.shard.flush().unwrap();
     }
 
+    /// Chooses between data format 7, which is the default, and format 6.
+    fn set_series_times(&self, is_enabled: bool) {
+        (self.shard.compaction.writes_series_times).store(is_enabled, Ordering::Relaxed);
+    }
+
     fn run_all_shard_maintenance_steps(&self) {
         while self.shard.run_maintenance_step(1 << 16).unwrap().has_more {}
     }
 
     fn write_past_days_to_day_files(&mut self) {
         self.advance_time_and_flush_for_day_file_compaction();
+        self.run_all_shard_maintenance_steps();
+    }
+
+    /// Evicts the series without a sample since `idle_since`, and lets them leave memory.
+    fn unload_idle_series(&mut self, idle_since: i64) {
+        // The second entry makes the evictions final.
+        for _ in 0..2 {
+            self.now += 60_000;
+            let entry =
+                (self.shard).build_evict_idle_series_entry(idle_since, usize::MAX, self.now);
+            self.apply_log_entry_unless_empty(entry);
+        }
+        self.shard.flush().unwrap();
         self.run_all_shard_maintenance_steps();
     }
 
@@ -235,7 +259,9 @@ impl Node {
             .compaction
             .writes_day_files
             .load(Ordering::Relaxed);
+        let writes_times = self.shard.compaction.writes_series_times();
         self.shard = open_shard(&self.kv).unwrap();
+        self.set_series_times(writes_times);
         self.shard
             .compaction
             .writes_day_files
@@ -470,4 +496,26 @@ fn sample_counts(
         );
     }
     Ok(counts)
+}
+
+/// Returns one batch of `tenant` with the given series, whose samples all have the value 0.
+fn batch_of_series(tenant: TenantId, series: &[(Labels, Vec<i64>)]) -> ShardBatch {
+    let mut out = build_shard_write_batch(&[], None);
+    out.tenant = Some(tenant);
+    for (labels, timestamps) in series {
+        let labels = labels.clone();
+        out.series.push(ShardSeries::New { labels, key: 0 });
+        let samples = timestamps.iter().map(|&timestamp| Sample {
+            timestamp,
+            value: 0.0,
+        });
+        out.samples.extend(samples);
+        out.ends.push((out.samples.len() as u32, 0));
+    }
+    out
+}
+
+/// Returns a pseudo-random number below `bound` that depends only on `seed` and `index`.
+fn seeded_number(seed: u64, index: u64, bound: u64) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(&index.to_le_bytes(), seed) % bound
 }

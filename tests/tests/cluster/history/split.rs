@@ -109,7 +109,7 @@ fn results_stay_equal_and_no_request_fails_while_shards_split_and_move() -> Resu
         wait_for_shards(&mut cluster, 5)
     })?;
     cluster.nodes.insert("c", reader);
-    ensure!(cluster.data_format("b")? == 5);
+    ensure!(cluster.data_format("b")? == 7);
     ensure_error_message_contains(request_shards(cluster.node(), "4"), "cannot be merged")?;
 
     cluster.start(&["d"])?;
@@ -141,7 +141,8 @@ fn split_says_why_it_waits_and_writes_no_new_format_until_all_nodes_accept_it() 
 
     run_cluster_command(cluster.node(), &["maintenance", "1h"])?;
     cluster.take_node("c")?.stop()?;
-    cluster.start(&["c"])?;
+    cluster.spawn("c", &["--storage.format=5"])?;
+    cluster.wait_until_healthy()?;
     wait_for_reason(&mut cluster, "the cluster is in maintenance")?;
     cluster.take_node("b")?.kill()?;
     cluster.wait_until("maintenance has ended", |node| {

@@ -219,8 +219,10 @@ pub(crate) fn day_file_names(data: &Path) -> Vec<String> {
     names
 }
 
-pub(crate) fn data_dir_has_format_version_3(data: &Path) -> Result<bool> {
-    Ok(std::fs::read_to_string(data.join("NODE"))?.starts_with("isobar-data 3"))
+pub(crate) fn data_format_of_dir(data: &Path) -> Result<u32> {
+    let text = std::fs::read_to_string(data.join("NODE"))?;
+    let format = text.split_whitespace().nth(1);
+    Ok(format.context("a format")?.parse()?)
 }
 
 /// Waits until the node has exactly `files` day files and uses all of them.

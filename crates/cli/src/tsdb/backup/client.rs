@@ -136,6 +136,7 @@ impl BackupSource for BackupClient {
                     cluster_id: id.to_owned(),
                     groups,
                     may_share_day_files: json["data"]["mayShareDayFiles"] == true,
+                    may_have_series_times: json["data"]["mayHaveSeriesTimes"] == true,
                 }),
                 _ => Err(self.failure_with_server_url(
                     Code::Invalid,

@@ -188,7 +188,7 @@ impl Shard {
         Ok(false)
     }
 
-    pub(super) fn has_expired_series(&self, file: &DayFile) -> Result<bool, StorageError> {
+    pub(super) fn has_expired_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
         let floors = Arc::clone(&self.state.read().head.series_floors);
         Ok(!expired_series_in_day_file(file, &self.tenants(), &floors)?.is_empty())
     }

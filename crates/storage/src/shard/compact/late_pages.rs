@@ -3,6 +3,8 @@
 //! A rewrite costs as much as the whole day, however few samples it adds. Queries read the pages
 //! beside the file, so a few samples can wait for others.
 
+use model::TimeRange;
+
 use crate::StorageError;
 use crate::head::{DAY_MS, day_number_of_timestamp};
 use crate::kv::Family;
@@ -62,12 +64,14 @@ impl Shard {
             return Ok(!has_deletion);
         }
         for (number, tenant) in (0..).zip(self.tenants()) {
-            if day < day_number_of_timestamp(floors.highest_retention_floor(&tenant))
-                && let Some(pages) = self.cached_day_label_index_from_database(day, number)?
-                && !(floors.expired_series(&tenant, &pages.index, day))
-                    .is_ok_and(|it| it.is_empty())
-            {
-                return Ok(false);
+            if day >= day_number_of_timestamp(floors.highest_retention_floor(&tenant)) {
+                continue;
+            }
+            for index in self.page_indexes(day, number, TimeRange::ALL)? {
+                let expired = floors.expired_series(&tenant, &index.labels, day);
+                if !expired.is_ok_and(|it| it.is_empty()) {
+                    return Ok(false);
+                }
             }
         }
         Ok(true)

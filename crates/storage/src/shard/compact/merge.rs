@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hashbrown::HashSet;
-use model::{Labels, ShardId, TimeRange};
+use model::{Labels, TimeRange};
+use roaring::RoaringTreemap;
 
 use super::day_files::FileWork;
 use crate::StorageError;
 use crate::codec::encode_checksummed_record;
 use crate::head::source::NO_SERIES;
 use crate::head::{DAY_MS, Head, day_number_of_timestamp};
-use crate::index::MemIndex;
 use crate::kv::{Batch, Family, for_each_key_with_prefix};
 use crate::page::{Mask, MergeInput, PageReader, compact_storage_pages};
-use crate::shard::days::{
-    PART_INDEX, PART_LOCATIONS, PART_REVIVED, PART_SEALED, SEAL_TENANT, encode_series_locations,
-};
+use crate::periods::Periods;
+use crate::shard::days::{PART_REVIVED, PART_SEALED, SEAL_TENANT};
 use crate::shard::keys::{self, PageKey};
+use crate::shard::page_index::{BASE, IndexedSeries};
 use crate::shard::{MaintenanceProgress, SERIES_PER_LOCK, Shard};
 
 /// The target number of rows in a compacted page.
@@ -35,10 +35,6 @@ const SMALL_ROWS: usize = TARGET_ROWS / 2;
 const MIN_PAGES_TO_COMPACT: u32 = 12;
 /// The bit that is set in the page numbers of compacted pages.
 pub(in crate::shard) const COMPACTED_BIT: u64 = 1 << 63;
-
-/// The labels of a series with its storage location: its source (target), its slot (index in the
-/// source) and its series ref.
-pub(in crate::shard) type LocatedSeries = (Labels, (u32, u32, u64));
 
 /// The numbers of storage pages that are waiting for compaction, for one day and one group of 64
 /// series.
@@ -55,6 +51,8 @@ pub(in crate::shard) struct MaintenanceState {
     has_scanned: bool,
     pending_pages: BTreeMap<(i64, u32, u32), PendingPages>,
     pub(super) files: FileWork,
+    /// The refs of the evicted series that were last added to the indexes of their days.
+    indexed_evicted: RoaringTreemap,
     /// The split that is being prepared. Stored pages and day files must not change meanwhile.
     pub(in crate::shard) split: Option<crate::shard::split::Preparation>,
 }
@@ -189,7 +187,7 @@ impl Shard {
             maintenance
                 .pending_pages
                 .retain(|(day, ..), _| !day_file_days.contains(day));
-            progress.has_more |= self.unload_evicted_series()?;
+            progress.has_more |= self.unload_evicted_series(&mut maintenance.indexed_evicted)?;
             self.remove_retired_targets_from_head()?;
         }
         Ok(progress)
@@ -438,17 +436,18 @@ impl Shard {
         slots.sort_unstable();
         slots.dedup();
 
-        let mut by_tenant: BTreeMap<u32, Vec<LocatedSeries>> = BTreeMap::new();
+        let mut by_tenant: BTreeMap<u32, Vec<IndexedSeries>> = BTreeMap::new();
         let mut not_in_head: HashSet<(u32, u32)> = HashSet::new();
         for part in slots.chunks(SERIES_PER_LOCK) {
             let state = self.state.read();
             for (source, slot) in part {
                 match lookup_head_series_by_slot(&state.head, *source, *slot) {
                     Some((tenant, labels, series_ref)) => {
-                        by_tenant
-                            .entry(tenant)
-                            .or_default()
-                            .push((labels, (*source, *slot, series_ref)));
+                        by_tenant.entry(tenant).or_default().push(IndexedSeries {
+                            labels,
+                            location: (*source, *slot, series_ref),
+                            periods: Periods::WHOLE_DAY,
+                        });
                     }
                     None => {
                         not_in_head.insert((*source, *slot));
@@ -458,23 +457,19 @@ impl Shard {
         }
 
         if !not_in_head.is_empty() {
-            // The labels of series that were evicted from the head are taken from the day's
-            // previous label index, which still lists them.
+            // The series that have left the head are in a segment or in the previous base index.
             for tenant in 0..self.state.read().head.tenants.len() as u32 {
-                self.visit_indexed_series(day, tenant, |labels, location| {
-                    if not_in_head.contains(&(location.0, location.1)) {
-                        by_tenant
-                            .entry(tenant)
-                            .or_default()
-                            .push((labels, location));
-                    }
-                })?;
+                let mut kept = self.series_of_base_index(self.page_index_key(day, tenant))?;
+                kept.retain(|it| not_in_head.contains(&(it.location.0, it.location.1)));
+                if !kept.is_empty() {
+                    by_tenant.entry(tenant).or_default().append(&mut kept);
+                }
             }
         }
 
         let mut batch = Batch::default();
         for (tenant, series) in by_tenant {
-            add_day_label_index_to_batch(self.id, day, tenant, series, &mut batch)?;
+            (self.page_index_key(day, tenant)).put_index(BASE, series, &mut batch)?;
         }
         // The day's new label index lists every series of the previous one, so it can safely
         // replace that one before the day is marked as sealed.
@@ -536,46 +531,6 @@ impl Shard {
         }
         Ok(false)
     }
-}
-
-/// Builds the label index of `series` for a day and tenant, and adds it to `batch` with the series'
-/// locations.
-pub(in crate::shard) fn add_day_label_index_to_batch(
-    shard: ShardId,
-    day: i64,
-    tenant: u32,
-    mut series: Vec<LocatedSeries>,
-    batch: &mut Batch,
-) -> Result<(), StorageError> {
-    series.sort_by(|(a, pa), (b, pb)| {
-        (pa.0, a.metric_name(), a)
-            .cmp(&(pb.0, b.metric_name(), b))
-            .then(pa.1.cmp(&pb.1))
-    });
-
-    let mut index = MemIndex::new();
-    for (ordinal, (labels, _)) in (0..).zip(&series) {
-        index.insert(ordinal, labels);
-    }
-    let mut bytes = Vec::new();
-    let name = || format!("index of day {day}, tenant {tenant}");
-    index
-        .serialize_index_into(&mut bytes)
-        .map_err(|e| StorageError::corrupt(name(), e.to_string()))?;
-
-    let locations: Vec<(u32, u32, u64)> =
-        series.into_iter().map(|(_, location)| location).collect();
-    batch.put(
-        Family::Index,
-        keys::day_index_key(day, shard, tenant, PART_INDEX),
-        bytes,
-    );
-    batch.put(
-        Family::Index,
-        keys::day_index_key(day, shard, tenant, PART_LOCATIONS),
-        encode_series_locations(&locations),
-    );
-    Ok(())
 }
 
 /// Returns whether the head has samples of `day` that are not in stored pages yet.

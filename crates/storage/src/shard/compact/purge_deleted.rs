@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use model::TimeRange;
 
 use super::merge::{COMPACTED_BIT, TARGET_ROWS};
 use crate::StorageError;
@@ -274,15 +275,10 @@ impl Shard {
         let n_tenants = self.state.read().head.tenants.len() as u32;
         let mut refs = EvictedRefs::new();
         for tenant in 0..n_tenants {
-            let Some(sealed) = self.cached_day_label_index_from_database(day, tenant)? else {
-                continue;
-            };
-            refs.extend(
-                sealed
-                    .locations
-                    .iter()
-                    .map(|(source, slot, series_ref)| ((*source, *slot), *series_ref)),
-            );
+            for index in self.page_indexes(day, tenant, TimeRange::ALL)? {
+                let locations = index.locations.iter();
+                refs.extend(locations.map(|&(source, slot, it)| ((source, slot), it)));
+            }
         }
         Ok(refs)
     }

@@ -15,7 +15,7 @@ use super::merge::{head_has_unflushed_samples_of_day, lookup_head_series_by_slot
 use super::space::Reservation;
 use crate::StorageError;
 use crate::day_file::{
-    DayFile, DayReader, DayWriter, FileRecord, LoadedIndex, SeriesIdentity, SeriesScan,
+    DayFile, DayReader, DayWriter, FileLayout, FileRecord, SeriesIdentity, SeriesScan,
     format_day_as_date,
 };
 use crate::entry::SlotId;
@@ -25,6 +25,7 @@ use crate::kv::{Batch, Cursor, Family};
 use crate::page::{PageReader, PageScratch, Precedence, merge_samples_by_precedence};
 use crate::retention::SeriesFloors;
 use crate::shard::keys::{self, PageKey};
+use crate::shard::page_index::PageIndex;
 use crate::shard::read::samples::remove_samples_in_range;
 use crate::shard::read::selection::is_day_within_range;
 use crate::shard::{Shard, day_file_key, day_key_ranges};
@@ -59,7 +60,7 @@ pub(super) struct DayRewrite {
     slots: Vec<SlotId>,
     /// Where to find the labels of each series on the day's storage pages, keyed by the series'
     /// storage position: its tenant, its label index, and its ordinal in that index.
-    indexed: HashMap<SlotId, (u32, Arc<LoadedIndex>, u32)>,
+    indexed: HashMap<SlotId, (u32, Arc<PageIndex>, u32)>,
     writer: DayWriter,
     space: Reservation,
     expired_samples: u64,
@@ -123,13 +124,16 @@ impl Shard {
 
         let mut indexed = HashMap::new();
         for tenant in (0..tenants.len() as u32).filter(|_| with_pages) {
-            let Some(index) = self.cached_day_label_index_from_database(day, tenant)? else {
-                continue;
-            };
-            for (ordinal, (source, slot, _)) in (0..).zip(&index.locations) {
-                indexed.insert((*source, *slot), (tenant, Arc::clone(&index), ordinal));
+            for index in self.page_indexes(day, tenant, TimeRange::ALL)? {
+                for (ordinal, (source, slot, _)) in (0..).zip(&index.locations) {
+                    indexed.insert((*source, *slot), (tenant, Arc::clone(&index), ordinal));
+                }
             }
         }
+        let layout = match self.compaction.writes_series_times() {
+            true => FileLayout::IndexBlocks,
+            false => FileLayout::WholeIndexes,
+        };
         let trimmed = file.clone().filter(|_| is_shared && !with_pages);
         let previous = match file {
             Some(file) => Some((
@@ -151,7 +155,7 @@ impl Shard {
             pages: Vec::new(),
             slots: Vec::new(),
             indexed,
-            writer: DayWriter::new(&self.files, day)?,
+            writer: DayWriter::new(&self.files, day, layout)?,
             space,
             expired_samples: 0,
             trimmed,
@@ -358,7 +362,7 @@ impl DayRewrite {
         };
         let (tenant, loaded, ordinal) = self.indexed.get(&(source, slot)).ok_or_else(unknown)?;
         let labels = loaded
-            .index
+            .labels
             .get_labels(*ordinal)
             .map_err(|e| shard.report_corruption(&name(), e.to_string()))?;
         let location = loaded.locations[*ordinal as usize];

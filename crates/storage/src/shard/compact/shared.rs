@@ -1,9 +1,9 @@
-//! Background maintenance state shared by all shards of a node: whether day files may be written,
+//! Background maintenance state shared by all shards of a node: which data formats may be written,
 //! and disk space.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use model::ShardId;
 use parking_lot::Mutex;
@@ -17,6 +17,7 @@ use crate::shard::days::Days;
 #[derive(Debug, Default)]
 pub(crate) struct SharedCompaction {
     pub(crate) writes_day_files: AtomicBool,
+    pub(crate) writes_series_times: AtomicBool,
     pub(crate) space: Arc<DiskSpace>,
     /// A key range covering the deleted pages whose space is not reclaimed yet, and their
     /// approximate size in bytes.
@@ -25,6 +26,10 @@ pub(crate) struct SharedCompaction {
 }
 
 impl SharedCompaction {
+    pub(crate) fn writes_series_times(&self) -> bool {
+        self.writes_series_times.load(Ordering::Relaxed)
+    }
+
     pub(super) fn record_key_range_of_deleted_pages(&self, keys: Range<Vec<u8>>, bytes: u64) {
         let mut deleted = self.deleted.lock();
         *deleted = Some(match deleted.take() {

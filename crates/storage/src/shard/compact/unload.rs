@@ -1,7 +1,7 @@
 //! Removes evicted (inactive) series from memory, once all their samples are on stored pages and
 //! each day with samples has a label index that lists them. The current day has no label index yet;
-//! if many series wait for one, it gets an index of only those series, and queries combine it with
-//! the head.
+//! if many series wait for one, they are added to the indexes of its pages (`page_index.rs`), and
+//! queries combine these with the head.
 //!
 //! This is not part of the replicated state: which series a replica still has in memory does not
 //! affect how log entries are applied, because the newest sample of each series is kept.
@@ -10,19 +10,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hashbrown::{HashMap, HashSet};
-use model::Labels;
-use roaring::RoaringBitmap;
+use model::TimeRange;
+use model::seam::SeriesData;
+use roaring::{RoaringBitmap, RoaringTreemap};
 
-use super::merge::{LocatedSeries, add_day_label_index_to_batch};
 use crate::StorageError;
 use crate::codec::encode_checksummed_record;
 use crate::head::day_number_of_timestamp;
 use crate::head::source::{NO_SERIES, Source};
 use crate::head::sources::Sources;
-use crate::index::SeriesIndex;
 use crate::kv::{Batch, Family, for_each_key_with_prefix};
-use crate::page::{MAX_SERIES, PageReader};
+use crate::page::{MAX_SERIES, PageError, PageReader, PageScratch};
+use crate::periods::Periods;
 use crate::shard::days::{PART_REVIVED, PART_SEALED, SEAL_TENANT};
+use crate::shard::page_index::{BASE, IndexedSeries};
 use crate::shard::{PageKey, SERIES_PER_LOCK, Shard, State, keys};
 
 /// The maximum number of series removed from memory in one step.
@@ -40,14 +41,18 @@ struct IdleSeries {
     source: u32,
     slot: u32,
     sid: u32,
+    series_ref: u64,
     /// The day of the series' newest sample.
     day: i64,
 }
 
 impl Shard {
     /// Removes evicted (inactive) series from memory. Returns whether more may be ready for
-    /// removal.
-    pub(in crate::shard) fn unload_evicted_series(&self) -> Result<bool, StorageError> {
+    /// removal. `indexed` keeps a series whose removal has to wait from being indexed again.
+    pub(super) fn unload_evicted_series(
+        &self,
+        indexed: &mut RoaringTreemap,
+    ) -> Result<bool, StorageError> {
         let idle = self.evicted_series_without_head_samples();
         let oldest_live = self
             .days
@@ -55,8 +60,9 @@ impl Shard {
             .first()
             .copied()
             .unwrap_or(i64::MAX);
-        let (ready, waiting): (Vec<IdleSeries>, Vec<IdleSeries>) =
-            idle.into_iter().partition(|s| s.day < oldest_live);
+        let (ready, waiting): (Vec<IdleSeries>, Vec<IdleSeries>) = idle
+            .into_iter()
+            .partition(|s| s.day < oldest_live || indexed.contains(s.series_ref));
         if !ready.is_empty() {
             return self.remove_idle_series_from_memory(&ready);
         }
@@ -68,6 +74,7 @@ impl Shard {
         }
 
         self.index_evicted_series_in_unsealed_days(&waiting)?;
+        *indexed = waiting.iter().map(|series| series.series_ref).collect();
         for part in waiting.chunks(MAX_UNLOADS_PER_STEP) {
             self.remove_idle_series_from_memory(part)?;
         }
@@ -136,6 +143,7 @@ impl Shard {
                         source: id,
                         slot,
                         sid: slot_state.series,
+                        series_ref: head.series.series_ref(slot_state.series),
                         day: day_number_of_timestamp(slot_state.last_timestamp),
                     });
                 }
@@ -224,36 +232,31 @@ impl Shard {
                 continue;
             }
 
-            let mut by_tenant: BTreeMap<u32, Vec<LocatedSeries>> = BTreeMap::new();
+            let mut by_tenant: BTreeMap<u32, Vec<IndexedSeries>> = BTreeMap::new();
             for part in on_pages.chunks(SERIES_PER_LOCK) {
-                let state = self.state.read();
-                let head = &state.head;
-                for series in part {
-                    let location = (
-                        series.source,
-                        series.slot,
-                        head.series.series_ref(series.sid),
-                    );
-                    let labels: Labels = head.series_labels(series.sid);
-                    by_tenant
-                        .entry(head.series.tenant_number(series.sid))
-                        .or_default()
-                        .push((labels, location));
+                let head = &self.state.read().head;
+                for (series, periods) in part {
+                    let tenant = head.series.tenant_number(series.sid);
+                    by_tenant.entry(tenant).or_default().push(IndexedSeries {
+                        labels: head.series_labels(series.sid),
+                        location: (series.source, series.slot, series.series_ref),
+                        periods: *periods,
+                    });
                 }
             }
 
             let mut batch = Batch::default();
             for (tenant, mut series) in by_tenant {
-                let added: BTreeSet<(u32, u32)> = series
-                    .iter()
-                    .map(|(_, (source, slot, _))| (*source, *slot))
-                    .collect();
-                self.visit_indexed_series(day, tenant, |labels, location| {
-                    if !added.contains(&(location.0, location.1)) {
-                        series.push((labels, location));
-                    }
-                })?;
-                add_day_label_index_to_batch(self.id, day, tenant, series, &mut batch)?;
+                let key = self.page_index_key(day, tenant);
+                if self.compaction.writes_series_times() {
+                    self.put_new_segment(key, series, &mut batch)?;
+                    continue;
+                }
+                let slot_of = |it: &IndexedSeries| (it.location.0, it.location.1);
+                let added: BTreeSet<(u32, u32)> = series.iter().map(slot_of).collect();
+                let previous = self.series_of_base_index(key)?.into_iter();
+                series.extend(previous.filter(|it| !added.contains(&slot_of(it))));
+                key.put_index(BASE, series, &mut batch)?;
             }
             for (part, text) in [(PART_SEALED, &b"sealed"[..]), (PART_REVIVED, b"revived")] {
                 batch.put(
@@ -314,17 +317,14 @@ impl Shard {
 
         let mut batch = Batch::default();
         for tenant in 0..self.state.read().head.tenants.len() as u32 {
-            let mut kept = Vec::new();
-            let mut any_removed = false;
-            self.visit_indexed_series(day, tenant, |labels, location| {
-                if slots_on_pages.contains(&(location.0, location.1)) {
-                    kept.push((labels, location));
-                } else {
-                    any_removed = true;
+            let key = self.page_index_key(day, tenant);
+            let is_on_page = |(source, slot, _)| slots_on_pages.contains(&(source, slot));
+            for index in self.page_indexes(day, tenant, TimeRange::ALL)? {
+                if !index.locations.iter().copied().all(is_on_page) {
+                    let mut kept = self.series_of_page_index(key, &index)?;
+                    kept.retain(|series| is_on_page(series.location));
+                    key.put_index(index.number, kept, &mut batch)?;
                 }
-            })?;
-            if any_removed {
-                add_day_label_index_to_batch(self.id, day, tenant, kept, &mut batch)?;
             }
         }
 
@@ -333,63 +333,58 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns those of `series` that have samples on a storage page of `day`. `series` must be
-    /// sorted by their `source` and `slot` fields.
+    /// Returns those of `series` that have samples on a storage page of `day`, with their periods.
+    /// `series` must be sorted by their `source` and `slot` fields.
     fn series_with_stored_samples_on_day(
         &self,
         day: i64,
         series: &[IdleSeries],
-    ) -> Result<Vec<IdleSeries>, StorageError> {
+    ) -> Result<Vec<(IdleSeries, Periods)>, StorageError> {
         let group_of = |series: &IdleSeries| (series.source, series.slot / MAX_SERIES as u32);
         let mut found = Vec::new();
         for group_series in series.chunk_by(|a, b| group_of(a) == group_of(b)) {
             let (source, group) = group_of(&group_series[0]);
-            let mut slots: BTreeSet<u32> = BTreeSet::new();
+            let mut periods = vec![None; group_series.len()];
             for_each_key_with_prefix(
                 &*self.kv,
                 Family::Pages,
                 &keys::page_key_prefix_for_series_group(day, self.id, source, group),
-                |_, value| {
-                    match PageReader::open(value) {
-                        Ok(page) => slots.extend(page.iter_series().map(|series| series.slot)),
-                        // The storage page is corrupt, so assume that it holds every series of its
-                        // group. They then get indexed, and queries for them report the corruption.
-                        Err(_) => slots.extend(group_series.iter().map(|series| series.slot)),
+                |_, page| {
+                    // A corrupt page may hold any series of its group. They then get indexed, and
+                    // queries for them report the corruption.
+                    if extend_periods_by_page(&mut periods, group_series, (day, page)).is_err() {
+                        periods.fill(Some(Periods::WHOLE_DAY));
                     }
                     Ok(())
                 },
             )?;
-            found.extend(
-                group_series
-                    .iter()
-                    .filter(|series| slots.contains(&series.slot)),
-            );
+            let with_periods = group_series.iter().zip(periods);
+            found.extend(with_periods.filter_map(|(series, periods)| Some((*series, periods?))));
         }
         Ok(found)
     }
+}
 
-    /// Calls `visit` with the labels and storage location of each series in a tenant's label index
-    /// of the storage pages of `day`.
-    pub(in crate::shard) fn visit_indexed_series(
-        &self,
-        day: i64,
-        tenant: u32,
-        mut visit: impl FnMut(Labels, (u32, u32, u64)),
-    ) -> Result<(), StorageError> {
-        let Some(loaded) = self.cached_day_label_index_from_database(day, tenant)? else {
-            return Ok(());
+/// Extends the `periods` of each of `series` to its samples on a page of `day`.
+fn extend_periods_by_page(
+    periods: &mut [Option<Periods>],
+    series: &[IdleSeries],
+    (day, page): (i64, &[u8]),
+) -> Result<(), PageError> {
+    let page = PageReader::open(page)?;
+    let (mut scratch, mut data) = (PageScratch::new(), SeriesData::default());
+    for (series, periods) in series.iter().zip(periods) {
+        let Some(position) = page.series_position_of_slot(series.slot) else {
+            continue;
         };
-        let ordinals = loaded.index.all_series().into_owned();
-        let visited = loaded
-            .index
-            .visit_labels(&ordinals, &mut |ordinal, labels| {
-                if let Some(location) = loaded.locations.get(ordinal as usize).copied() {
-                    visit(labels, location);
-                }
-                true
-            });
-        visited.map_err(|e| self.report_corruption(&format!("index of day {day}"), e.to_string()))
+        data.clear();
+        page.read_series(position, TimeRange::ALL, &mut scratch, &mut data)?;
+        if let Some((first, last)) = data.timestamps.first().zip(data.timestamps.last()) {
+            let on_page = Periods::between(day, *first, *last);
+            *periods = Some(periods.map_or(on_page, |others| others.union(on_page)));
+        }
     }
+    Ok(())
 }
 
 /// Returns the oldest timestamp among a target's samples that may not be flushed to disk yet.

@@ -140,11 +140,8 @@ impl Shard {
         }
 
         for day in self.indexed_days(range) {
-            for index in self.label_indexes_of_day(day, tenant)? {
-                let ids = index
-                    .label_index()
-                    .select_series(&request.matchers)
-                    .map_err(to_failure)?;
+            for index in self.label_indexes_of_day((day, range), tenant)? {
+                let ids = index.select_series(request, range)?;
                 let candidate = |(source, slot, reference)| {
                     (
                         SampleLocation {

@@ -14,7 +14,8 @@ use super::sealed_labels::{Wanted, select_unexpired_series, split_day_files_into
 use super::selection::{
     LIMIT_GROWTH, Presence, SampleLocation, check_head_series_has_samples_in_range,
     clip_time_range_to_retention, corrupt_label_index_error, is_day_within_range,
-    locate_head_series_and_check_samples_in_range, may_have_deleted_samples, time_range_of_day,
+    locate_head_series_and_check_samples_in_range, may_have_deleted_samples, ranges_overlap,
+    split_series_ids_into_batches, time_range_of_day,
 };
 use crate::day_file::DayFile;
 use crate::head::{Tombstone, day_number_of_timestamp};
@@ -26,6 +27,12 @@ use crate::shard::{SERIES_PER_LOCK, Shard};
 
 /// The query cost of processing one label value, expressed as an equivalent number of samples.
 const LABEL_VALUE_COST: u64 = 6;
+/// Finding that a label value has no samples costs about as much as checking the times of this many
+/// series.
+const SERIES_PER_VALUE_CHECK: u64 = 64;
+/// The number of series from which a request tells whether most of those in the head lived at other
+/// times. If they are fewer, they at most double its work.
+const SAMPLED_SERIES: u64 = 16;
 
 /// A query for label names or values on one shard.
 struct LabelSearch<'a> {
@@ -74,7 +81,8 @@ impl Shard {
         };
         let values = index
             .read_lock_index_with_query_budget(&request.budget)?
-            .n_label_values(name);
+            .n_label_values(name)
+            .map_err(|error| corrupt_label_index_error(&error))?;
         request
             .budget
             .charge_shared_thread_work(LABEL_VALUE_COST * values as u64)
@@ -132,12 +140,13 @@ impl Shard {
 
         let add_day = |day: i64, found: &mut StringSet| {
             request.budget.check_cancellation_and_limits()?;
-            self.label_indexes_of_day(day, search.tenant)?
-                .into_iter()
-                .try_for_each(|sealed| {
-                    let _charge = sealed.charge_memory(&request.budget)?;
-                    search.collect_from_label_index(&Index::Day(day, sealed), found)
-                })
+            let (tenant, budget) = (search.tenant, Some(&request.budget));
+            let mut indexes = self.label_indexes_of_pages((day, search.range), tenant, budget)?;
+            if let Some(file) = (self.days.get(day).file).filter(|it| !search.is_exhausted(it)) {
+                indexes.extend(DayIndex::from_file(&file, tenant, budget)?);
+            }
+            (indexes.into_iter())
+                .try_for_each(|it| search.collect_from_label_index(&Index::Day(day, it), found))
         };
 
         // Searching the head and partly covered days may require reading samples, so search them
@@ -145,10 +154,6 @@ impl Shard {
         let (whole, partial): (Vec<_>, Vec<_>) = self
             .indexed_days(search.range)
             .into_iter()
-            .filter(|day| {
-                let files = &search.exhausted_files;
-                files.binary_search_by_key(day, |file| file.day).is_err()
-            })
             .partition(|day| is_day_within_range(*day, search.range));
         whole.into_iter().try_for_each(|day| add_day(day, found))?;
         if needs_head {
@@ -175,19 +180,21 @@ impl LabelSearch<'_> {
     /// `exhausted_files`. Leaves out each span in which a witness may have been deleted; its days
     /// must be searched one by one.
     fn collect_from_spans_of_day_files(&mut self, found: &mut StringSet) -> Result<(), Failure> {
-        let files = self.shard.complete_day_files_within_range(self.range);
+        let (_, mut files) = self.shard.days_with_pages_and_day_files(self.range);
+        files.retain(|file| is_day_within_range(file.day, self.range));
         for span in split_day_files_into_spans(&files) {
             self.request.budget.check_cancellation_and_limits()?;
-            let labels = self.shard.label_names_or_values_in_span(
-                span,
-                (self.request, self.tenant),
-                self.wanted,
-                self.floors.as_deref(),
-            )?;
             let range = TimeRange {
                 after: time_range_of_day(span[0].day).after,
                 until: time_range_of_day(span[span.len() - 1].day).until,
             };
+            let has_deletions = (self.tombstones.iter()).any(|it| ranges_overlap(it.range, range));
+            let labels = self.shard.label_names_or_values_in_span(
+                span,
+                (self.request, self.tenant),
+                self.wanted,
+                (self.floors.as_deref(), has_deletions),
+            )?;
             let may_be_deleted =
                 |witness: &u64| may_have_deleted_samples(&self.tombstones, *witness, range);
             if !labels.witnesses.iter().any(may_be_deleted) {
@@ -196,6 +203,13 @@ impl LabelSearch<'_> {
             }
         }
         Ok(())
+    }
+
+    fn is_exhausted(&self, file: &Arc<DayFile>) -> bool {
+        let position = self
+            .exhausted_files
+            .binary_search_by_key(&file.day, |it| it.day);
+        position.is_ok_and(|at| Arc::ptr_eq(&self.exhausted_files[at], file))
     }
 
     /// Adds the label names or values in `index` that belong to a series with samples and are not
@@ -209,13 +223,18 @@ impl LabelSearch<'_> {
             Index::Head => None,
             Index::Day(day, _) => self.floors.as_deref().zip(Some(*day)),
         };
-        let mut wanted = self.wanted;
+        let mut matching = self.query_label_index(index, |it| {
+            select_unexpired_series(it, self.request, expiry)
+        })?;
+        let (mut wanted, mut is_narrowed) = (self.wanted, false);
         loop {
-            let (matching, (new, has_more)) = self.query_label_index(index, |labels| {
-                let matching = select_unexpired_series(labels, self.request, expiry)?;
-                let new = wanted.find_new(labels, matching.as_ref(), found)?;
-                Ok((matching, new))
-            })?;
+            if !is_narrowed && self.is_narrowing_cheaper(index, wanted, matching.as_ref())? {
+                let all = || self.query_label_index(index, |it| Ok(it.all_series().into_owned()));
+                let series = matching.map_or_else(all, Ok)?;
+                (matching, is_narrowed) = (Some(self.series_in_range(index, series)?), true);
+            }
+            let (new, has_more) =
+                self.query_label_index(index, |it| wanted.find_new(it, matching.as_ref(), found))?;
             let without_samples =
                 self.add_terms_with_samples(index, matching.as_ref(), new, found)?;
             if !has_more || wanted.limit - without_samples >= self.wanted.limit {
@@ -223,6 +242,70 @@ impl LabelSearch<'_> {
             }
             wanted.limit = wanted.limit.saturating_mul(LIMIT_GROWTH);
         }
+    }
+
+    /// Returns whether it is cheaper to remove the series that lived at other times from `matching`,
+    /// where `None` stands for all, than to find that out for each of the `wanted` terms.
+    fn is_narrowing_cheaper(
+        &self,
+        index: &Index,
+        wanted: Wanted<'_>,
+        matching: Option<&RoaringBitmap>,
+    ) -> Result<bool, Failure> {
+        let sample = self.query_label_index(index, |labels| {
+            let all = labels.all_series();
+            let series = matching.unwrap_or(&all);
+            let has_many_terms = match (wanted.terms, index) {
+                (_, Index::Day(day, _)) if is_day_within_range(*day, self.range) => false,
+                (Terms::Names, _) => true,
+                (Terms::ValuesOf(name), _) => {
+                    let limit = Some(wanted.limit).filter(|limit| *limit > 0);
+                    let values = (labels.n_label_values(name)?).min(limit.unwrap_or(usize::MAX));
+                    values as u64 * SERIES_PER_VALUE_CHECK >= series.len()
+                }
+            };
+            let ranks = (0..SAMPLED_SERIES).map(|it| it * series.len() / SAMPLED_SERIES);
+            let sample = ranks.filter_map(|rank| series.select(rank as u32));
+            Ok(has_many_terms.then(|| RoaringBitmap::from_iter(sample)))
+        })?;
+        match (sample, index) {
+            (None, _) => Ok(false),
+            (Some(_), Index::Day(..)) => Ok(true),
+            // The head has no summary that would pass whole pages of living series at once.
+            (Some(sample), Index::Head) => {
+                Ok(sample.len() > 2 * self.series_in_range(index, sample)?.len())
+            }
+        }
+    }
+
+    /// Returns those of `series` that may have samples in the range.
+    fn series_in_range(
+        &self,
+        index: &Index,
+        mut series: RoaringBitmap,
+    ) -> Result<RoaringBitmap, Failure> {
+        if let Index::Day(_, sealed) = index {
+            sealed.retain_series_in_range(&mut series, self.range)?;
+            return Ok(series);
+        }
+        self.request
+            .budget
+            .charge_shared_thread_work(series.len())?;
+        let mut kept = RoaringBitmap::new();
+        for ids in split_series_ids_into_batches(&series) {
+            let head = &self.shard.lock_state_unless_reads_blocked()?.head;
+            let located = locate_head_series_and_check_samples_in_range(
+                head,
+                ids.iter().copied(),
+                self.range,
+            );
+            let present = ids
+                .iter()
+                .zip(located)
+                .filter(|(_, it)| it.1 != Presence::None);
+            kept.extend(present.map(|(id, _)| id));
+        }
+        Ok(kept)
     }
 
     /// Adds the names or values that a `matching` series with samples has. Returns how many others
@@ -313,19 +396,22 @@ impl LabelSearch<'_> {
         self.request
             .budget
             .check_cancellation_and_limits_after_series(candidates.len())?;
+        (self.shard.metrics.queried_series).inc_by(candidates.len() as u64);
         let mut uncertain: Vec<(SampleLocation, usize, i64)> = Vec::new();
         let mut record = |term_index: usize,
                           location: SampleLocation,
                           presence: Presence,
-                          times: TimeRange| match presence {
-            Presence::None => {}
-            Presence::Some
-                if !may_have_deleted_samples(&self.tombstones, location.reference, times) =>
-            {
-                has_samples[term_index] = true
-            }
-            Presence::Some | Presence::Unknown => {
-                uncertain.push((location, term_index, times.after.saturating_add(1)))
+                          times: TimeRange| {
+            match presence {
+                Presence::None => {}
+                Presence::Some
+                    if !may_have_deleted_samples(&self.tombstones, location.reference, times) =>
+                {
+                    has_samples[term_index] = true
+                }
+                Presence::Some | Presence::Unknown => {
+                    uncertain.push((location, term_index, times.after.saturating_add(1)))
+                }
             }
         };
 
@@ -376,9 +462,11 @@ impl LabelSearch<'_> {
                 } else {
                     Presence::Unknown
                 };
-                let locations = sealed.series_locations(candidates.iter().map(|(_, id)| *id))?;
-                for ((term_index, _), (source, slot, reference)) in candidates.iter().zip(locations)
-                {
+                let mut alive = candidates.iter().map(|(_, id)| *id).collect();
+                sealed.retain_series_in_range(&mut alive, self.range)?;
+                let candidates = candidates.iter().filter(|(_, id)| alive.contains(*id));
+                let locations = sealed.series_locations(candidates.clone().map(|(_, id)| *id))?;
+                for ((term_index, _), (source, slot, reference)) in candidates.zip(locations) {
                     record(
                         *term_index,
                         SampleLocation {

@@ -114,7 +114,7 @@ impl Shard {
             .map_err(|e| corrupt_label_index_error(&e))?;
         for day in self.indexed_days(request.range) {
             request.budget.check_cancellation_and_limits()?;
-            for sealed in self.label_indexes_of_day(day, tenant)? {
+            for sealed in self.label_indexes_of_day((day, TimeRange::ALL), tenant)? {
                 digest.merge(
                     sealed
                         .label_index()

@@ -174,6 +174,14 @@ pub(in crate::shard) struct SampleReader<'a> {
     group: PageGroup,
     charge: MemoryCharge,
     parts: Vec<(Precedence, SeriesData)>,
+    /// The number of samples that were read, which is added to the node's metric at the end.
+    sample_count: usize,
+}
+
+impl Drop for SampleReader<'_> {
+    fn drop(&mut self) {
+        (self.shard.metrics.queried_samples).inc_by(self.sample_count as u64);
+    }
 }
 
 impl Shard {
@@ -283,6 +291,7 @@ impl Shard {
             group: PageGroup::default(),
             charge,
             parts: Vec::new(),
+            sample_count: 0,
         })
     }
 }
@@ -388,6 +397,7 @@ impl SampleReader<'_> {
                 file.read(&mut self.charge, |reader| {
                     reader.read_samples(location.to_source_slot_ref_tuple(), range, None, &mut data)
                 })?;
+                self.sample_count += data.timestamps.len();
                 if has_non_stale_sample(&data) {
                     return Ok(true);
                 }
@@ -476,6 +486,7 @@ impl SampleReader<'_> {
     ) -> Result<bool, Failure> {
         let range = self.readable_range(series, TimeRange::ALL);
         let is_read = self.try_read_in_order(series.location, range, Some(windows), out)?;
+        self.sample_count += out.timestamps.len();
         Ok(is_read && out.histograms.is_empty())
     }
 
@@ -485,11 +496,12 @@ impl SampleReader<'_> {
         range: TimeRange,
         out: &mut SeriesData,
     ) -> Result<(), Failure> {
-        if self.try_read_in_order(location, range, None, out)? {
-            return Ok(());
+        if !self.try_read_in_order(location, range, None, out)? {
+            self.decoded.current = self.decoded.kept;
+            self.merge_samples(location, range, out)?;
         }
-        self.decoded.current = self.decoded.kept;
-        self.merge_samples(location, range, out)
+        self.sample_count += out.timestamps.len();
+        Ok(())
     }
 
     /// Appends the samples in `range` from day files, pages and memory. Returns false if they must

@@ -15,6 +15,7 @@ use super::sealed_series::encode_day_files_and_matchers;
 use super::selection::corrupt_label_index_error;
 use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
+use crate::head::day_number_of_timestamp;
 use crate::index::{IndexError, SeriesIndex, TermsWithSeries};
 use crate::memory_charge::MemoryCharge;
 use crate::retention::SeriesFloors;
@@ -31,7 +32,7 @@ pub(super) struct SpanLabels {
     /// The label names or values, ascending. With a limit, some beyond it may be missing.
     pub(super) terms: StringList,
     /// The refs of series that together have all `terms`. Each has samples in the span that have
-    /// not expired, but may have been deleted.
+    /// not expired, but may have been deleted. They may be missing if the span has no deletions.
     pub(super) witnesses: Vec<u64>,
 }
 
@@ -62,7 +63,7 @@ impl Wanted<'_> {
     ) -> Result<(TermsWithSeries, bool), IndexError> {
         let is_new = |term: &str| !found.contains(term);
         match self.terms {
-            Terms::ValuesOf(name) if self.limit > 0 => {
+            Terms::ValuesOf(name) if (1..index.n_label_values(name)?).contains(&self.limit) => {
                 let first = index.first_label_values(name, within, self.limit)?;
                 Ok((first.filter(is_new), first.series.len() == self.limit))
             }
@@ -106,11 +107,11 @@ impl Shard {
         span: &[Arc<DayFile>],
         (request, tenant): (&SelectRequest, u32),
         wanted: Wanted<'_>,
-        floors: Option<&SeriesFloors>,
+        (floors, has_deletions): (Option<&SeriesFloors>, bool),
     ) -> Result<Arc<SpanLabels>, Failure> {
         let mut key = encode_day_files_and_matchers(span, &request.matchers);
         match wanted.terms {
-            Terms::Names => key.push(0),
+            Terms::Names => key.push(if has_deletions { 0 } else { 4 }),
             Terms::ValuesOf(name) => {
                 key.push(1);
                 put_length_prefixed_bytes(&mut key, name.as_bytes());
@@ -126,7 +127,8 @@ impl Shard {
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
 
         Ok(self.files.cache.blocks.get_or_load(key, || {
-            let labels = search_span(span, (request, tenant), wanted, floors)?;
+            let labels = search_span(span, (request, tenant), wanted, (floors, has_deletions))?;
+            (self.metrics.queried_series).inc_by(labels.witnesses.len() as u64);
             let bytes = labels.memory_bytes();
             Ok((labels, bytes))
         })?)
@@ -137,21 +139,32 @@ fn search_span(
     span: &[Arc<DayFile>],
     (request, tenant): (&SelectRequest, u32),
     wanted: Wanted<'_>,
-    floors: Option<&SeriesFloors>,
+    (floors, has_deletions): (Option<&SeriesFloors>, bool),
 ) -> Result<SpanLabels, Failure> {
     let mut found = StringSet::default();
     let mut witnesses = Vec::new();
     let mut charge = MemoryCharge::new(&request.budget, 0)?;
     for file in span {
         request.budget.check_cancellation_and_limits()?;
-        let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? else {
+        let Some(index) = DayIndex::from_file(file, tenant, Some(&request.budget))? else {
             continue;
         };
-        let _index_charge = index.charge_memory(&request.budget)?;
         let labels = index.label_index();
-        let (mut new, _) = select_unexpired_series(labels, request, floors.zip(Some(file.day)))
-            .and_then(|matching| wanted.find_new(labels, matching.as_ref(), &found))
-            .map_err(|error| corrupt_label_index_error(&error))?;
+        let to_failure = |error| corrupt_label_index_error(&error);
+        let expiry = floors
+            .filter(|it| {
+                file.day < day_number_of_timestamp(it.highest_retention_floor(&request.tenant))
+            })
+            .zip(Some(file.day));
+        let matching = select_unexpired_series(labels, request, expiry).map_err(to_failure)?;
+        if let (Terms::Names, None, false) = (wanted.terms, &matching, has_deletions)
+            && let Some(names) = labels.label_names_of_all_series().map_err(to_failure)?
+        {
+            found.extend(names.iter());
+            continue;
+        }
+        let (mut new, _) =
+            (wanted.find_new(labels, matching.as_ref(), &found)).map_err(to_failure)?;
         if new.series.is_empty() {
             continue;
         }

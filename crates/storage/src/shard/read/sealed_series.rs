@@ -20,12 +20,14 @@ use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::index::SeriesIndex as _;
 use crate::memory_charge::MemoryCharge;
+use crate::periods::Periods;
 use crate::shard::Shard;
 use crate::shard::day_index::DayIndex;
 
 /// A set of selected series, deduplicated by their scrape source and their index (slot) in it.
 struct SeriesUnion<'n> {
     series: Vec<SelectedSeries>,
+    /// Filled by the first addition, because most queries of the head find nothing to add.
     positions: HashMap<(u32, u32), usize>,
     /// The only labels that are needed, or `None` for all.
     names: Option<&'n [String]>,
@@ -44,13 +46,9 @@ impl<'n> SeriesUnion<'n> {
         (request, names): (&SelectRequest, Option<&'n [String]>),
         limit: usize,
     ) -> Result<Self, Failure> {
-        let positions = (0..)
-            .zip(&series)
-            .map(|(at, s)| ((s.location.source, s.location.slot), at))
-            .collect();
         Ok(Self {
             series,
-            positions,
+            positions: HashMap::new(),
             names,
             charge: MemoryCharge::new(&request.budget, 0)?,
             charged: 0,
@@ -77,6 +75,13 @@ impl<'n> SeriesUnion<'n> {
     /// Returns the selected series whose samples are stored at `location`, adding it if needed, and
     /// whether it was added. An added series has no labels yet.
     fn get_or_insert_series(&mut self, location: SampleLocation) -> (&mut SelectedSeries, bool) {
+        if self.positions.is_empty() {
+            let slots = self
+                .series
+                .iter()
+                .map(|it| (it.location.source, it.location.slot));
+            self.positions.extend(slots.zip(0..));
+        }
         let position = *self
             .positions
             .entry((location.source, location.slot))
@@ -87,22 +92,18 @@ impl<'n> SeriesUnion<'n> {
         (&mut self.series[position], is_new)
     }
 
-    /// Adds the series of `index` that match `request`. `has_samples` returns whether the series
-    /// with a given reference is certain to have samples in the requested time range.
+    /// Adds the series of `index` that match `request` and may have samples in `range`, and returns
+    /// their number. `has_samples` returns whether the series with a given ref certainly has some.
     fn add_matching_series(
         &mut self,
         index: &DayIndex,
-        request: &SelectRequest,
+        (request, range): (&SelectRequest, TimeRange),
         has_samples: impl Fn(u64) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<u64, Failure> {
         request.budget.check_cancellation_and_limits()?;
-        let _index_charge = index.charge_memory(&request.budget)?;
-        let mut ids = index
-            .label_index()
-            .select_series(&request.matchers)
-            .map_err(|e| corrupt_label_index_error(&e))?;
+        let mut ids = index.select_series(request, range)?;
         if ids.is_empty() {
-            return Ok(());
+            return Ok(0);
         }
         self.has_more |= keep_newest_series(&mut ids, self.limit);
 
@@ -134,7 +135,8 @@ impl<'n> SeriesUnion<'n> {
             }),
         };
         visited.map_err(|e| corrupt_label_index_error(&e))?;
-        self.charge_new_series()
+        self.charge_new_series()?;
+        Ok(ids.len())
     }
 }
 
@@ -167,15 +169,32 @@ impl Shard {
         series: Vec<SelectedSeries>,
         (request, names): (&SelectRequest, Option<&[String]>),
         (tenant, candidates): (u32, Candidates<'_>),
-        (range, mut days): (TimeRange, Vec<i64>),
+        (range, days): (TimeRange, Vec<i64>),
         tombstones: &[Tombstone],
     ) -> Result<Vec<SelectedSeries>, Failure> {
         let mut union = SeriesUnion::new(series, (request, names), candidates.limit())?;
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
-        let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
-        files.retain(|file| days_with_pages.binary_search(&file.day).is_err());
-        days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
+        let lifetimes = match candidates {
+            Candidates::Refs(_) => TimeRange::ALL,
+            Candidates::All | Candidates::First(..) => range,
+        };
+
+        for day in days {
+            let budget = Some(&request.budget);
+            for index in self.label_indexes_of_pages((day, lifetimes), tenant, budget)? {
+                if union.skips_next_index() {
+                    break;
+                }
+                let count =
+                    union.add_matching_series(&index, (request, lifetimes), |reference| {
+                        is_day_within_range(day, range) && has_no_deletions(reference)
+                    })?;
+                self.metrics.queried_series.inc_by(count);
+            }
+        }
+
+        let (_, files) = self.days_with_pages_and_day_files(range);
         // The days at the ends are cached separately, because the range covers them only in part.
         let is_covered = |file: &Arc<DayFile>| is_day_within_range(file.day, range);
         for files in files.chunk_by(|a, b| is_covered(a) && is_covered(b)) {
@@ -183,8 +202,12 @@ impl Shard {
                 break;
             }
             let is_covered = is_covered(&files[0]);
-            let cached =
-                self.matching_series_in_day_files(files, (request, names), tenant, union.limit)?;
+            let cached = self.matching_series_in_day_files(
+                files,
+                (request, names),
+                (tenant, lifetimes),
+                union.limit,
+            )?;
             let (cached, has_more) = &*cached;
             union.has_more |= has_more;
             let _charge = MemoryCharge::new(&request.budget, size_of_val(&**cached) as u64)?;
@@ -199,43 +222,27 @@ impl Shard {
             }
             union.charge_new_series()?;
         }
-
-        for day in days {
-            if union.skips_next_index() {
-                break;
-            }
-            for index in self.label_indexes_of_day(day, tenant)? {
-                union.add_matching_series(&index, request, |reference| {
-                    is_day_within_range(day, range) && has_no_deletions(reference)
-                })?;
-            }
-        }
         candidates.mark_incomplete_if(union.has_more);
         Ok(union.series)
     }
 
-    /// Returns the files of the days that lie within `range` and have no pages, ascending.
-    pub(super) fn complete_day_files_within_range(&self, range: TimeRange) -> Vec<Arc<DayFile>> {
-        let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
-        files.retain(|file| {
-            is_day_within_range(file.day, range)
-                && days_with_pages.binary_search(&file.day).is_err()
-        });
-        files
-    }
-
-    /// Returns the series, and whether `limit` may have left out some.
+    /// Returns the series that may have samples in `range`, and whether `limit` may have left out some.
     fn matching_series_in_day_files(
         &self,
         files: &[Arc<DayFile>],
         (request, names): (&SelectRequest, Option<&[String]>),
-        tenant: u32,
+        (tenant, range): (u32, TimeRange),
         limit: usize,
     ) -> Result<Arc<(Vec<SelectedSeries>, bool)>, Failure> {
         let mut key = encode_day_files_and_matchers(files, &request.matchers);
-        // `sealed_labels` uses the tags 0 and 1.
+        // `sealed_labels` uses the tags 0, 1 and 4.
         key.push(2 + u8::from(names.is_some()));
         key.extend(limit.to_le_bytes());
+        for file in files {
+            let periods = file.periods_that_exclude_series(range)?;
+            let Periods { first, last } = periods.unwrap_or(Periods::WHOLE_DAY);
+            key.extend([first, last]);
+        }
         for name in names.unwrap_or_default() {
             put_length_prefixed_bytes(&mut key, name.as_bytes());
         }
@@ -249,8 +256,9 @@ impl Shard {
                 if union.skips_next_index() {
                     break;
                 }
-                if let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? {
-                    union.add_matching_series(&index, request, |_| false)?;
+                if let Some(index) = DayIndex::from_file(file, tenant, Some(&request.budget))? {
+                    let count = union.add_matching_series(&index, (request, range), |_| false)?;
+                    self.metrics.queried_series.inc_by(count);
                 }
             }
             let labels: usize = union

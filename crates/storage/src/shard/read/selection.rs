@@ -7,6 +7,7 @@
 
 use std::cell::Cell;
 
+use hashbrown::hash_map::Entry;
 use hashbrown::{HashMap, HashSet};
 use model::seam::{Projection, SelectRequest};
 use model::{Code, Failure, Labels, MatchOp, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
@@ -99,6 +100,8 @@ pub(in crate::shard) struct SelectedSeries {
     pub(in crate::shard) labels: Labels,
     /// If `labels` may be incomplete and duplicates must be found, the hash of all labels; else 0.
     pub(super) label_set_hash: u128,
+    /// Whether the series is in the head and not evicted. No two such series have the same labels.
+    is_active: bool,
     pub(in crate::shard) location: SampleLocation,
     /// Further storage locations of the same label set, if the series was evicted from the head and
     /// created again.
@@ -119,6 +122,7 @@ impl SelectedSeries {
         Self {
             labels: Labels::empty(),
             label_set_hash: 0,
+            is_active: false,
             location,
             extra_locations: Vec::new(),
             has_samples_for_certain: false,
@@ -133,6 +137,28 @@ impl SelectedSeries {
             (self.floor, self.has_samples_for_certain, self.newest) = (floor, false, None);
         }
         floor <= range.until
+    }
+
+    /// Returns what two series have in common if they have the same labels.
+    fn identity(&self) -> (u128, Labels) {
+        match self.label_set_hash {
+            0 => (0, self.labels.clone()),
+            hash => (hash, Labels::empty()),
+        }
+    }
+
+    /// Adds the locations of `other`, which has the same labels. The oldest ref stays first.
+    fn merge(&mut self, other: &Self) {
+        for mut location in other.all_sample_locations().copied() {
+            if location.reference < self.location.reference {
+                std::mem::swap(&mut location, &mut self.location);
+            }
+            let extra = &mut self.extra_locations;
+            let position = extra.partition_point(|it| it.reference < location.reference);
+            extra.insert(position, location);
+        }
+        self.has_samples_for_certain |= other.has_samples_for_certain;
+        self.newest = None;
     }
 
     pub(in crate::shard) fn all_sample_locations(&self) -> impl Iterator<Item = &SampleLocation> {
@@ -178,7 +204,7 @@ pub(super) fn check_head_series_has_samples_in_range(
 ) -> Presence {
     let source = &head.sources[source];
     let state = &source.slots[slot as usize];
-    if state.last_timestamp <= range.after {
+    if state.last_timestamp <= range.after || state.first_timestamp > range.until {
         return Presence::None;
     }
     let has_sample = state.last_timestamp <= range.until
@@ -238,7 +264,10 @@ pub(in crate::shard) fn clip_time_range_to_retention(head: &Head, range: TimeRan
 }
 
 pub(in crate::shard) fn corrupt_label_index_error(error: &IndexError) -> Failure {
-    Failure::new(Code::Corrupt, format!("label index: {error}"))
+    match error {
+        IndexError::Load(error) => StorageError::clone(error).into(),
+        _ => Failure::new(Code::Corrupt, format!("label index: {error}")),
+    }
 }
 
 /// Splits a set of series ids into batches of [`SERIES_PER_LOCK`], the number that is looked up
@@ -280,7 +309,7 @@ impl Shard {
         find: impl Fn(&dyn SeriesIndex) -> Result<RoaringBitmap, IndexError>,
     ) -> Result<Vec<u64>, StorageError> {
         let _selection = self.selection_lock.read();
-        let corrupt = |e: IndexError| self.report_corruption("label index", e.to_string());
+        let corrupt = |error| self.report_index_error(error);
         let Some((tenant, index)) = self.state.read().head.tenant_label_index(tenant) else {
             return Ok(Vec::new());
         };
@@ -292,7 +321,7 @@ impl Shard {
         };
 
         for day in self.indexed_days(range) {
-            for sealed in self.label_indexes_of_day(day, tenant)? {
+            for sealed in self.label_indexes_of_day((day, TimeRange::ALL), tenant)? {
                 let found = find(sealed.label_index()).map_err(corrupt)?;
                 refs.extend(
                     sealed
@@ -407,14 +436,15 @@ impl Shard {
                         presence
                     };
                     if presence != Presence::None {
-                        may_have_duplicates |= head.series.is_evicted(sid);
+                        let is_active = !head.series.is_evicted(sid);
+                        may_have_duplicates |= !is_active;
                         let has_sample = presence == Presence::Some;
                         let newest = if has_sample && projection.newest {
                             newest_float_sample_in_head(head, location)
                         } else {
                             None
                         };
-                        found.push((sid, location, has_sample, newest));
+                        found.push((sid, is_active, location, has_sample, newest));
                     }
                 }
             }
@@ -423,33 +453,54 @@ impl Shard {
             let index = index.read_lock_index_with_query_budget(&request.budget)?;
             index.prefetch_label_pairs(found.iter().map(|(sid, ..)| *sid));
             let mut labels_of = index.series_labels_lookup_fn(names);
-            selected.extend(found.iter().map(|&(sid, location, has_sample, newest)| {
-                let is_certain =
-                    has_sample && !may_have_deleted_samples(&tombstones, location.reference, range);
-                SelectedSeries {
-                    labels: labels_of(sid),
-                    label_set_hash: 0,
-                    location,
-                    extra_locations: Vec::new(),
-                    has_samples_for_certain: is_certain,
-                    newest: newest.filter(|_| is_certain),
-                    floor: i64::MIN,
-                }
-            }));
+            selected.extend(
+                found
+                    .iter()
+                    .map(|&(sid, is_active, location, has_sample, newest)| {
+                        let is_certain = has_sample
+                            && !may_have_deleted_samples(&tombstones, location.reference, range);
+                        SelectedSeries {
+                            labels: labels_of(sid),
+                            label_set_hash: 0,
+                            is_active,
+                            location,
+                            extra_locations: Vec::new(),
+                            has_samples_for_certain: is_certain,
+                            newest: newest.filter(|_| is_certain),
+                            floor: i64::MIN,
+                        }
+                    }),
+            );
         }
 
+        self.metrics.queried_series.inc_by(selected.len() as u64);
+        // Without day files, the indexes add few series. Decoding all their labels is then cheaper
+        // than hashing those of the head's series in the way of the indexes.
+        let day_names = names.filter(|_| {
+            !days.is_empty() && !self.days_with_pages_and_day_files(range).1.is_empty()
+        });
         if !days.is_empty() {
             selected = self.add_matching_series_from_day_indexes(
                 selected,
-                (request, names),
+                (request, day_names),
                 (tenant, candidates),
                 (range, days),
                 &tombstones,
             )?;
             may_have_duplicates |= selected.len() > selected_ids.len();
         }
-        if may_have_duplicates && names.is_some() {
-            // Some labels are missing, so only a hash of all shows which series are the same.
+        // If some labels are missing, only a hash of all shows which series are the same.
+        if may_have_duplicates && names.is_some() && day_names.is_none() {
+            let (in_head, in_days) = selected.split_at_mut(selected_ids.len());
+            (in_days.iter_mut()).for_each(|series| series.label_set_hash = series.labels.hash128());
+            let ids = selected_ids.chunks(SERIES_PER_LOCK);
+            for (ids, selected) in ids.zip(in_head.chunks_mut(SERIES_PER_LOCK)) {
+                let head = &self.lock_state_unless_reads_blocked()?.head;
+                for (sid, series) in ids.iter().zip(selected) {
+                    series.label_set_hash = head.series.labels_hash128(*sid);
+                }
+            }
+        } else if may_have_duplicates && names.is_some() {
             let ids = selected_ids.chunks(SERIES_PER_LOCK);
             for (ids, selected) in ids.zip(selected.chunks_mut(SERIES_PER_LOCK)) {
                 let index = index.read_lock_index_with_query_budget(&request.budget)?;
@@ -480,31 +531,30 @@ impl Shard {
     }
 }
 
-/// Merges selected series that have the same labels, oldest ref first.
-fn merge_duplicate_series(selected: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
-    let mut positions = HashMap::with_capacity(selected.len());
-    let mut merged: Vec<SelectedSeries> = Vec::with_capacity(selected.len());
-    for series in selected {
-        let identity = match series.label_set_hash {
-            0 => (0, series.labels.clone()),
-            hash => (hash, Labels::empty()),
-        };
-        let position = *positions.entry(identity).or_insert(merged.len());
-        let Some(first) = merged.get_mut(position) else {
-            merged.push(series);
-            continue;
-        };
-        let mut location = series.location;
-        if location.reference < first.location.reference {
-            std::mem::swap(&mut location, &mut first.location);
+/// Merges selected series that have the same labels. Active series are usually the most, and are
+/// only looked up among the others.
+fn merge_duplicate_series(mut selected: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
+    let count = selected.iter().filter(|series| !series.is_active).count();
+    let mut positions = HashMap::with_capacity(count);
+    let mut ended: Vec<SelectedSeries> = Vec::with_capacity(count);
+    for series in selected.extract_if(.., |series| !series.is_active) {
+        match positions.entry(series.identity()) {
+            Entry::Occupied(position) => ended[*position.get() as usize].merge(&series),
+            Entry::Vacant(position) => {
+                position.insert(ended.len() as u32);
+                ended.push(series);
+            }
         }
-        let extra = &mut first.extra_locations;
-        extra.insert(
-            extra.partition_point(|l| l.reference < location.reference),
-            location,
-        );
-        first.has_samples_for_certain |= series.has_samples_for_certain;
-        first.newest = None;
     }
-    merged
+
+    let mut merged = RoaringBitmap::new();
+    for series in &mut selected {
+        if let Some(position) = positions.get(&series.identity()) {
+            series.merge(&ended[*position as usize]);
+            merged.insert(*position);
+        }
+    }
+    let others = (0..).zip(ended).filter(|(at, _)| !merged.contains(*at));
+    selected.extend(others.map(|(_, series)| series));
+    selected
 }

@@ -1,6 +1,6 @@
 //! Copies the records of a shard to its children: each to the owner of its series, or to both.
 
-use model::{Labels, ShardId, TenantId};
+use model::{Labels, ShardId, TenantId, TimeRange};
 
 use super::Preparation;
 use crate::StorageError;
@@ -8,9 +8,9 @@ use crate::day_file::{FileRecord, day_file_name};
 use crate::head::Head;
 use crate::head::source::NO_SERIES;
 use crate::kv::{Batch, Change, Family, Kv, for_each_key_with_prefix};
-use crate::shard::compact::merge::add_day_label_index_to_batch;
 use crate::shard::days::{PART_REVIVED, PART_SEALED, SEAL_TENANT};
 use crate::shard::keys::{self, PageKey, StateKind};
+use crate::shard::page_index::{BASE, PageIndexKey};
 use crate::shard::{Shard, load};
 
 /// The size of the database batches in which records are copied.
@@ -192,17 +192,27 @@ impl Shard {
             return Ok(());
         }
         for (number, tenant) in (0..).zip(self.tenants()) {
-            let mut series = [Vec::new(), Vec::new()];
-            self.visit_indexed_series(day, number, |labels, location| {
-                let owner = preparation.owner_of_series(location.0, &tenant, &labels);
-                series[owner].push((labels, location));
-            })?;
-            for (child, series) in preparation.children.iter().zip(series) {
-                if !series.is_empty() {
-                    let mut batch = Batch::default();
-                    add_day_label_index_to_batch(child.id, day, number, series, &mut batch)?;
-                    self.kv.write(batch)?;
+            let key = self.page_index_key(day, number);
+            let child_keys = (preparation.children).map(|it| PageIndexKey {
+                shard: it.id,
+                ..key
+            });
+            for index in self.page_indexes(day, number, TimeRange::ALL)? {
+                let mut by_child = [Vec::new(), Vec::new()];
+                for series in self.series_of_page_index(key, &index)? {
+                    let source = series.location.0;
+                    by_child[preparation.owner_of_series(source, &tenant, &series.labels)]
+                        .push(series);
                 }
+                let mut batch = Batch::default();
+                for (key, series) in child_keys.into_iter().zip(by_child) {
+                    match index.number {
+                        BASE if series.is_empty() => {}
+                        BASE => key.put_index(BASE, series, &mut batch)?,
+                        _ => self.put_new_segment(key, series, &mut batch)?,
+                    }
+                }
+                self.kv.write(batch)?;
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ use crate::{DayFileHandle, IncomingState, Subject};
 const STEP_MS: usize = 60_000;
 
 #[derive(Debug, Default)]
-struct MemoryBucket {
+pub(super) struct MemoryBucket {
     parts: Mutex<BTreeMap<String, Vec<u8>>>,
     requests: Mutex<u64>,
     /// The number of the first request that fails.
@@ -54,15 +54,15 @@ impl ColdBucket for MemoryBucket {
 }
 
 /// A replica with a bucket and a cache.
-struct ColdNode {
-    node: Node,
+pub(super) struct ColdNode {
+    pub(super) node: Node,
     bucket: Arc<MemoryBucket>,
     cache_bytes: u64,
     cache_dir: tempfile::TempDir,
 }
 
 impl ColdNode {
-    fn new(node: Node, bucket: Arc<MemoryBucket>) -> Self {
+    pub(super) fn new(node: Node, bucket: Arc<MemoryBucket>) -> Self {
         let cold = Self {
             node,
             bucket,
@@ -95,7 +95,7 @@ impl ColdNode {
         *self.bucket.requests.lock() = 0;
     }
 
-    fn restart_with_empty_cache(&mut self) {
+    pub(super) fn restart_with_empty_cache(&mut self) {
         self.cache_dir = tempfile::tempdir().unwrap();
         self.restart();
     }
@@ -123,7 +123,7 @@ impl ColdNode {
     }
 
     /// Does what the mover does once, and deletes at once every object that is not in use.
-    fn move_files(&self) -> Result<(), ColdError> {
+    pub(super) fn move_files(&self) -> Result<(), ColdError> {
         let shard = &self.node.shard;
         for file in self.files() {
             if file.cold_object().is_some() && shard.needs_whole_file(&file) {

@@ -10,6 +10,7 @@ use crate::page::example::read_example_bytes_from_format_doc;
 /// Returns a test replica that has flushed two scrapes of a target with two series.
 fn node_with_two_scrapes() -> Node {
     let mut node = Node::new();
+    node.set_series_times(false);
     for k in 0..2 {
         node.now = START + k * 15_000;
         let mark = ScrapeMark {

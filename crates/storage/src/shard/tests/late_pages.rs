@@ -45,6 +45,30 @@ fn a_few_samples_wait_for_a_day_and_are_visible_meanwhile() {
 }
 
 #[test]
+fn the_matches_in_a_file_stay_cached_while_samples_wait_beside_it() {
+    let node = node_with_waiting_sample();
+    let request = build_series_select_request(vec![Matcher::equal("job", "a")], TimeRange::ALL);
+    let (reader, decoded) = (
+        node.shard.series_reader(),
+        &node.shard.metrics.queried_series,
+    );
+    let [first, second] = [(); 2].map(|()| {
+        let before = decoded.get();
+        assert_eq!(reader.series(&request, 0).unwrap().len(), 9);
+        let between = decoded.get();
+        assert_eq!(
+            reader.label_values(&request, "instance", 0).unwrap().len(),
+            2
+        );
+        [between - before, decoded.get() - between]
+    });
+    assert!(
+        second[0] < first[0] && second[1] < first[1],
+        "{first:?} {second:?}"
+    );
+}
+
+#[test]
 fn many_samples_a_deletion_retention_and_cold_storage_end_the_wait() {
     let causes: [fn(&mut Node); 4] = [
         |node| {

@@ -79,9 +79,7 @@ impl Deployment {
     }
 
     pub(crate) fn data_format(&self, name: &str) -> Result<u32> {
-        let text = std::fs::read_to_string(self.data_dir(name).join("NODE"))?;
-        let format = text.split_whitespace().nth(1);
-        Ok(format.context("a format")?.parse()?)
+        data_format_of_dir(&self.data_dir(name))
     }
 
     pub(crate) fn set_bucket(&self, bucket: &Value) -> Result<()> {
@@ -202,7 +200,6 @@ impl Deployment {
         for name in Vec::from_iter(self.nodes.keys().copied()) {
             let data = self.data_dir(name);
             wait_for_day_file_count(self.nodes.get_mut(name).context("a node")?, &data, FILES)?;
-            ensure!(self.data_format(name)? == 3, "without cold days");
         }
         Ok(())
     }

@@ -38,7 +38,8 @@ fn days_move_to_s3_outlast_an_outage_and_come_back_with_identical_results() -> R
     let bucket = serde_json::from_str(&s3.objstore_config("secret"))?;
     let mut cluster = Deployment::cluster(dir.path(), &bucket)?;
     let history = History::new(DAYS);
-    cluster.start(&["a", "b", "c"])?;
+    cluster.spawn("c", &["--storage.format=3"])?;
+    cluster.start(&["a", "b"])?;
     history.write_samples(cluster.node())?;
     let expected = history.run_range_queries(cluster.node())?;
     cluster.wait_until("the S3 server is ready", |_| {
@@ -96,7 +97,8 @@ impl Scenario {
         ensure!(self.requests()? == 0);
 
         self.cluster.take_node("c")?.stop()?;
-        self.cluster.start(&["c"])?;
+        self.cluster.spawn("c", &["--storage.format=4"])?;
+        self.cluster.wait_until_healthy()?;
         self.cluster.wait_for_cold_files(OLDER_FILES)?;
         let objects = day_objects(self.s3.object_sizes()?);
         ensure!(objects.len() == OLDER_FILES, "{objects:?}");
