@@ -11,7 +11,6 @@ import os
 import queue
 import socket
 import statistics
-import struct
 import subprocess
 import sys
 import tempfile
@@ -20,6 +19,8 @@ import time
 import urllib.parse
 from collections.abc import Callable, Iterator
 from pathlib import Path
+
+from remote_write import encode_labels, encode_request, encode_sample
 
 SERIES = 2000
 REQUESTS = 300
@@ -116,26 +117,6 @@ def cluster(isobar: str, round_trip_ms: int, fsync_ms: int) -> Iterator[list[int
         yield web
 
 
-def varint(value: int) -> bytes:
-    return bytes([value]) if value < 0x80 else bytes([value & 0x7F | 0x80]) + varint(value >> 7)
-
-
-def field(number: int, content: bytes) -> bytes:
-    return varint(number << 3 | 2) + varint(len(content)) + content
-
-
-def encode_labels(series: int) -> bytes:
-    labels = {"__name__": "load", "core": series % 20, "instance": series // 20}
-    return b"".join(field(1, field(1, name.encode()) + field(2, str(value).encode())) for name, value in labels.items())
-
-
-def encode_write(all_labels: list[bytes], time_ms: int, value: float) -> bytes:
-    """Returns a remote write request as a snappy block of one literal."""
-    sample = field(2, b"\x09" + struct.pack("<d", value) + b"\x10" + varint(time_ms))
-    body = b"".join(field(1, labels + sample) for labels in all_labels)
-    return varint(len(body)) + b"\xfc" + struct.pack("<I", len(body) - 1) + body
-
-
 def time_request(connection: http.client.HTTPConnection, path: str, body: bytes | None = None) -> float:
     """Returns the milliseconds that a request takes."""
     started = time.perf_counter()
@@ -150,13 +131,14 @@ def time_request(connection: http.client.HTTPConnection, path: str, body: bytes 
 def measure(ports: list[int]) -> list[list[float]]:
     """Returns the latencies of the writes and of each query. The nodes take turns."""
     connections = itertools.cycle([http.client.HTTPConnection("127.0.0.1", port) for port in ports])
-    all_labels = [encode_labels(series) for series in range(SERIES)]
+    all_labels = [encode_labels({"__name__": "load", "core": it % 20, "instance": it // 20}) for it in range(SERIES)]
     warm_up = REQUESTS // 3
     start = int(time.time()) - warm_up - REQUESTS
     rounds = []
     for step in range(warm_up + REQUESTS):
         connection = next(connections)
-        row = [time_request(connection, "/api/v1/write", encode_write(all_labels, (start + step) * 1000, step))]
+        sample = encode_sample((start + step) * 1000, step)
+        row = [time_request(connection, "/api/v1/write", encode_request(labels + sample for labels in all_labels))]
         for query in QUERIES if step > 0 else []:
             parameters = urllib.parse.urlencode({"query": query, "time": start + step, "nocache": 1})
             row.append(time_request(connection, f"/api/v1/query?{parameters}"))
@@ -165,11 +147,11 @@ def measure(ports: list[int]) -> list[list[float]]:
 
 
 def main() -> None:
-    print("| round trip | fsync | write | query of one series | query of all series |\n|---:|---:|---:|---:|---:|")
+    print("| round trip | fsync | write: p50 | p99 | one series: p50 | p99 | all series: p50 | p99 |\n" + "|---:" * 8 + "|")
     for round_trip_ms, fsync_ms in [(0, 0), (2, 0), (0, 5), (2, 5)]:
         with cluster(sys.argv[1], round_trip_ms, fsync_ms) as ports:
             percentiles = [statistics.quantiles(latencies, n=100) for latencies in measure(ports)]
-        cells = [f"{each[49]:.1f} / {each[98]:.1f}" for each in percentiles]
+        cells = [f"{each[49]:.1f} | {each[98]:.1f}" for each in percentiles]
         print(f"| {round_trip_ms} ms | {fsync_ms} ms | {' | '.join(cells)} |", flush=True)
 
 

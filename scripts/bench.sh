@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|workloads|dashboard|sender|cluster|scale|split|rules|scrape|regions|stores|ha|relabel|import|history|cold|cold-scale|cardinality|changes|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|workloads|dashboard|sender|cluster|scale|split|rules|scrape|regions|stores|ha|relabel|import|history|cold|cold-scale|cardinality|changes|small-results|all]   (default: all)
 #   peers    Isobar beside Prometheus 3 and Debian's victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   workloads  short-lived pods, long labels, native histograms, rules and the agent beside the peers; results in benchmark-workloads.json
 #            (PARTS=pods,restarts,churn,year,shard,rule,histograms,labels,rules,agent,sender; BASELINE_BIN adds another version of Isobar)
@@ -22,6 +22,7 @@
 #   cold-scale  three large days and a year of small ones, in a slow bucket; needs 25 GB; results in benchmark-cold-scale.json (PODS=N DAYS=N)
 #   cardinality  the explorer at a million series, and stream aggregation; results in benchmark-cardinality.json
 #   changes  the search for what changed in 100,000 series; fails if a limit is missed; results in benchmark-changes.json
+#   small-results  joins, churn, limits, substrings and small tenants beside the peers (PARTS=joins,churn,days,values,tenants)
 # Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the results of `peers`,
 # QUERIES what the names of the queries contain that it times, and TURNS how often it writes alone and beside queries.
 # ISOBAR_BIN names another binary than the one built here.
@@ -29,14 +30,14 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | workloads | dashboard | sender | cluster | scale | split | rules | scrape | regions | stores | ha | relabel | import | history | cold | cold-scale | cardinality | changes | all) ;; *) sed -n '2,27p' "$0" >&2; exit 2 ;; esac
+case $what in peers | workloads | dashboard | sender | cluster | scale | split | rules | scrape | regions | stores | ha | relabel | import | history | cold | cold-scale | cardinality | changes | small-results | all) ;; *) sed -n '2,28p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 isobar=${ISOBAR_BIN:-$target/isobar}
 [ -n "${ISOBAR_BIN:-}" ] || cargo build --release --locked --quiet -p isobar
-cargo build --release --locked --quiet -p benches --bins
+[ "$what" = small-results ] || cargo build --release --locked --quiet -p benches --bins
 size=(--series "${SERIES:-100000}" --runs "${RUNS:-2}")
-case $what in peers | workloads | sender | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/prometheus3.sh prometheus)} ;; esac
-case $what in peers | workloads | dashboard | sender | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
+case $what in peers | workloads | sender | rules | scrape | small-results | all) prometheus=${PROM_BIN:-$(scripts/prometheus3.sh prometheus)} ;; esac
+case $what in peers | workloads | dashboard | sender | scrape | history | small-results | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$isobar" --prometheus "$prometheus" --victoria "$victoria" \
         "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-24}"
@@ -101,4 +102,8 @@ if [ "$what" = cardinality ] || [ "$what" = all ]; then
 fi
 if [ "$what" = changes ] || [ "$what" = all ]; then
     "$target/changes-cost" --isobar "$isobar" "${size[@]}"
+fi
+if [ "$what" = small-results ] || [ "$what" = all ]; then
+    IFS=, read -ra parts <<<"${PARTS:-}"
+    benches/small_results.py "$isobar" "$prometheus" "$victoria" "${parts[@]}"
 fi
