@@ -27,7 +27,7 @@ MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 NOW = int(time.time()) // 60 * MINUTE
 # The end of the last day that can be sealed.
 MIDNIGHT = (NOW - 3 * HOUR) // DAY * DAY
-RUNS = 7
+RUNS = 15
 
 
 @dataclasses.dataclass
@@ -127,12 +127,14 @@ def write(servers: list[Server], series: Iterable[bytes], tenant: str = "") -> N
             server.request("/api/v1/write", body, tenant)
 
 
-def median_cost(server: Server, size: int, path: str, **parameters: object) -> float:
-    """Returns the CPU milliseconds of a request whose result must have `size` series or values."""
-    runs = [server.measure(path, **parameters) for _ in range(RUNS)]
-    if runs[-1][1] != size:
-        sys.exit(f"{parameters} has {runs[-1][1]} results instead of {size}")
-    return statistics.median(used for used, _ in runs)
+def median_costs(requests: list[tuple[Server, dict[str, object]]], path: str, size: int) -> list[float]:
+    """Returns the CPU milliseconds of each request, whose result must have `size` series or values."""
+    # The requests take turns, because the speed of the machine varies.
+    turns = [[server.measure(path, **parameters) for server, parameters in requests] for _ in range(RUNS)]
+    for (_, parameters), (_, found) in zip(requests, turns[-1], strict=True):
+        if found != size:
+            sys.exit(f"{parameters} has {found} results instead of {size}")
+    return [statistics.median(used for used, _ in runs) for runs in zip(*turns, strict=True)]
 
 
 def report(name: str, own: float, peer: str, other: float) -> None:
@@ -162,7 +164,7 @@ def joins() -> None:
         peer.wait_until_idle()
         for name, side in [("plain", "kube_pod_info"), ("as in the Kubernetes mixin", mixin)]:
             panel = {"query": f"sum by (node) ({join} {side})", "start": times[5] // 1000, "end": NOW // 1000, "step": 15}
-            costs = [median_cost(it, 50, "query_range", **panel) for it in (own, peer)]
+            costs = median_costs([(own, panel), (peer, panel)], "query_range", 50)
             report(f"one namespace joined with 50,000 pods, {name}: CPU ms", costs[0], "VictoriaMetrics", costs[1])
 
 
@@ -195,10 +197,9 @@ def churn() -> None:
         wait_until("the ended series have left memory", has_indexed_ended_series)
         last.wait_until_idle()
         for name, query in [("newest values", "restarts_total"), ("increases", "increase(restarts_total[5m])")]:
-            costs = [
-                median_cost(server, 20, "query", query=f"sum by (namespace) ({query}) >= 0", time=(start + span) // 1000)
-                for server, span in [(last, 21 * HOUR), (first, HOUR)]
-            ]
+            alert = f"sum by (namespace) ({query}) >= 0"
+            times = [(last, start + 21 * HOUR), (first, start + HOUR)]
+            costs = median_costs([(server, {"query": alert, "time": at // 1000}) for server, at in times], "query", 20)
             report(f"an alert on {name} after 21 hours of churn: CPU ms", costs[0], "its first hour", costs[1])
 
 
@@ -252,11 +253,11 @@ def values() -> None:
         write([own, peer], (encode_labels(it) + sample for it in series))
         own.wait_until_idle()
         peer.wait_until_idle()
-        costs = [median_cost(it, 100, "label/id/values", limit=100) for it in (own, peer)]
+        costs = median_costs([(it, {"limit": 100}) for it in (own, peer)], "label/id/values", 100)
         report("100 of 500,000 label values: CPU ms", costs[0], "Prometheus", costs[1])
         for name, pattern in [("a substring", ".*abc1.*"), ("a value in any case", f"(?i){ids[7].upper()}")]:
             query = f'count(requests{{id=~"{pattern}"}})'
-            costs = [median_cost(it, 1, "query", query=query, time=NOW // 1000) for it in (own, peer)]
+            costs = median_costs([(it, {"query": query, "time": NOW // 1000}) for it in (own, peer)], "query", 1)
             report(f"{name} among 500,000 values: CPU ms", costs[0], "Prometheus", costs[1])
 
 
