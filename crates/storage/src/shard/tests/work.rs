@@ -12,6 +12,9 @@ const FEW: u64 = 2_000;
 const LIMIT: usize = 3;
 const SEEDS: u64 = 2;
 
+/// The labels of a series, and the times of its samples.
+type Series = (Labels, Vec<i64>);
+
 /// Why the added series cannot affect the result.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Difference {
@@ -44,7 +47,7 @@ impl Case {
         DAY + 10 * HOUR + seeded_number(self.seed, 0, 4 * HOUR as u64) as i64
     }
 
-    fn pod(self, namespace: &str, workload: &str, number: u64, born: i64) -> (Labels, Vec<i64>) {
+    fn pod(self, namespace: &str, workload: &str, number: u64, born: i64) -> Series {
         let pod = format!(
             "{workload}-{:010x}",
             seeded_number(self.seed, number, 1 << 40)
@@ -111,7 +114,7 @@ impl Case {
     }
 
     /// Writes series that live at about the same time, each with an out-of-order sample.
-    fn write(self, node: &mut Node, batches: Vec<(TenantId, Vec<(Labels, Vec<i64>)>)>) {
+    fn write(self, node: &mut Node, batches: Vec<(TenantId, Vec<Series>)>) {
         for (tenant, mut series) in batches {
             node.now = series.iter().map(|(_, times)| times[1]).max().unwrap();
             node.write_batch(batch_of_series(tenant.clone(), &series));
