@@ -1,5 +1,6 @@
 //! Pods that live for one sample send native histograms with more buckets than their tenant may
-//! have. A join with their owners must count every observation.
+//! have. A join with their owners must count every observation, and requests for a few of them must
+//! return exactly those.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -43,6 +44,41 @@ fn build_round(round: usize) -> Request {
     Request::post("/v1/metrics", "application/json", body.to_string().into())
 }
 
+/// Checks requests that read only some of the pods of `rounds`, an alternation of round numbers.
+fn verify_small_results(api: &Api, rounds: &str, first_ms: i64) -> Result<()> {
+    let round_count = rounds.split('|').count();
+    let all = format!("last_over_time(pod_owner{{round=~'{rounds}'}}[1d])");
+    let one = "last_over_time(pod_latency{pod='1'}[1d])";
+    let none = "last_over_time(pod_latency{pod='none'}[1d])";
+    for (operator, right, pods) in [
+        ("and", one, 1),
+        ("unless", one, PODS_PER_ROUND - 1),
+        ("and", none, 0),
+        ("unless", none, PODS_PER_ROUND),
+    ] {
+        let query = format!("count({all} {operator} on (round, pod) {right}) or vector(0)");
+        let found = api.query_value(&query, now_ms())?;
+        let expected = (round_count * pods) as f64;
+        ensure!(
+            found == Some(expected),
+            "I1: {query} is {found:?} instead of {expected}"
+        );
+    }
+
+    let start = first_ms / 1000 - 3600;
+    for limit in [PODS_PER_ROUND - 1, PODS_PER_ROUND] {
+        let path = format!("/api/v1/label/pod/values?start={start}&limit={limit}");
+        let response = api.send_expecting_success(&Request::get(&path))?;
+        let parsed: Value = serde_json::from_str(&response)?;
+        ensure!(
+            json_array_items(&parsed["data"]).len() == limit
+                && response.contains("truncated") == (limit < PODS_PER_ROUND),
+            "{path} must have {limit} values, and a warning only if there are more: {response}"
+        );
+    }
+    Ok(())
+}
+
 impl Workload for Pods {
     fn add_workload_config(&self, config: &mut Config) -> Result<()> {
         let limits = json!({TENANT: {"max_native_histogram_buckets": MAX_BUCKETS}});
@@ -79,7 +115,7 @@ impl Workload for Pods {
                 && json_array_items(&total["buckets"]).len() == MAX_BUCKETS,
             "I1: expected {observations} observations in {MAX_BUCKETS} buckets: {response}"
         );
-        Ok(())
+        verify_small_results(&api.with_tenant(TENANT), &numbers, self.acknowledged_ms[0])
     }
 
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
