@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 pub use self::entropy::{next_seeded_byte, splitmix64_mix};
 pub use self::log::set_log_context;
@@ -26,8 +27,10 @@ const RUN_DIR_VAR: &str = "ISOBAR_SIM_FOLDER";
 pub type EventCounts = BTreeMap<String, u64>;
 
 /// What one seed has produced.
+#[derive(Serialize, Deserialize)]
 pub struct Run {
     /// What happened, for a person who looks into a failure.
+    #[serde(skip)]
     pub trace: Vec<String>,
     /// A hash of all that must be equal in two runs of the seed.
     pub hash: u64,
@@ -139,7 +142,11 @@ impl Simulation {
             .output()
             .expect("a process for the run");
         match std::fs::read(dir.join("outcome")) {
-            Ok(json) => serde_json::from_slice(&json).expect("the run has written its outcome"),
+            Ok(json) => {
+                let run: Run =
+                    serde_json::from_slice(&json).expect("the run has written its outcome");
+                (run.hash, run.result)
+            }
             Err(_) => {
                 let stderr = String::from_utf8_lossy(&output.stderr);
                 (
@@ -174,7 +181,7 @@ impl Simulation {
         }
 
         std::fs::write(dir.join("trace"), run.trace.join("\n")).expect("a trace file");
-        let outcome = serde_json::to_vec(&(run.hash, run.result)).expect("an outcome is JSON");
+        let outcome = serde_json::to_vec(&run).expect("an outcome is JSON");
         std::fs::write(dir.join("outcome"), outcome).expect("an outcome file");
     }
 
