@@ -16,13 +16,15 @@ const FLAGS: &[&str] = &[
     "--storage.scrub-interval=10s",
 ];
 
-/// Returns the files in `dir` whose names end with `suffix`, largest first.
+/// Returns the files in `dir` whose names end with `suffix`, largest first. It omits empty ones,
+/// such as the output of a compaction that had just begun, because they have nothing to corrupt.
 fn list_files_largest_first(dir: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().ends_with(suffix) {
-            found.push((entry.metadata()?.len(), entry.path()));
+        let size = entry.metadata()?.len();
+        if size > 0 && entry.file_name().to_string_lossy().ends_with(suffix) {
+            found.push((size, entry.path()));
         }
     }
     found.sort_unstable_by(|a, b| b.cmp(a));
