@@ -6,7 +6,7 @@
 //! values, annotations and the series that the rule wrote. Only alerts that fire because of
 //! `keep_firing_for` or a hold need separate records (`keep_firing`, `catch_up`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -255,19 +255,21 @@ impl RunningGroup {
         self.group_state.lock().0.unread_eval_time = None;
 
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
-            let mut stored_alerts =
-                rule_state_from_alert_series(&self.group, rule, last_eval_time, &alert_samples)
-                    .alerts;
-            let current_alerts = &mut state.lock().0.alerts;
+            let mut stored =
+                rule_state_from_alert_series(&self.group, rule, last_eval_time, &alert_samples);
+            let current = &mut state.lock().0;
+            Arc::make_mut(&mut current.series).extend(stored.series.iter().cloned());
             for labels in stored_alerts_produced_only_by_rule(&self.group, rule, &alert_samples) {
-                let is_new = current_alerts
+                let is_new = current
+                    .alerts
                     .get(&labels)
                     .is_none_or(|alert| alert.state == AlertState::Pending);
-                if let Some(alert) = stored_alerts
+                if let Some(alert) = stored
+                    .alerts
                     .remove(&labels)
                     .filter(|alert| is_new && alert.state == AlertState::Firing)
                 {
-                    current_alerts.insert(labels, alert);
+                    current.alerts.insert(labels, alert);
                 }
             }
         }
@@ -377,8 +379,8 @@ fn is_alert_reproduced_by_reevaluation(
     is_kept(stored_state) || is_active && !is_kept(reevaluated)
 }
 
-/// Rebuilds the alerts of `rule` after the evaluation at `last_eval_time`, as far as the stored
-/// alert series show them.
+/// Rebuilds the alerts and series of `rule` after the evaluation at `last_eval_time`, as far as the
+/// stored alert series show them.
 pub(crate) fn rule_state_from_alert_series(
     group: &Group,
     rule: &Rule,
@@ -435,6 +437,17 @@ pub(crate) fn rule_state_from_alert_series(
         };
         state.alerts.insert(labels, alert);
     }
+
+    // Without their staleness markers, the next owner would restore alerts that have resolved.
+    let own: BTreeSet<Labels> =
+        stored_alerts_produced_only_by_rule(group, rule, alert_samples).collect();
+    let series = alert_samples
+        .iter()
+        .filter(|(labels, _, value)| {
+            !is_stale(*value) && own.contains(&alert_labels_of_series(labels))
+        })
+        .map(|(labels, ..)| labels.clone());
+    state.series = Arc::new(series.collect());
     state
 }
 

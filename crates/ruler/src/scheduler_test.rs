@@ -580,6 +580,41 @@ async fn the_next_owner_resolves_an_alert_that_fired_in_the_first_evaluations_of
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_alert_that_resolves_after_a_takeover_without_queries_starts_as_pending_again() {
+    for is_history_readable in [true, false] {
+        let world = World::new();
+        let rules = "groups: [{name: g, rules: [{alert: A, expr: y > 0, for: 15s}]}]";
+        let y = Labels::from_pairs([("__name__", "y")]).unwrap();
+        world.data.lock().push(&y, START, 1.0);
+        let first = world.start_node(0, 1, rules).await;
+        sleep(SECOND * 40).await;
+
+        // The lost node also led the shard, so its last evaluation cannot be repeated.
+        let now = world.clock.now_ms();
+        world.data.lock().push(&y, now, 0.0);
+        let recovery_time = now + if is_history_readable { 4_900 } else { 45_000 };
+        *world.failing_until.lock() = recovery_time;
+        if !is_history_readable {
+            *world.unreadable_until.lock() = recovery_time;
+        }
+        let second = world.start_node(1, 1, rules).await;
+        first.kill_for_tests();
+        world.remove_peer(0);
+        sleep(SECOND * 70).await;
+        let last = world.sent_alerts.lock().pop().unwrap();
+        assert!(last.1.ends_at <= last.0, "it did not resolve: {last:?}");
+        world.sent_alerts.lock().clear();
+
+        world.data.lock().push(&y, world.clock.now_ms(), 1.0);
+        let _third = world.start_node(2, 1, rules).await;
+        second.kill_for_tests();
+        world.remove_peer(1);
+        sleep(SECOND * 14).await;
+        assert_eq!(*world.sent_alerts.lock(), [], "{is_history_readable}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_group_moves_to_a_new_node_without_a_gap() {
     let world = World::new();
     let rules: String = (0..12)

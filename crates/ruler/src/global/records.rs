@@ -163,20 +163,8 @@ impl RunningGroup {
                 alert.state == AlertState::Pending || own_alerts.contains(labels)
             });
 
-            let is_own = |labels: &&Labels| {
-                own_alerts.contains(
-                    &labels
-                        .without_label(METRIC_NAME)
-                        .without_label("alertstate"),
-                )
-            };
-            let current = alert_samples
-                .iter()
-                .filter(|(.., value)| !is_stale(*value))
-                .map(|(labels, ..)| labels);
-            let mut series: BTreeSet<Labels> = current.filter(is_own).cloned().collect();
-            series.extend(self.read_recording_rule_series(rule, last_eval_time).await);
-            state.series = Arc::new(series);
+            let recorded = self.read_recording_rule_series(rule, last_eval_time).await;
+            Arc::make_mut(&mut state.series).extend(recorded);
             state
         }))
         .await;
