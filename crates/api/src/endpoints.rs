@@ -13,6 +13,7 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::access::{self, AccessScope};
 use crate::http::connection_shares::limit_to_share;
 use crate::http::work_bounds::{RouteBounds, WorkBound};
+use crate::restrictions::{RestrictionPolicy, enforce_restriction_policy};
 use crate::state::ApiState;
 
 /// The part of a request that carries a parameter.
@@ -123,6 +124,8 @@ pub struct Endpoint {
     pub code: u16,
     /// What bounds the work of its requests.
     pub bound: WorkBound,
+    /// What it does with a request that has label restrictions.
+    pub restrictions: RestrictionPolicy,
     /// The purpose of the endpoint, in one sentence without a full stop.
     pub summary: &'static str,
 }
@@ -202,6 +205,7 @@ impl RouteTable {
         handler: MethodRouter<Arc<ApiState>>,
     ) -> Self {
         let full_path = format!("{}{path}", self.prefix);
+        let restrictions = RestrictionPolicy::of_route(&full_path, self.scope, bound, media);
         self.endpoints.push(Endpoint {
             path: full_path.clone(),
             methods,
@@ -209,6 +213,7 @@ impl RouteTable {
             media,
             code,
             bound,
+            restrictions,
             summary,
         });
 
@@ -224,7 +229,10 @@ impl RouteTable {
         });
         let bounds = RouteBounds::new(bound, scope);
         let bounds = middleware::from_fn(move |request, next| bounds.clone().serve(request, next));
-        let mut handler = handler.layer(bounds).fallback(reject);
+        let restrict = middleware::from_fn(move |request, next| {
+            enforce_restriction_policy(restrictions, request, next)
+        });
+        let mut handler = handler.layer(bounds).layer(restrict).fallback(reject);
         if self.is_within_share {
             handler = handler.layer(middleware::from_fn(move |request, next| {
                 limit_to_share(scope, request, next)

@@ -42,6 +42,7 @@ mod probes;
 mod read_permits;
 mod recent_queries;
 mod rejections;
+mod restrictions;
 mod router;
 mod state;
 mod write_protocol;
@@ -67,6 +68,7 @@ pub use probes::build_probe_router;
 pub use read_permits::ReadPermits;
 pub use recent_queries::RecentQueries;
 pub use rejections::Rejections;
+pub use restrictions::RestrictionPolicy;
 pub use router::forwarded::ForwardedRequestHandler;
 pub use router::{all_http_endpoints, build_router};
 pub use state::{

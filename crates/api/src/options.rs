@@ -36,6 +36,7 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
         requester: query::Requester::Client,
         uses_result_cache: false,
         tenant: params.tenant(),
+        restriction: params.restriction.clone(),
         cost_limits: CostLimits::default(),
         timeout,
         lookback_ms,

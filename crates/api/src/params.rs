@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::extract::{FromRequest, Request};
 use http::header;
 use model::text::truncate_for_message;
-use model::{TenantId, TimeRange, number, time};
+use model::{Restriction, TenantId, TimeRange, number, time};
 use query::Origin;
 
 use crate::error::ApiError;
@@ -17,6 +17,7 @@ use crate::http::body::read_body_limited;
 use crate::http::form::{Form, decode_form, decode_multipart};
 use crate::http::listen::ClientAddress;
 use crate::recent_queries::Client;
+use crate::restrictions::parse_restriction;
 use crate::state::{ApiState, TenancyConflict};
 
 /// The maximum number of `match[]` parameters in a request.
@@ -35,6 +36,8 @@ pub(crate) struct Params {
     /// The tenant to whose alerts and silences the request is confined, or `None` if it may see
     /// those of all tenants. See [`alerting_tenant`].
     pub(crate) alerting_tenant: Option<TenantId>,
+    /// The series of the tenant that the request may read.
+    pub(crate) restriction: Restriction,
     /// The origin of the request, for the query log.
     pub(crate) origin: Option<Origin>,
     pub(crate) client: Client,
@@ -269,6 +272,7 @@ impl FromRequest<Arc<ApiState>> for ReadParams {
             pairs: Vec::new(),
             tenant,
             alerting_tenant,
+            restriction: Restriction::default(),
             client: Client::from_request(&parts, &origin.client),
             origin: Some(origin),
             start_timestamps,
@@ -288,19 +292,24 @@ impl FromRequest<Arc<ApiState>> for ReadParams {
         let form = Form::from_content_type(content_type.filter(|_| has_body).unwrap_or(""))?;
         let url_query = &*crate::http::raw_urls::query_string(&parts);
 
-        // Decode the query string and the body in the same order as Go, because the first of
-        // several values of a parameter wins.
+        let (mut of_url, mut of_body) = (Vec::new(), Vec::new());
+        decode_form(url_query, &mut of_url)?;
+        let is_body_first = matches!(form, Some(Form::UrlEncoded));
         match form {
-            None => decode_form(url_query, &mut params.pairs)?,
-            Some(Form::UrlEncoded) => {
-                decode_form(&read_body().await?, &mut params.pairs)?;
-                decode_form(url_query, &mut params.pairs)?;
-            }
+            None => {}
+            Some(Form::UrlEncoded) => decode_form(&read_body().await?, &mut of_body)?,
             Some(Form::Multipart(boundary)) => {
-                decode_form(url_query, &mut params.pairs)?;
-                decode_multipart(read_body().await?, boundary, &mut params.pairs).await?;
+                decode_multipart(read_body().await?, boundary, &mut of_body).await?;
             }
         }
+        params.restriction = parse_restriction(state, &parts, &params.tenant(), &of_body)?;
+        // The order is that of Go, because the first of several values of a parameter wins.
+        let (first, second) = match is_body_first {
+            true => (of_body, of_url),
+            false => (of_url, of_body),
+        };
+        params.pairs = first;
+        params.pairs.extend(second);
 
         if let Some(audited) = parts.extensions.get::<AuditedParams>() {
             audited.record_params_for_audit_log(&params.pairs);

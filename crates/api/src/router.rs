@@ -146,6 +146,7 @@ async fn redirect_to_clean_path_or_404(
     // Avoid an open redirect: browsers treat a backslash as a slash, and `//host` as another
     // server.
     let Some(route) = route.filter(|_| clean != path && !path.contains('\\')) else {
+        crate::rejections::sender::record_write_to_unknown_path(&state, &request);
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     };
 
@@ -362,6 +363,16 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
             ResponseMedia::Empty,
             WorkBound::Write,
             "Remote write, at Mimir's path",
+            post(remote_write::receive_remote_write),
+        )
+        .add_route_with_status(
+            204,
+            "/api/prom/push",
+            POST,
+            NO_PARAMETERS,
+            ResponseMedia::Empty,
+            WorkBound::Write,
+            "Remote write, at Cortex's path",
             post(remote_write::receive_remote_write),
         )
         .add_route_with_status(

@@ -33,6 +33,7 @@ mod narrow;
 mod order;
 mod plan;
 mod quantile;
+mod restrict;
 mod skip;
 mod step_independence;
 mod step_span;
@@ -45,6 +46,7 @@ pub use annotations::{Annotation, AnnotationKind, Annotations};
 pub use error::EvalError;
 pub use eval::info_name_matchers;
 pub use narrow::narrow_joins;
+pub use restrict::restrict_selectors;
 pub use step_independence::{StepIndependence, check_step_independence};
 pub use steps::StepCounts;
 pub use value::{HistogramPoint, Point, Sample, SampleValue, Series, Value};
@@ -77,6 +79,8 @@ pub struct Features {
 pub struct EvalContext {
     /// The tenant whose series are queried.
     pub tenant: TenantId,
+    /// The series of the tenant that the query may read.
+    pub restriction: model::Restriction,
     /// The lookback delta: how far back an instant selector looks for a sample, in ms. Must be
     /// positive.
     pub lookback_ms: i64,
@@ -103,6 +107,7 @@ impl EvalContext {
     pub fn for_instant_query(tenant: TenantId, time_ms: i64, budget: Arc<QueryBudget>) -> Self {
         Self {
             tenant,
+            restriction: model::Restriction::default(),
             lookback_ms: 300_000,
             subquery_step_ms: 60_000,
             end_ms: time_ms,

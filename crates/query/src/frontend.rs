@@ -16,7 +16,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use engine::{Annotation, EvalContext, Value};
 use model::seam::{Clock, QueryBudget, ReadLevel, ShardReader};
-use model::{Epoch, LimitTable, Matcher, ShardId, StepGrid, TenantId, time};
+use model::{Epoch, LimitTable, Matcher, Restriction, ShardId, StepGrid, TenantId, time};
 use prometheus_client::registry::Registry;
 use promql::ast::Expr;
 use tokio::time::Instant;
@@ -63,6 +63,8 @@ pub enum Requester {
 pub struct Options {
     /// The tenant, or union of tenants, whose series are read.
     pub tenant: TenantId,
+    /// The series of the tenant that the request may read. It does not apply to metadata.
+    pub restriction: Restriction,
     /// Who has sent the request.
     pub requester: Requester,
     /// Whether the query may take steps from the result cache, and its result is cached.
@@ -105,6 +107,7 @@ impl Options {
         let read_level = ReadLevel::Linearizable;
         Self {
             tenant,
+            restriction: Restriction::default(),
             requester: Requester::Server,
             uses_result_cache: false,
             cost_limits: CostLimits::default(),
@@ -552,6 +555,10 @@ impl Frontend {
         self.check_query_is_allowed(text, &expr, grid, (end_ms, is_instant), options)?;
         let _tenant_permits = self.acquire_tenant_permits(&call, options).await?;
         self.record_metrics_read_by_expr(&call.tenant, &expr);
+        if !options.restriction.allows_all() {
+            options.restriction.check_size(expr.all_selectors().len())?;
+            engine::restrict_selectors(&mut expr, &options.restriction);
+        }
         engine::narrow_joins(&mut expr);
         let expr = Arc::new(expr);
 
@@ -654,6 +661,7 @@ impl Frontend {
 
         EvalContext {
             tenant: options.tenant.clone(),
+            restriction: options.restriction.clone(),
             lookback_ms: options
                 .lookback_ms
                 .filter(|ms| *ms > 0)

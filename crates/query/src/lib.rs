@@ -91,3 +91,4 @@ pub use scheduler::threads::{
 pub use stats::{
     CacheStatus, CacheUse, NetworkStats, QueryStats, RegionCost, StepSamples, Timings,
 };
+pub use distributed::tenant_union::TENANT_ID_LABEL;

@@ -59,6 +59,7 @@ impl Frontend {
             selection.matchers.push(matcher_for_all_series()?);
         }
         self.check_raw_read_is_allowed(&selections, options)?;
+        options.restriction.check_size(selections.len())?;
         let selectors: Vec<&[Matcher]> = selections
             .iter()
             .map(|selection| selection.matchers.as_slice())
@@ -101,21 +102,26 @@ impl Frontend {
             drop(scopes);
             let budget = Arc::clone(&call.budget);
             let tenant = call.tenant.clone();
+            let restriction = options.restriction.clone();
 
             let work = move || {
-                for (index, selection) in selections.into_iter().enumerate() {
-                    let RawSelection { matchers, range } = selection;
-                    let budget = Arc::clone(&budget);
+                let selectors = selections.iter().enumerate().flat_map(|(index, selection)| {
+                    let selectors = restriction.restrict_selector(&selection.matchers);
+                    (selectors.into_iter().enumerate()).map(move |it| (index, selection.range, it))
+                });
+                for (index, range, (alternative, matchers)) in selectors {
                     let request = SelectRequest {
                         tenant: tenant.clone(),
                         matchers,
                         range,
-                        budget,
+                        budget: Arc::clone(&budget),
                     };
                     let mut series = source.select(&request)?;
                     let mut data = SeriesData::default();
                     while series.next_series(&mut data)? {
-                        if data.timestamps.is_empty() {
+                        if data.timestamps.is_empty()
+                            || restriction.is_allowed_before(alternative, &data.labels)
+                        {
                             continue;
                         }
                         request.budget.count_series(1);
@@ -135,6 +141,6 @@ impl Frontend {
 }
 
 /// Returns a matcher that selects every series, since each has a name.
-fn matcher_for_all_series() -> Result<Matcher, QueryError> {
+pub(crate) fn matcher_for_all_series() -> Result<Matcher, QueryError> {
     Matcher::new("__name__", MatchOp::NotEqual, "").map_err(|e| QueryError::Internal(e.to_string()))
 }

@@ -54,6 +54,7 @@ pub(crate) enum StepsKey {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
     pub(crate) query: String,
+    pub(crate) restriction: String,
     pub(crate) steps: StepsKey,
     pub(crate) lookback_ms: i64,
     pub(crate) subquery_step_ms: i64,
@@ -117,7 +118,7 @@ struct TenantEntries {
 }
 
 fn entry_bytes(key: &Key, entry: &Entry) -> u64 {
-    ENTRY_BYTES + (key.query.len() + size_of_val(&entry.versions[..])) as u64 + entry.result_bytes
+    ENTRY_BYTES + (key.query.len() + key.restriction.len() + size_of_val(&entry.versions[..])) as u64 + entry.result_bytes
 }
 
 #[derive(Default)]
@@ -252,6 +253,7 @@ mod tests {
 
     fn key(number: usize) -> Arc<Key> {
         Arc::new(Key {
+            restriction: String::new(),
             query: number.to_string(),
             steps: StepsKey::Sliding {
                 step_ms: 1,

@@ -14,6 +14,7 @@ mod moves;
 mod promql_nodes;
 mod regions;
 mod replace;
+mod restrictions;
 mod rules_nodes;
 mod scrape_shards;
 mod slos;

@@ -24,6 +24,7 @@ use crate::http::body::{read_write_request, success_response};
 use crate::http::memory_pool::Reservation;
 use crate::http::work_bounds::WorkBound;
 use crate::params::{Params, resolve_request_tenant};
+use crate::restrictions::writes::ExtraLabels;
 use crate::state::{ApiState, SharedState};
 
 /// The approximate number of imported samples per write. They fit into one Raft log entry, so that
@@ -248,6 +249,7 @@ async fn read_import_batch(
     let (parts, body) = request.into_parts();
     let tenant = resolve_request_tenant(&parts, state)?;
     let limits = state.settings.write_limits;
+    let extra_labels = ExtraLabels::of_request(&parts)?;
     let mut memory = state.reserve_write_memory(&tenant);
     let compressed = read_write_request(body, &state.settings, &mut memory).await?;
 
@@ -256,10 +258,16 @@ async fn read_import_batch(
         body.and_then(|body| import::decode_import_request(&body, &limits))
             .map_err(|error| ApiError::from_decode_error(&error))
     };
-    let series = state
+    let mut series = state
         .write_permits
         .decode_on_blocking_thread(decode)
         .await?;
+    memory.grow(extra_labels.added_bytes(series.len()))?;
+    for (name, value) in &extra_labels.0 {
+        for labels in series.iter_mut().map(|it| &mut it.data.labels) {
+            *labels = labels.with_label(name, value);
+        }
+    }
     memory.grow(
         series
             .iter()

@@ -29,6 +29,7 @@ use crate::http::memory_pool::Reservation;
 use crate::metrics::ReasonLabel;
 use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
+use crate::restrictions::writes::ExtraLabels;
 use crate::state::SharedState;
 use crate::write_protocol::Protocol;
 
@@ -157,6 +158,7 @@ async fn store_otlp_message(
 ) -> Result<Vec<u8>, ApiError> {
     let state = sender.state;
     let limits = state.settings.write_limits;
+    let extra_labels = ExtraLabels::of_request(sender.request)?;
     let context = Context {
         tenant,
         now_ms: state.clock.now_ms(),
@@ -202,15 +204,12 @@ async fn store_otlp_message(
     } = translated.ok_or_else(|| ApiError::write_too_large(limits))?;
     reservation.grow(bytes as u64)?;
 
-    let write = async |batch: WriteBatch| match batch.series.is_empty() && batch.metadata.is_empty()
-    {
-        true => Ok(WriteReport::default()),
-        false => state.sink.write(batch).await,
-    };
+    let write = |batch: WriteBatch| extra_labels.write(state, batch);
     // Both the regular and the delta write run to completion even if one fails, so that every
     // stored sample is also forwarded.
     let (report, deltas_report) = futures::join!(write(batch), write(deltas));
     let report = merge_write_reports(report?, deltas_report?);
+    sender.record_ignored_tenant_header();
     sender.record_partially_rejected_write(
         &report,
         skipped

@@ -23,6 +23,7 @@ use crate::http::body::{Uncompressed, read_body_limited};
 use crate::http::offload::{ComputedBody, run_on_query_thread};
 use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::params::{Params, resolve_tenant_or_union};
+use crate::restrictions::parse_restriction;
 use crate::state::{ApiState, SharedState};
 
 /// The target size in bytes of one chunk of a streamed remote read response. The frames of several
@@ -44,6 +45,7 @@ async fn build_remote_read_response(
 ) -> Result<Response, ApiError> {
     let settings = &state.settings;
     let tenant = resolve_tenant_or_union(parts, state)?;
+    let restriction = parse_restriction(state, parts, &tenant, &[])?;
     let region_frontend = super::region::select_query_frontend_for_federated_request(
         state,
         &Params::from_url(&parts.uri)?,
@@ -91,6 +93,7 @@ async fn build_remote_read_response(
     let options = Options {
         for_frontend: region_frontend.is_some(),
         requester,
+        restriction,
         ..Options::for_tenant(tenant)
     };
     let response = match request.response {

@@ -28,6 +28,7 @@ use crate::http::memory_pool::Reservation;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
+use crate::restrictions::writes::ExtraLabels;
 use crate::state::{ApiState, SharedState};
 use crate::write_protocol::Protocol;
 
@@ -55,6 +56,7 @@ pub(crate) async fn receive_remote_write(State(state): SharedState, request: Req
         Err(error) => reject_remote_write_request(&sender, None, error),
         Ok(protocol) => match decode_and_store_write(&state, protocol, &parts, body).await {
             Ok(report) => {
+                sender.record_ignored_tenant_header();
                 sender.record_partially_rejected_write(&report, std::iter::empty());
                 build_write_response(&state.metrics, protocol, &report)
             }
@@ -114,6 +116,7 @@ async fn decode_and_store_write(
 ) -> Result<WriteReport, ApiError> {
     let settings = &state.settings;
     let tenant = resolve_request_tenant(parts, state)?;
+    let extra_labels = ExtraLabels::of_request(parts)?;
     let mut reservation = state.reserve_write_memory(&tenant);
     let compressed = read_write_request(body, settings, &mut reservation).await?;
 
@@ -147,12 +150,7 @@ async fn decode_and_store_write(
     reservation.grow(bytes as u64)?;
 
     batch.is_remote_write = true;
-    let is_empty = batch.series.is_empty() && batch.metadata.is_empty();
-    let mut report = if is_empty {
-        WriteReport::default()
-    } else {
-        state.sink.write(batch).await?
-    };
+    let mut report = extra_labels.write(state, batch).await?;
 
     for (reason, count) in [
         (RejectReason::InvalidLabels, skipped.samples + empty.count),

@@ -14,7 +14,7 @@ use crate::error::ApiError;
 use crate::http::access::Caller;
 use crate::http::listen::ClientAddress;
 use crate::metrics::ProtocolLabel;
-use crate::params::resolve_request_tenant;
+use crate::params::{TENANT_HEADERS, resolve_request_tenant};
 use crate::state::ApiState;
 use crate::write_protocol::Protocol;
 
@@ -22,6 +22,8 @@ use crate::write_protocol::Protocol;
 const MAX_HEADER_CHARS: usize = 100;
 /// The number of characters to which the example message of a rejection is truncated.
 const MAX_EXAMPLE_CHARS: usize = 500;
+/// The reason under which writes are listed whose tenant header has no effect.
+const TENANT_IGNORED: &str = "tenant_ignored";
 
 /// Records a write request that was rejected by authentication or by the rate limit. Ignores other
 /// requests.
@@ -69,6 +71,32 @@ pub(crate) fn record_write_failed_before_handler(request: &Parts, error: &ApiErr
         };
         sender.record_failed_write_request(error);
     }
+}
+
+/// Records a request to a path that is not served, if it looks like a write.
+pub(crate) fn record_write_to_unknown_path(state: &ApiState, request: &Parts) {
+    let path = request.uri.path();
+    let protocol = Protocol::from_path(path).or_else(|| {
+        let names_write = |part| ["write", "push", "receive", "import", "put"].contains(&part);
+        let is_snappy = (request.headers.get(header::CONTENT_ENCODING)).is_some_and(|it| it == "snappy");
+        let is_write = path.split('/').any(names_write) || is_snappy && !path.ends_with("/read");
+        is_write.then_some(Protocol::RemoteWrite)
+    });
+    let Some(protocol) = protocol.filter(|_| !request.method.is_safe()) else {
+        return;
+    };
+    let sender = Sender {
+        state,
+        request,
+        protocol,
+    };
+    let prefix = &state.settings.route_prefix;
+    let example = format!(
+        "{} is not served; send remote write to {prefix}/api/v1/write, and OTLP to {prefix}/v1/metrics",
+        first_chars(path, MAX_HEADER_CHARS)
+    );
+    sender.count_rejected_request();
+    sender.record_and_log_rejection("unknown_path", 0, &example, true);
 }
 
 /// The sender of a write request, for recording its rejections.
@@ -121,6 +149,19 @@ impl Sender<'_> {
         }
     }
 
+    /// Records that a write was stored without the tenant that it names, because tenancy is off.
+    pub(crate) fn record_ignored_tenant_header(&self) {
+        let mut names = (TENANT_HEADERS.iter()).flat_map(|it| self.request.headers.get_all(*it));
+        if !self.state.settings.tenancy_enabled
+            && let Some(name) = names.find(|name| *name != TenantId::anonymous().as_str())
+        {
+            let example = format!(
+                "the request names the tenant {name:?}, but all tenants share their series without --tenancy.enabled"
+            );
+            self.record_and_log_rejection(TENANT_IGNORED, 0, &example, false);
+        }
+    }
+
     fn count_rejected_request(&self) {
         self.state
             .metrics
@@ -152,6 +193,7 @@ impl Sender<'_> {
             ..
         } = &cause;
         let message = match (is_final, samples) {
+            _ if reason == TENANT_IGNORED => "ignored the tenant header of a write request",
             (false, _) => "a write request failed; the sender should retry",
             (true, 0) => "rejected a write request",
             (true, _) => "rejected samples of a write request",

@@ -14,7 +14,7 @@ use super::parameters::{NO_PARAMETERS, OWN_REGION_ONLY, RULES};
 use super::{Routes, add_query_routes};
 use crate::endpoints::{GET, POST, ResponseMedia, RouteTable};
 use crate::handlers::alertmanager::tenant_config;
-use crate::handlers::{cardinality, otlp, region, remote_write, rule_files, status};
+use crate::handlers::{cardinality, management, otlp, region, remote_write, rule_files, status};
 use crate::http::access::AccessScope;
 use crate::http::work_bounds::WorkBound;
 
@@ -66,6 +66,15 @@ fn prometheus_prefix_routes() -> RouteTable {
 
 fn mimir_root_routes() -> RouteTable {
     let table = table_with_build_info()
+        .add_route(
+            "/ready",
+            GET,
+            NO_PARAMETERS,
+            ResponseMedia::Text,
+            WorkBound::Input,
+            "Readiness check",
+            get(management::readiness_check),
+        )
         .with_access_scope(AccessScope::TenantAdmin)
         .add_route(
             "/api/v1/alerts",

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use api::{ParameterLocation, ResponseMedia, all_http_endpoints, render_markdown_table};
+use api::{ParameterLocation, ResponseMedia, RestrictionPolicy, all_http_endpoints, render_markdown_table};
 use axum::body::Body;
 use http::Request;
 
@@ -146,6 +146,62 @@ async fn every_endpoint_responds_as_declared() {
             );
         }
     }
+}
+
+/// A route applies a restriction only if it is listed here, and `restrictions.rs` among the cluster
+/// tests checks its results.
+#[tokio::test]
+async fn every_endpoint_applies_or_rejects_restrictions() {
+    let server = server_with_admin_and_lifecycle_apis();
+    let mut applied = Vec::new();
+    for endpoint in all_http_endpoints() {
+        if endpoint.media == ResponseMedia::Events {
+            continue;
+        }
+        if endpoint.restrictions == RestrictionPolicy::Applied {
+            applied.push(endpoint.path.replace("/api/v1", ""));
+        }
+        let path = endpoint.path.replace(['{', '}', '*'], "");
+        for method in endpoint.methods {
+            let send = async |query: &str, policy: &str| {
+                let request = Request::builder().method(*method).uri(format!("{path}?{query}"));
+                let request = request.header("X-Prom-Label-Policy", policy);
+                server.send_request(request.body(Body::empty()).unwrap()).await
+            };
+            let unrestricted = send("extra_label=&extra_filters[]=", "").await;
+            assert!(!String::from_utf8_lossy(&unrestricted.body).contains("cannot apply the r"));
+
+            for (query, policy) in [
+                ("extra_label=team%3Dshop", ""),
+                ("extra_filters%5B%5D=%7Bteam%3D%22shop%22%7D", ""),
+                ("extra_filters=%7Bteam%3D%22shop%22%7D", ""),
+                ("", "other:%7B%7D"),
+            ] {
+                let response = send(query, policy).await;
+                let context = format!("{method} {path}?{query} {policy}");
+                match endpoint.restrictions {
+                    RestrictionPolicy::Rejected => {
+                        assert_eq!(response.status, 400, "{context}");
+                        assert!(response.body_text().contains("cannot apply the restriction"));
+                    }
+                    RestrictionPolicy::Applied if query.is_empty() => {
+                        assert_eq!(response.status, 403, "{context}");
+                    }
+                    _ => assert_eq!(response.status, unrestricted.status, "{context}"),
+                }
+            }
+        }
+    }
+    assert_eq!(
+        applied.join(" "),
+        "/query /query_range /query_exemplars /series /labels /label/{name}/values \
+         /search/metric_names /search/label_names /search/label_values /read /federate"
+    );
+
+    let form = "match[]=up&extra_label=team%3Dshop";
+    let response = server.post_form("/api/v1/admin/tsdb/delete_series", form).await;
+    assert!(response.body_text().contains("cannot apply the restriction extra_label"));
+    assert!(server.deleted.lock().is_empty());
 }
 
 async fn send_request_without_params(

@@ -428,3 +428,24 @@ async fn zstd_requests_are_accepted_within_the_size_limit() {
     let sizes: Vec<usize> = batches.iter().map(|batch| batch.series.len()).collect();
     assert_eq!(sizes, [1, 1, 1, 1_500]);
 }
+
+#[tokio::test]
+async fn extra_labels_replace_those_of_the_series() {
+    let server = build_test_server_with_defaults();
+    let body = [
+        encode_write_request(&[("__name__", "a"), ("env", "x"), ("zone", "z")], 1.0),
+        encode_write_request(&[("__name__", "b"), ("env", "x"), ("env", "y")], 2.0),
+    ];
+    let path = "/api/v1/write?extra_label=env=prod&extra_label=team=a%3Db&extra_label=zone=\
+                &extra_label=&extra_filters[]=not+a+selector";
+    let response = send_post_request(&server, path, V1_HEADERS, snappy_compress(&body.concat())).await;
+    assert_eq!(response.status, 400, "the second series has a label twice");
+
+    let stored = RecordingSink::float_samples(&server.sink.batches.lock()[0]);
+    let labels = [("__name__", "a"), ("env", "prod"), ("team", "a=b")];
+    assert_eq!(stored, [(labels_from_pairs(&labels), 1000, 1.0)]);
+
+    let path = "/api/v1/write?extra_label=env";
+    let response = send_post_request(&server, path, V1_HEADERS, snappy_compress(&body[0])).await;
+    assert!(response.body_text().contains("NAME=VALUE"));
+}

@@ -101,6 +101,8 @@ impl Fragment {
     pub fn eval_context(&self, budget: Arc<QueryBudget>) -> EvalContext {
         EvalContext {
             tenant: self.tenant.clone(),
+            // The planner has written it into the selectors of the parts.
+            restriction: model::Restriction::default(),
             lookback_ms: self.lookback_ms,
             // The querying node has already resolved default subquery steps and `@ end()` when it
             // planned the query, so the subquery step and the end time are unused here.

@@ -60,7 +60,7 @@ impl Planner<'_> {
         };
         if self.pushdown != Pushdown::Nothing
             && node.value_type() == ValueType::Vector
-            && !self.may_select_series_stored_on_several_nodes(node)
+            && !self.has_selector_that_needs_raw_series(node)
         {
             let kind = match &node.kind {
                 _ if can_evaluate_expr_per_shard(node) => Some(PartKind::Columns),
@@ -110,11 +110,14 @@ impl Planner<'_> {
         self.push_down_child_expressions(node, grid)
     }
 
-    fn may_select_series_stored_on_several_nodes(&self, node: &Node) -> bool {
-        let reads = |node| self.may_select_series_stored_on_several_nodes(node);
+    fn has_selector_that_needs_raw_series(&self, node: &Node) -> bool {
+        let reads = |node| self.has_selector_that_needs_raw_series(node);
         match &node.kind {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => false,
-            Kind::Select(select) | Kind::Matrix(select, _) => (self.shared)(&select.matchers),
+            // Other nodes know nothing of a restriction that is not part of the selector.
+            Kind::Select(select) | Kind::Matrix(select, _) => {
+                (self.shared)(&select.matchers) || !self.ctx.restriction.is_part_of(&select.matchers)
+            }
             Kind::Subquery(sub) => reads(&sub.inner),
             Kind::Call(call) => call.args.iter().any(reads),
             Kind::Aggregate(aggregation) => {
@@ -179,14 +182,20 @@ impl Planner<'_> {
         }
     }
 
-    /// Adds a request for the raw series of a selector to the plan, or widens the time range of an
-    /// existing request with the same selector.
+    /// Adds requests for the raw series of a selector that the restriction allows.
     fn add_raw_series_request_to_plan(
         &mut self,
         matchers: &[Matcher],
         range: TimeRange,
         grid: StepGrid,
     ) {
+        for matchers in self.ctx.restriction.restrict_selector(matchers) {
+            self.add_raw_part(&matchers, range, grid);
+        }
+    }
+
+    /// Adds a part for the raw series of a selector, or widens the time range of an existing one.
+    fn add_raw_part(&mut self, matchers: &[Matcher], range: TimeRange, grid: StepGrid) {
         let length = range.until.saturating_sub(range.after);
         self.longest_raw_selection_ms = self.longest_raw_selection_ms.max(length);
 

@@ -76,9 +76,15 @@ pub(crate) fn format_selector(matchers: &[Matcher]) -> String {
     selector.to_string()
 }
 
+/// Returns the name to write before the braces, which allows no other matcher on the name.
 fn metric_name_from_matchers(matchers: &[Matcher]) -> String {
-    match matchers.last() {
-        Some(last) if last.name() == METRIC_NAME && last.match_op() == MatchOp::Equal => {
+    let is_on_name = |matcher: &Matcher| matcher.name() == METRIC_NAME;
+    match matchers.split_last() {
+        Some((last, others))
+            if is_on_name(last)
+                && last.match_op() == MatchOp::Equal
+                && !others.iter().any(is_on_name) =>
+        {
             last.value().to_owned()
         }
         _ => String::new(),

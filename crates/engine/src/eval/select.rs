@@ -64,18 +64,35 @@ impl Evaluator<'_> {
         (newest_only, windows): (bool, Option<Windows>),
         each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        let request = SelectRequest {
-            tenant: self.ctx.tenant.clone(),
-            matchers: matchers.to_vec(),
-            range,
-            budget: Arc::clone(&self.ctx.budget),
-        };
-        let projection = Projection {
-            labels: self.select_options.labels.cloned(),
-            newest: newest_only,
-            windows,
-        };
-        let mut series = self.source.select_with_projection(&request, &projection)?;
+        let selectors = self.ctx.restriction.restrict_selector(matchers);
+        for (alternative, matchers) in selectors.into_iter().enumerate() {
+            let request = SelectRequest {
+                tenant: self.ctx.tenant.clone(),
+                matchers,
+                range,
+                budget: Arc::clone(&self.ctx.budget),
+            };
+            // Only all its labels show whether a series has been read for an earlier alternative.
+            let labels = self.select_options.labels.filter(|_| alternative == 0);
+            let projection = Projection {
+                labels: labels.cloned(),
+                newest: newest_only,
+                windows,
+            };
+            self.read_series_of_alternative(alternative, &request, &projection, each)?;
+        }
+        Ok(())
+    }
+
+    /// Calls `each` for the series of `request` that no earlier alternative of the restriction allows.
+    fn read_series_of_alternative(
+        &self,
+        alternative: usize,
+        request: &SelectRequest,
+        projection: &Projection,
+        each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
+    ) -> Result<(), EvalError> {
+        let mut series = self.source.select_with_projection(request, projection)?;
 
         let mut data = SeriesData::default();
         let mut uncounted = 0;
@@ -90,9 +107,9 @@ impl Evaluator<'_> {
                 progress(SERIES_WORK + samples);
             }
 
-            if samples > 0 {
+            if samples > 0 && !(self.ctx.restriction).is_allowed_before(alternative, &data.labels) {
                 uncounted_series += 1;
-                uncounted += if newest_only { 1 } else { samples };
+                uncounted += if projection.newest { 1 } else { samples };
                 uncounted += data
                     .omitted
                     .iter()

@@ -42,12 +42,13 @@ impl Evaluator<'_> {
     ) -> Result<T, EvalError> {
         let may_split =
             !self.select_options.sharding_attempted && !self.ctx.budget.is_on_shared_thread();
+        let has_one_select = self.ctx.restriction.alternatives().len() <= 1;
         let counts = self.ctx.budget.read_counts();
         let thread_results = match input
             .filter(|node| may_split && can_evaluate_expr_per_shard(node))
         {
             // Such an expression has one selector, and never compares the labels of two series.
-            Some(node) if self.can_omit_labels(node) => {
+            Some(node) if self.can_omit_labels(node) && has_one_select => {
                 self.accumulate_shards_in_parallel(Division::BySeries, &new, &fill)?
             }
             Some(_) => self.accumulate_shards_in_parallel(Division::ByPlacementKey, &new, &fill)?,

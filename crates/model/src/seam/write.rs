@@ -227,6 +227,36 @@ impl WriteBatch {
         self.series.is_same_list(&previous.series) && self.buffer.is_same_list(&previous.buffer)
     }
 
+    /// Sets `labels` on every series; an empty value removes the label. Series whose labels are not
+    /// valid are removed, and returned with their errors.
+    pub fn set_labels(&mut self, labels: &[(String, String)]) -> Vec<(BatchSeries, LabelError)> {
+        let (mut buffer, mut kept, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
+        let mut builder = LabelsBuilder::new();
+        for series in &self.series {
+            // Building the received labels first detects duplicates that `set` would replace.
+            let changed = self.series_labels(series, &mut builder).and_then(|_| {
+                for (name, value) in labels {
+                    builder.set(name, value);
+                }
+                builder.build()
+            });
+            match changed {
+                Ok(changed) => {
+                    let start = buffer.len() as u32;
+                    buffer.extend_from_slice(changed.as_bytes());
+                    kept.push(BatchSeries {
+                        labels: start..buffer.len() as u32,
+                        ..series.clone()
+                    });
+                }
+                Err(error) => invalid.push((series.clone(), error)),
+            }
+        }
+        (self.buffer, self.series) = (buffer.into(), kept.into());
+        (self.decode_labels, self.label_resolver) = (decode_canonical_labels, None);
+        invalid
+    }
+
     /// Adds a series with its samples. The batch's labels must be in canonical encoding.
     pub fn push(
         &mut self,

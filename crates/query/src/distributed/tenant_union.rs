@@ -12,7 +12,7 @@ use model::seam::{
 use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, MetricMetadata, TenantId};
 
 /// The label that names the tenant of a series in a query across tenants, as in Mimir.
-const TENANT_ID_LABEL: &str = "__tenant_id__";
+pub const TENANT_ID_LABEL: &str = "__tenant_id__";
 
 /// The prefix that a stored label named [`TENANT_ID_LABEL`] gets. A label that already has the
 /// prefix gets it again, so that different series stay different.

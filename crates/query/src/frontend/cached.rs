@@ -241,6 +241,7 @@ impl Frontend {
         };
         let key = Key {
             query: text.to_owned(),
+            restriction: options.restriction.to_string(),
             steps: match independence {
                 Ok(_) => StepsKey::Sliding {
                     step_ms: grid.step,

@@ -114,6 +114,7 @@ impl Frontend {
         options: &Options,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
         let run = async {
+            let selectors = options.restriction.restrict_selectors(&selectors)?;
             let mut call =
                 self.begin_query_tracking("exemplars", format_selectors(&selectors), options);
             let inner = &self.inner;
@@ -204,6 +205,15 @@ impl Frontend {
     ) -> Result<LookupResponse, QueryError> {
         if selectors.is_empty() {
             selectors.push(Vec::new());
+        }
+        if !options.restriction.allows_all() && !matches!(lookup_request, LookupRequest::Metadata(_)) {
+            selectors = options.restriction.restrict_selectors(&selectors)?;
+            // Other stores reject a selector that matches the empty label set.
+            for matchers in &mut selectors {
+                if matchers.iter().all(Matcher::matches_empty) {
+                    matchers.push(crate::raw::matcher_for_all_series()?);
+                }
+            }
         }
         let mut call = self.begin_query_tracking_with_limits(
             kind,

@@ -91,8 +91,14 @@ pub(crate) async fn set_tenant_config(
     request: Request,
 ) -> Result<StatusCode, ApiError> {
     let (parts, body) = request.into_parts();
-    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &parts)?;
     let document = read_body_limited(body, MAX_BYTES, state.settings.body_timeout).await?;
+    // A configuration is a mapping, so a list comes from a sender of alerts.
+    if document.trim_ascii_start().starts_with(b"[") {
+        return Err(ApiError::bad_data(
+            "version 1 of the Alertmanager API is not served; send alerts to /api/v2/alerts",
+        ));
+    }
+    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &parts)?;
 
     // The document has secrets in places that only its parser knows, such as URLs and templates.
     // The log therefore names only the receivers.

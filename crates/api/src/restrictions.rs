@@ -1,0 +1,204 @@
+//! The label restrictions that proxies add to requests: `extra_label` and `extra_filters[]` of
+//! VictoriaMetrics, and Mimir's header `X-Prom-Label-Policy`. A route applies them or rejects the
+//! request, unless it has no data of tenants.
+
+pub(crate) mod writes;
+
+use axum::extract::Request;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use http::HeaderMap;
+use http::request::Parts;
+use model::percent::percent_decode;
+use model::text::truncate_for_message;
+use model::{Matcher, Restriction, TenantId};
+
+use crate::endpoints::ResponseMedia;
+use crate::error::{ApiError, ErrorKind};
+use crate::http::access::AccessScope;
+use crate::http::form::decode_form;
+use crate::http::raw_urls::query_string;
+use crate::http::work_bounds::WorkBound;
+use crate::state::ApiState;
+
+const EXTRA_LABEL: &str = "extra_label";
+const EXTRA_FILTERS: [&str; 2] = ["extra_filters[]", "extra_filters"];
+const POLICY_HEADER: &str = "X-Prom-Label-Policy";
+
+type Pairs = [(String, String)];
+
+/// What a route does with a restricted request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestrictionPolicy {
+    /// It reads only the series that the restrictions allow.
+    Applied,
+    /// It sets `extra_label` on the series that it stores.
+    Write,
+    /// It has no data of tenants, and responds as usual.
+    NoTenantData,
+    /// It responds with 400.
+    Rejected,
+}
+
+impl RestrictionPolicy {
+    /// Returns the policy of a route. One that is not listed here rejects restricted requests.
+    pub(crate) fn of_route(
+        path: &str,
+        scope: AccessScope,
+        bound: WorkBound,
+        media: ResponseMedia,
+    ) -> Self {
+        match path.strip_prefix("/api/v1").unwrap_or(path) {
+            _ if media == ResponseMedia::Html => Self::NoTenantData,
+            _ if matches!((scope, bound), (AccessScope::TenantWrite, WorkBound::Write)) => {
+                Self::Write
+            }
+            "/query" | "/query_range" | "/query_exemplars" | "/series" | "/labels"
+            | "/label/{name}/values" | "/search/metric_names" | "/search/label_names"
+            | "/search/label_values" | "/read" | "/federate" => Self::Applied,
+            "/format_query" | "/parse_query" | "/features" | "/openapi.yaml" | "/markdown"
+            | "/manual" | "/status/buildinfo" | "/status/runtimeinfo" | "/status/flags"
+            | "/status/walreplay" | "/status/ui" | "/status/user" | "/federation/regions"
+            | "/notifications" | "/notifications/live" | "/-/healthy" | "/-/ready" | "/ready"
+            | "/version" => Self::NoTenantData,
+            _ => Self::Rejected,
+        }
+    }
+}
+
+/// Rejects a request whose URL or headers have a restriction that its route cannot apply. The
+/// extractor of the parameters does the same for a form.
+pub(crate) async fn enforce_restriction_policy(
+    policy: RestrictionPolicy,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (mut parts, body) = request.into_parts();
+    parts.extensions.insert(policy);
+    if policy == RestrictionPolicy::Rejected
+        && let Err(error) = url_pairs(&parts).and_then(|url| reject_restrictions(&parts, &url))
+    {
+        return error.into_response();
+    }
+    next.run(Request::from_parts(parts, body)).await
+}
+
+/// Returns what a request of `tenant` may read. `form` has the parameters of its body.
+pub(crate) fn parse_restriction(
+    state: &ApiState,
+    request: &Parts,
+    tenant: &TenantId,
+    form: &Pairs,
+) -> Result<Restriction, ApiError> {
+    match request.extensions.get::<RestrictionPolicy>() {
+        Some(RestrictionPolicy::NoTenantData | RestrictionPolicy::Write) => {
+            Ok(Restriction::default())
+        }
+        Some(RestrictionPolicy::Rejected) | None => {
+            reject_restrictions(request, form).map(|()| Restriction::default())
+        }
+        // A proxy controls the URL but not the body, whose filters must therefore not be
+        // alternatives to those of the URL.
+        Some(RestrictionPolicy::Applied) => Ok(parse_policy(state, &request.headers, tenant)?
+            .and(&parse_parameters(state, &url_pairs(request)?)?)?
+            .and(&parse_parameters(state, form)?)?),
+    }
+}
+
+/// Decodes the restrictions in the URL. Other parameters may be malformed on routes that ignore them.
+fn url_pairs(request: &Parts) -> Result<Vec<(String, String)>, ApiError> {
+    let mut pairs = Vec::new();
+    for pair in query_string(request).split(|byte| *byte == b'&') {
+        if percent_decode(&String::from_utf8_lossy(pair)).contains("extra_") {
+            decode_form(pair, &mut pairs)?;
+        }
+    }
+    Ok(pairs)
+}
+
+fn values<'p>(pairs: &'p Pairs, names: &'p [&str]) -> impl Iterator<Item = &'p str> {
+    let named = pairs.iter().filter(|(name, _)| names.contains(&&**name));
+    named.map(|(_, it)| it.as_str()).filter(|it| !it.is_empty())
+}
+
+/// Returns the entries of the policy header, each of the form `TENANT:SELECTOR`.
+fn policy_entries(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let lines = headers.get_all(POLICY_HEADER).into_iter();
+    let entries = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    entries.map(<[u8]>::trim_ascii).filter(|it| !it.is_empty())
+}
+
+fn reject_restrictions(request: &Parts, pairs: &Pairs) -> Result<(), ApiError> {
+    let mut parameters = [EXTRA_LABEL].into_iter().chain(EXTRA_FILTERS);
+    let name = (parameters.find(|name| values(pairs, &[name]).next().is_some()))
+        .or_else(|| policy_entries(&request.headers).next().map(|_| POLICY_HEADER));
+    name.map_or(Ok(()), |name| {
+        Err(ApiError::bad_data(format!(
+            "this endpoint cannot apply the restriction {name}; only queries, series, labels, exemplars, remote read, /federate and writes can"
+        )))
+    })
+}
+
+fn parse_extra_labels(pairs: &Pairs) -> Result<Vec<(String, String)>, ApiError> {
+    let parse = |text: &str| match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err(ApiError::invalid_parameter(
+            EXTRA_LABEL,
+            format!("{:?} is not NAME=VALUE", truncate_for_message(text)),
+        )),
+    };
+    values(pairs, &[EXTRA_LABEL]).map(parse).collect()
+}
+
+/// Parses the parameters of one part of a request. A series must have every extra label, and match
+/// one of the filters.
+fn parse_parameters(state: &ApiState, pairs: &Pairs) -> Result<Restriction, ApiError> {
+    let labels = parse_extra_labels(pairs)?.into_iter();
+    let labels = labels.map(|(name, value)| Matcher::equal(name, value));
+    let filters = values(pairs, &EXTRA_FILTERS).map(|text| {
+        (state.frontend.parse_selector(text))
+            .map_err(|error| ApiError::invalid_parameter(EXTRA_FILTERS[0], error))
+    });
+    let filters = Restriction::any_of(filters.collect::<Result<_, _>>()?)?;
+    Ok(Restriction::any_of(vec![labels.collect()])?.and(&filters)?)
+}
+
+/// Parses the policy header. A series must match one of the selectors of its tenant.
+fn parse_policy(
+    state: &ApiState,
+    headers: &HeaderMap,
+    tenant: &TenantId,
+) -> Result<Restriction, ApiError> {
+    let invalid =
+        |reason: &dyn std::fmt::Display| ApiError::bad_data(format!("invalid {POLICY_HEADER}: {reason}"));
+    let mut entries = Vec::new();
+    for entry in policy_entries(headers) {
+        let (name, selector) = (std::str::from_utf8(entry).ok())
+            .and_then(|entry| entry.split_once(':'))
+            .ok_or_else(|| invalid(&"an entry is not TENANT:SELECTOR with a URL-encoded selector"))?;
+        let selector = state.frontend.parse_selector(&percent_decode(selector));
+        entries.push((name, selector.map_err(|error| invalid(&error))?));
+    }
+    if entries.is_empty() {
+        return Ok(Restriction::default());
+    }
+
+    let mut by_member = Vec::new();
+    for member in tenant.members() {
+        let own = entries.iter().filter(|(name, _)| *name == member.as_str());
+        let selectors: Vec<Vec<Matcher>> = own.map(|(_, it)| it.clone()).collect();
+        if selectors.is_empty() {
+            let message = format!("{POLICY_HEADER} has no selector for the tenant {member}");
+            return Err(ApiError::new(ErrorKind::Forbidden, message));
+        }
+        by_member.push((member, selectors));
+    }
+    if by_member.windows(2).all(|pair| pair[0].1 == pair[1].1) {
+        return Ok(Restriction::any_of(by_member.swap_remove(0).1)?);
+    }
+    let alternatives = by_member.into_iter().flat_map(|(member, selectors)| {
+        let of_member = [Matcher::equal(query::TENANT_ID_LABEL, member.as_str())];
+        (selectors.into_iter()).map(move |it| [&of_member[..], &it].concat())
+    });
+    Ok(Restriction::any_of(alternatives.collect())?)
+}
