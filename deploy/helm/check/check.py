@@ -399,6 +399,52 @@ def check_routes(program):
     refused(program, "need frontends.enabled", frontends, "--set=ingress.enabled=true")
 
 
+def check_links(program):
+    """Notifications link to an address that a browser can open."""
+    def find_url(*flags):
+        (url,) = {word for pod in pods(render(program, *flags)) for word in pod["arguments"] if "external-url" in word}
+        return url.partition("=")[2]
+
+    assert find_url() == "http://localhost:9090"
+    assert find_url("--set=ingress.host=unused") == "http://localhost:9090"
+    assert find_url("--set=ingress.enabled=true,ingress.host=a") == "http://a"
+    assert find_url("--values", str(CHART / "ci/workloads-values.yaml"), "--set=ingress.host=a") == "https://metrics.example.org"
+    assert find_url("--set=httpRoute.enabled=true,httpRoute.parentRefs[0].name=a,httpRoute.hostnames={*.a,b.a}") == "https://b.a"
+    assert find_url("--values", str(CHART / "ci/exposed-values.yaml")) == "https://metrics.example.org/isobar"
+
+
+def check_platforms(program):
+    """What login proxies, Istio, Argo CD and the cluster autoscaler need."""
+    flags = ("--values", str(CHART / "ci/workloads-values.yaml"), "--set=ingress.host=writes")
+    things = render(program, *flags)
+    assert [t["metadata"]["name"] for t in things if t["kind"] == "Ingress" and "auth-url" in str(t)] == ["isobar-query"]
+    admin = "--set=extraArgs={--web.enable-admin-api}"
+    refused(program, "delete all data through ingress", *flags, admin)
+    render(program, *flags, admin, "--set=ingress.host=")
+    refused(program, "through service.aliases", admin, "--set=service.aliases[0].name=a,service.aliases[0].type=NodePort")
+
+    headless = [t["spec"] for t in things if t["kind"] == "Service" and t["spec"].get("clusterIP") == "None"]
+    for workload in workloads(things):
+        metadata = workload["spec"]["template"]["metadata"]
+        listed = {port["port"] for s in headless if s["selector"].items() <= metadata["labels"].items() for port in s["ports"]}
+        assert listed == {9090, 9095}, f"a mesh rejects traffic to {workload['metadata']['name']}"
+        assert metadata["annotations"]["sidecar.istio.io/nativeSidecar"] == "true"
+        assert ("safe-to-evict-local-volumes" in str(metadata)) == (workload["kind"] == "Deployment")
+    assert "nativeSidecar" not in str(render(program, version=VERSIONS[0]))
+    (claim,) = only(things, "StatefulSet")["spec"]["volumeClaimTemplates"]
+    assert (claim["apiVersion"], claim["kind"]) == ("v1", "PersistentVolumeClaim")
+
+    policy = "--set=podDisruptionBudget.unhealthyPodEvictionPolicy=AlwaysAllow"
+    things = render(program, "--values", str(CHART / "ci/extras-values.yaml"), policy)
+    for thing in things + [t["spec"]["template"] for t in things if "template" in t.get("spec", {})]:
+        assert thing["metadata"]["labels"]["team"] == "observability", thing["metadata"]
+    assert all(t["spec"]["template"]["spec"]["containers"][1]["name"] == "log-shipper" for t in workloads(things))
+    assert only(things, "Service", "isobar")["spec"]["loadBalancerSourceRanges"] == ["10.0.0.0/8"]
+    assert only(things, "Service", "alertmanager")["spec"]["ports"] == [{"name": "web", "port": 9093, "targetPort": "http"}]
+    assert only(things, "PodDisruptionBudget", "isobar")["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
+    refused(program, "the chart sets app.kubernetes.io/name itself", r"--set=commonLabels.app\.kubernetes\.io/name=a")
+
+
 def check_receivers(program, isobar):
     pager = "--set=receivers.pager.webhook_configs[0].url=https://hooks.example/pager"
     hold_against_program(render(program, pager), isobar)
@@ -482,6 +528,8 @@ def check(program, isobar):
     assert pools == {"StatefulSet": "nvme", "Deployment": "general", "Job": "general"}, pools
     check_web(program)
     check_routes(program)
+    check_links(program)
+    check_platforms(program)
     check_receivers(program, isobar)
     check_cold_storage(program, isobar)
     check_upgrades(program)

@@ -47,6 +47,8 @@ imagePullSecrets: []
 
 nameOverride: ""
 fullnameOverride: ""
+# Labels for every object and pod of the release.
+commonLabels: {}
 
 cluster:
   # A DNS name. It cannot change after bootstrap.
@@ -92,6 +94,7 @@ receivers: {}
 #   deadMansSwitch: {webhook_configs: [{url_file: /etc/isobar/secrets/switch-url}]}
 
 # A Secret whose keys are files in /etc/isobar/secrets, for the *_file settings (password_file, slack_api_url_file, …).
+# They are also in /etc/alertmanager/config, where an Alertmanager file of the Prometheus Operator expects its templates.
 filesSecret: ""
 
 # Gives the service account the read access that `kubernetes_sd_configs` in `config` needs.
@@ -185,7 +188,8 @@ persistence:
 resources:
   requests: {cpu: 500m, memory: 1Gi}
 
-# URL under which browsers reach it; a path in it is the prefix of all paths.
+# URL under which browsers reach it; a path in it is the prefix of all paths. When empty, links use the first host of
+# `ingress` or `httpRoute`, the frontends' before the others, or else localhost:9090.
 externalUrl: ""
 # Further flags of `isobar serve`, such as --web.enable-admin-api.
 extraArgs: []
@@ -216,12 +220,15 @@ service:
   type: ClusterIP
   port: 9090
   annotations: {}
-  # Names of further Services for queries, for clients that expect another name.
+  loadBalancerSourceRanges: []
+  # Further Services, for clients that expect another name. A plain name leads to the frontends, if there are any.
+  # {name: alertmanager, port: 9093} leads to the storage pods, and may have portName, type, annotations and loadBalancerSourceRanges.
   aliases: []
 
 ingress:
   enabled: false
   className: ""
+  # For both hosts.
   annotations: {}
   # Leads to the storage pods, which take writes and query only their own region.
   host: ""
@@ -231,6 +238,8 @@ ingress:
   frontends:
     host: ""
     tlsSecret: ""
+    # Further annotations for this host only. Put a login proxy here, where it does not intercept remote write and other regions.
+    annotations: {}
 
 # Gateway API.
 httpRoute:
@@ -253,6 +262,8 @@ networkPolicy:
 
 podDisruptionBudget:
   enabled: true
+  # IfHealthyBudget or AlwaysAllow, from Kubernetes 1.27 on.
+  unhealthyPodEvictionPolicy: ""
 
 # For Prometheus Operator.
 serviceMonitor:
@@ -312,6 +323,7 @@ extraVolumes: []
 extraVolumeMounts: []
 # The volume of the data directory is named `data`.
 initContainers: []
+extraContainers: []
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}

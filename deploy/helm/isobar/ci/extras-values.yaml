@@ -4,7 +4,10 @@ serviceAccount: {annotations: {eks.amazonaws.com/role-arn: "arn:aws:iam::1111222
 extraEnv: [{name: NO_PROXY, value: .svc}]
 extraVolumes: [{name: ca, secret: {secretName: internal-ca}}]
 extraVolumeMounts: [{name: ca, mountPath: /etc/internal-ca}]
+extraContainers: [{name: log-shipper, image: registry.example.org/log-shipper}]
+commonLabels: {team: observability}
 nodeSelector: {pool: general}
+service: {type: LoadBalancer, loadBalancerSourceRanges: [10.0.0.0/8], aliases: [{name: alertmanager, port: 9093, portName: web}]}
 storage:
   nodeSelector: {pool: nvme}
   # For hostPath volumes, which ignore fsGroup.

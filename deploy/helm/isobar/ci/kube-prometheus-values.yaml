@@ -8,8 +8,8 @@ config:
   global: {scrape_interval: 30s, evaluation_interval: 30s}
   isobar: {alertmanager_file: /etc/isobar/secrets/alertmanager.yaml}
 filesSecret: alertmanager-main
-# Its Grafana and prometheus-adapter query this Service.
-service: {aliases: [prometheus-k8s]}
+# Its Grafana and prometheus-adapter query the first Service, and other senders of alerts use the second.
+service: {aliases: [prometheus-k8s, {name: alertmanager-main, port: 9093, portName: web}]}
 # Its NetworkPolicies admit only pods named `prometheus`.
 networkPolicy:
   targets:

@@ -19,5 +19,7 @@ regions:
 ingress:
   enabled: true
   className: nginx
-  annotations: {nginx.ingress.kubernetes.io/auth-url: "https://login.example.org/oauth2/auth"}
-  frontends: {host: metrics.example.org, tlsSecret: metrics-tls}
+  frontends:
+    host: metrics.example.org
+    tlsSecret: metrics-tls
+    annotations: {nginx.ingress.kubernetes.io/auth-url: "https://login.example.org/oauth2/auth"}

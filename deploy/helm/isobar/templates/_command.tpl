@@ -4,10 +4,7 @@
 {{- $values := pick $root.Values "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
 {{- range $key, $value := $root.Values.hooks }}{{ $_ := set $values $key $value }}{{ end -}}
 metadata:
-  labels:
-    {{- with $values.podLabels }}{{ toYaml . | nindent 4 }}{{ end }}
-    {{- include "isobar.selectorOf" (list $root "hook") | nindent 4 }}
-  {{- include "isobar.fields" (list (dict "annotations" $values.podAnnotations) "annotations") | indent 2 }}
+  {{- include "isobar.podMetadata" (list $root "hook" $values) | nindent 2 }}
 spec:
   {{- toYaml (last .) | nindent 2 }}
   automountServiceAccountToken: {{ hasKey (last .) "serviceAccountName" }}

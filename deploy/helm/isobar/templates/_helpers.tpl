@@ -77,10 +77,48 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
 {{- define "isobar.image" -}}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
+{{- end }}
+
+{{/* The labels and annotations of a pod: (list $ component values). */}}
+{{- define "isobar.podMetadata" -}}
+{{- $root := first . }}
+{{- $component := index . 1 }}
+{{- $annotations := dict }}
+{{- /* A classic sidecar would stop long before a draining node, and would keep a Job from completing. */}}
+{{- if semverCompare ">=1.29-0" $root.Capabilities.KubeVersion.Version }}{{ $_ := set $annotations "sidecar.istio.io/nativeSidecar" "true" }}{{ end }}
+{{- if not (has $component (list "store" "hook")) }}{{ $_ := set $annotations "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "data" }}{{ end }}
+{{- $selector := include "isobar.selectorOf" (list $root $component) | fromYaml -}}
+labels:
+  {{- merge $selector ((last .).podLabels | default dict) ($root.Values.commonLabels | default dict) | toYaml | nindent 2 }}
+{{- with mergeOverwrite $annotations ((last .).podAnnotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The URL under which browsers reach the release, if the values tell. The frontends come first, since they show all regions. */}}
+{{- define "isobar.publicUrl" -}}
+{{- $urls := list .Values.externalUrl }}
+{{- if .Values.ingress.enabled }}
+{{- range list (.Values.ingress.frontends | default dict) .Values.ingress }}
+{{- if .host }}{{ $urls = append $urls (printf "%s://%s" (ternary "http" "https" (empty .tlsSecret)) .host) }}{{ end }}
+{{- end }}
+{{- end }}
+{{- if .Values.httpRoute.enabled }}
+{{- range concat ((.Values.httpRoute.frontends).hostnames | default list) (.Values.httpRoute.hostnames | default list) }}
+{{- $urls = append $urls (print "https://" .) }}
+{{- end }}
+{{- end }}
+{{- $usable := list }}
+{{- range compact $urls }}{{ if not (contains "://*" .) }}{{ $usable = append $usable . }}{{ end }}{{ end }}
+{{- first $usable | default "" }}
 {{- end }}
 
 {{/* The path of externalUrl, without a slash at its end: the prefix of all paths. */}}
@@ -105,6 +143,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if eq $flag "--web.config.file" }}
 {{- fail "extraArgs: use web.configSecret instead of --web.config.file, so that the probes and clients follow it" }}
 {{- end }}
+{{- end }}
+{{- range list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" "app.kubernetes.io/version" "app.kubernetes.io/managed-by" "helm.sh/chart" }}
+{{- if hasKey ($.Values.commonLabels | default dict) . }}{{ fail (printf "commonLabels: the chart sets %s itself" .) }}{{ end }}
 {{- end }}
 {{- if .Values.standaloneFrontend }}
 {{- if not (or .Values.regions (dig "isobar" "federation" "regions" false .Values.config)) }}{{ fail "standaloneFrontend needs `regions`" }}{{ end }}

@@ -17,13 +17,7 @@
 {{- $web := include "isobar.web" . | fromYaml }}
 {{- $usesApi := or (.Values.dashboardConfigMaps).enabled (and (or $stores .Values.kubernetesDiscovery .Values.operatorObjects.enabled) (ne $component "query")) -}}
 metadata:
-  labels:
-    {{- with $own.podLabels }}{{ toYaml . | nindent 4 }}{{ end }}
-    {{- $selector | nindent 4 }}
-  {{- with $own.podAnnotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "isobar.podMetadata" (list . $component $own) | nindent 2 }}
 spec:
   serviceAccountName: {{ include "isobar.serviceAccount" . }}
   automountServiceAccountToken: {{ $usesApi }}
@@ -46,9 +40,8 @@ spec:
     - --web.config.file=/etc/isobar/web/web.yml
     - --web.probe-address=:9091
     {{- end }}
-    {{- with .Values.externalUrl }}
-    - --web.external-url={{ . }}
-    {{- end }}
+    {{- /* No browser resolves a pod's name. The default is the address of `kubectl port-forward`. */}}
+    - --web.external-url={{ include "isobar.publicUrl" . | default (printf "%s://localhost:9090" $web.scheme) }}
     {{- with .Values.region }}
     - {{ printf "--region=%s" . | quote }}
     {{- end }}
@@ -146,6 +139,10 @@ spec:
     {{- end }}
     {{- if .Values.filesSecret }}
     - {name: secrets, mountPath: /etc/isobar/secrets, readOnly: true}
+    {{- /* An Alertmanager file of the Prometheus Operator names its templates by this path. */}}
+    {{- if not (contains `"/etc/alertmanager/config` (toJson $own.extraVolumeMounts)) }}
+    - {name: secrets, mountPath: /etc/alertmanager/config, readOnly: true}
+    {{- end }}
     {{- end }}
     {{- if and $stores (.Values.backup).objstoreSecret }}
     - {name: backup, mountPath: /etc/isobar/backup, readOnly: true}
@@ -157,6 +154,7 @@ spec:
     - {name: restore, mountPath: /etc/isobar/restore, readOnly: true}
     {{- end }}
     {{- with $own.extraVolumeMounts }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- with $own.extraContainers }}{{ toYaml . | nindent 2 }}{{ end }}
   volumes:
   {{- if not $stores }}
   - {name: data, emptyDir: {}}

@@ -39,6 +39,7 @@ objects:
 - apiGroups: [monitoring.coreos.com]
   resources: [servicemonitors, podmonitors, probes, scrapeconfigs, prometheusrules, alertmanagerconfigs]
   verbs: [get, list, watch]
+- {apiGroups: [monitoring.coreos.com], resources: [alertmanagers], verbs: [list]}
 - {apiGroups: [sloth.slok.dev], resources: [prometheusservicelevels], verbs: [get, list, watch]}
 - {apiGroups: [""], resources: [events], verbs: [create]}
 dashboards:

@@ -149,14 +149,19 @@ projected:
 {{- $exposedBy := list }}
 {{- if ne .Values.service.type "ClusterIP" }}{{ $exposedBy = append $exposedBy "service.type" }}{{ end }}
 {{- if .Values.httpRoute.enabled }}{{ $exposedBy = append $exposedBy "httpRoute" }}{{ end }}
+{{- range .Values.service.aliases }}
+{{- if and (kindIs "map" .) (ne (.type | default "ClusterIP") "ClusterIP") }}{{ $exposedBy = append $exposedBy "service.aliases" }}{{ end }}
+{{- end }}
+{{- range list .Values.ingress (.Values.ingress.frontends | default dict) }}
 {{- /* Other controllers ignore these annotations. */}}
-{{- $annotations := .Values.ingress.annotations | default dict }}
+{{- $annotations := merge dict (.annotations | default dict) ($.Values.ingress.annotations | default dict) }}
 {{- $authUrl := get $annotations "nginx.ingress.kubernetes.io/auth-url" }}
 {{- $authType := get $annotations "nginx.ingress.kubernetes.io/auth-type" }}
-{{- $ingressAuthenticates := and (eq (.Values.ingress.className | toString) "nginx") (or $authUrl (has $authType (list "basic" "digest"))) }}
-{{- if and .Values.ingress.enabled (not $ingressAuthenticates) }}{{ $exposedBy = append $exposedBy "ingress" }}{{ end }}
+{{- $authenticates := and (eq ($.Values.ingress.className | toString) "nginx") (or $authUrl (has $authType (list "basic" "digest"))) }}
+{{- if and $.Values.ingress.enabled .host (not $authenticates) }}{{ $exposedBy = append $exposedBy "ingress" }}{{ end }}
+{{- end }}
 {{- with $exposedBy }}
-{{- fail (printf "--web.enable-admin-api would let anyone export and delete all data through %s. Turn on authentication with web.configSecret and web.client, or, if something in front of Isobar restricts access, set web.allowUnauthenticatedAdminApi=true" (join " and " .)) }}
+{{- fail (printf "--web.enable-admin-api would let anyone export and delete all data through %s. Turn on authentication with web.configSecret and web.client, or, if something in front of Isobar restricts access, set web.allowUnauthenticatedAdminApi=true" (uniq . | join " and ")) }}
 {{- end }}
 {{- end }}
 {{- end }}

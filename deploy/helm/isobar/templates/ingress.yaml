@@ -2,10 +2,10 @@
 {{- $web := include "isobar.web" . | fromYaml }}
 {{- $path := include "isobar.prefix" . | default "/" }}
 {{- if .Values.ingress.enabled }}
-{{- $annotations := deepCopy (.Values.ingress.annotations | default dict) }}
-{{- if $web.tlsSecret }}{{ $annotations = merge $annotations (dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS") }}{{ end }}
 {{- range $service, $own := dict $name .Values.ingress (print $name "-query") (.Values.ingress.frontends | default dict) }}
 {{- if $own.host }}
+{{- $annotations := merge dict ($own.annotations | default dict) ($.Values.ingress.annotations | default dict) }}
+{{- if $web.tlsSecret }}{{ $_ := merge $annotations (dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS") }}{{ end }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: Ingress

@@ -10,6 +10,7 @@ metadata:
     {{- include "isobar.labels" $ | nindent 4 }}
 spec:
   maxUnavailable: 1
+  {{- include "isobar.fields" (list $.Values.podDisruptionBudget "unhealthyPodEvictionPolicy") | indent 2 }}
   selector:
     matchLabels:
       {{- include "isobar.selectorOf" (list $ $component) | nindent 6 }}

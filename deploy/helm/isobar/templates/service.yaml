@@ -16,6 +16,7 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- include "isobar.fields" (list .Values.service "loadBalancerSourceRanges") | indent 2 }}
   selector:
     {{- include "isobar.selectorOf" (list . (include "isobar.components" . | splitList "," | first)) | nindent 4 }}
   ports:
@@ -37,7 +38,9 @@ spec:
   selector:
     {{- include "isobar.selector" . | nindent 4 }}
   ports:
-  - {name: peers, port: 9095, targetPort: peers}
+  - {name: peers, port: 9095, targetPort: peers, appProtocol: tcp}
+  # For the self-scrape: a mesh rejects traffic to a port that no Service lists.
+  - {{ include "isobar.httpPort" (list . 9090) }}
 ---
 # Leads to some node at an address that never changes, while DNS caches hold no pods or only their old IPs.
 apiVersion: v1
@@ -53,20 +56,27 @@ spec:
   selector:
     {{- include "isobar.selector" . | nindent 4 }}
   ports:
-  - {name: peers, port: 9095, targetPort: peers}
+  - {name: peers, port: 9095, targetPort: peers, appProtocol: tcp}
 {{- end }}
+{{- $components := include "isobar.components" . | splitList "," }}
 {{- range .Values.service.aliases }}
+{{- /* A plain name is for queries. The longer form replaces a server that also takes writes or alerts. */}}
+{{- $isName := kindIs "string" . }}
+{{- $alias := ternary (dict "name" .) . $isName }}
+{{- $port := include "isobar.httpPort" (list $ (int ($alias.port | default $.Values.service.port))) | fromYaml }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ . }}
+  name: {{ $alias.name }}
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "isobar.labels" $ | nindent 4 }}
+  {{- include "isobar.fields" (list $alias "annotations") | indent 2 }}
 spec:
+  {{- include "isobar.fields" (list $alias "type" "loadBalancerSourceRanges") | indent 2 }}
   selector:
-    {{- include "isobar.selectorOf" (list $ (ternary "query" "store" (contains "query" (include "isobar.components" $)))) | nindent 4 }}
+    {{- include "isobar.selectorOf" (list $ (ternary "query" (first $components) (and $isName (has "query" $components)))) | nindent 4 }}
   ports:
-  - {{ include "isobar.httpPort" (list $ $.Values.service.port) }}
+  - {{ set $port "name" ($alias.portName | default "http") | toJson }}
 {{- end }}

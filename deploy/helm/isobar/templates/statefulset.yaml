@@ -26,7 +26,10 @@ spec:
   template:
     {{- $pod | nindent 4 }}
   volumeClaimTemplates:
-  - metadata:
+  # The API server adds these two fields, and Argo CD would report the difference.
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
       name: data
       labels:
         {{- include "isobar.selector" . | nindent 8 }}

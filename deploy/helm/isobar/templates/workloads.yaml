@@ -39,6 +39,25 @@ spec:
     {{- $selector | nindent 4 }}
   ports:
   - {{ include "isobar.httpPort" (list $ 9090) }}
+{{- if not $.Values.standaloneFrontend }}
+---
+# Nodes dial these pods by IP, but a mesh rejects traffic to a port that no Service lists.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-rpc
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    app.kubernetes.io/component: peers
+    {{- include "isobar.labels" $ | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- $selector | nindent 4 }}
+  ports:
+  - {name: peers, port: 9095, targetPort: peers, appProtocol: tcp}
+{{- end }}
 {{- if eq $component "query" }}
 ---
 apiVersion: v1
