@@ -162,12 +162,8 @@ impl MockKubernetes {
         }
 
         let mut parts: Vec<&str> = request.path().split('/').skip(2).collect();
-        if parts.contains(&"namespaces") {
-            // Ignore the namespace in a path such as `v1/namespaces/NAMESPACE/secrets/NAME`.
-            let position = parts
-                .iter()
-                .position(|part| *part == "namespaces")
-                .context("a namespace")?;
+        // Ignore the namespace in a path such as `v1/namespaces/NAMESPACE/secrets/NAME`.
+        if let Some(position) = parts.windows(2).position(|pair| pair[0] == "namespaces") {
             parts.drain(position..position + 2);
         }
 

@@ -151,6 +151,12 @@ fn failed(attempts: u32, error: String) -> DeliveryOutcome {
 }
 
 impl DeliveryContext {
+    /// Builds the message of a notification without sending it, and returns the error, if any.
+    pub(crate) async fn find_render_error(&self, job: &DeliveryJob<'_>) -> Option<String> {
+        let error = self.render_notification_message(job).await.err()?;
+        Some(Redactor::for_notification_service(&job.integration.service).redact_error(&error))
+    }
+
     /// Delivers a notification, retrying until it succeeds, fails permanently or reaches the
     /// deadline.
     pub(crate) async fn deliver_with_retries(&self, job: &DeliveryJob<'_>) -> DeliveryOutcome {

@@ -59,6 +59,14 @@ impl NotificationTemplates {
         Ok(Self(templates))
     }
 
+    /// Returns the names of the undefined templates that `text` calls, if its syntax is valid.
+    pub(crate) fn undefined_names(&self, text: &str) -> impl Iterator<Item = String> + use<> {
+        let names = self
+            .0
+            .undefined_template_names(text, &TemplateFunctions::default());
+        names.into_iter().flatten()
+    }
+
     /// Renders the route's labels. Their templates can use the notification data, and each other
     /// through `routeLabels`.
     pub(crate) fn render_route_labels(

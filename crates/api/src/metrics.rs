@@ -54,6 +54,7 @@ pub struct ApiMetrics {
     pub(crate) request_bytes: Gauge,
     pub(crate) requests_rejected: Family<ReasonLabel, Counter>,
     pub(crate) web_config: Gauge,
+    pub(crate) certificate_expiry: Gauge,
     pub(crate) authentication_failures: Family<ReasonLabel, Counter>,
     pub(crate) jwt_key_fetch_failures: Counter,
     pub(crate) audit_lines_suppressed: Family<KindLabel, Counter>,
@@ -83,6 +84,7 @@ impl ApiMetrics {
             request_bytes: Gauge::default(),
             requests_rejected: Family::default(),
             web_config: Gauge::default(),
+            certificate_expiry: Gauge::default(),
             authentication_failures: Family::default(),
             jwt_key_fetch_failures: Counter::default(),
             audit_lines_suppressed: Family::default(),
@@ -118,6 +120,11 @@ impl ApiMetrics {
             "isobar_web_config_last_reload_successful",
             "Whether the current web configuration file is applied",
             metrics.web_config.clone(),
+        );
+        registry.register(
+            "isobar_web_certificate_not_after_timestamp_seconds",
+            "Expiry time of the certificate of the HTTP port, as a Unix timestamp; 0 without TLS",
+            metrics.certificate_expiry.clone(),
         );
         registry.register(
             "isobar_http_authentication_failures",

@@ -53,13 +53,35 @@ impl RestrictionPolicy {
             _ if matches!((scope, bound), (AccessScope::TenantWrite, WorkBound::Write)) => {
                 Self::Write
             }
-            "/query" | "/query_range" | "/query_exemplars" | "/series" | "/labels"
-            | "/label/{name}/values" | "/search/metric_names" | "/search/label_names"
-            | "/search/label_values" | "/read" | "/federate" => Self::Applied,
-            "/format_query" | "/parse_query" | "/features" | "/openapi.yaml" | "/markdown"
-            | "/manual" | "/status/buildinfo" | "/status/runtimeinfo" | "/status/flags"
-            | "/status/walreplay" | "/status/ui" | "/status/user" | "/federation/regions"
-            | "/notifications" | "/notifications/live" | "/-/healthy" | "/-/ready" | "/ready"
+            "/query"
+            | "/query_range"
+            | "/query_exemplars"
+            | "/series"
+            | "/labels"
+            | "/label/{name}/values"
+            | "/search/metric_names"
+            | "/search/label_names"
+            | "/search/label_values"
+            | "/read"
+            | "/federate" => Self::Applied,
+            "/format_query"
+            | "/parse_query"
+            | "/features"
+            | "/openapi.yaml"
+            | "/markdown"
+            | "/manual"
+            | "/status/buildinfo"
+            | "/status/runtimeinfo"
+            | "/status/flags"
+            | "/status/walreplay"
+            | "/status/ui"
+            | "/status/user"
+            | "/federation/regions"
+            | "/notifications"
+            | "/notifications/live"
+            | "/-/healthy"
+            | "/-/ready"
+            | "/ready"
             | "/version" => Self::NoTenantData,
             _ => Self::Rejected,
         }
@@ -130,8 +152,11 @@ fn policy_entries(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 
 fn reject_restrictions(request: &Parts, pairs: &Pairs) -> Result<(), ApiError> {
     let mut parameters = [EXTRA_LABEL].into_iter().chain(EXTRA_FILTERS);
-    let name = (parameters.find(|name| values(pairs, &[name]).next().is_some()))
-        .or_else(|| policy_entries(&request.headers).next().map(|_| POLICY_HEADER));
+    let name = (parameters.find(|name| values(pairs, &[name]).next().is_some())).or_else(|| {
+        policy_entries(&request.headers)
+            .next()
+            .map(|_| POLICY_HEADER)
+    });
     name.map_or(Ok(()), |name| {
         Err(ApiError::bad_data(format!(
             "this endpoint cannot apply the restriction {name}; only queries, series, labels, exemplars, remote read, /federate and writes can"
@@ -169,13 +194,16 @@ fn parse_policy(
     headers: &HeaderMap,
     tenant: &TenantId,
 ) -> Result<Restriction, ApiError> {
-    let invalid =
-        |reason: &dyn std::fmt::Display| ApiError::bad_data(format!("invalid {POLICY_HEADER}: {reason}"));
+    let invalid = |reason: &dyn std::fmt::Display| {
+        ApiError::bad_data(format!("invalid {POLICY_HEADER}: {reason}"))
+    };
     let mut entries = Vec::new();
     for entry in policy_entries(headers) {
         let (name, selector) = (std::str::from_utf8(entry).ok())
             .and_then(|entry| entry.split_once(':'))
-            .ok_or_else(|| invalid(&"an entry is not TENANT:SELECTOR with a URL-encoded selector"))?;
+            .ok_or_else(|| {
+                invalid(&"an entry is not TENANT:SELECTOR with a URL-encoded selector")
+            })?;
         let selector = state.frontend.parse_selector(&percent_decode(selector));
         entries.push((name, selector.map_err(|error| invalid(&error))?));
     }

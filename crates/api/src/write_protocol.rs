@@ -15,9 +15,14 @@ impl Protocol {
     /// Returns the write protocol that `path` serves under any route prefix, or `None` if it is not
     /// a write endpoint.
     pub(crate) fn from_path(path: &str) -> Option<Self> {
-        let is_remote_write = ["/api/v1/write", "/api/v1/push", "/api/v1/receive", "/api/prom/push"]
-            .iter()
-            .any(|end| path.ends_with(end));
+        let is_remote_write = [
+            "/api/v1/write",
+            "/api/v1/push",
+            "/api/v1/receive",
+            "/api/prom/push",
+        ]
+        .iter()
+        .any(|end| path.ends_with(end));
         if is_remote_write {
             Some(Self::RemoteWrite)
         } else {

@@ -20,7 +20,9 @@ mod verifiers;
 
 pub use chain::Roots;
 pub use key_pair::load_cert_and_key;
-pub use parsed::{certificate_display_name, certificate_subject_alt_names};
+pub use parsed::{
+    certificate_display_name, certificate_subject_alt_names, earliest_certificate_expiry,
+};
 pub use verifiers::{
     accept_any_client_cert, accept_any_server_cert, client_verifier, server_verifier,
 };

@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use rustls_pki_types::SignatureVerificationAlgorithm;
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer as _;
@@ -238,6 +239,22 @@ pub fn certificate_subject_alt_names(der: &[u8]) -> Vec<String> {
     ParsedCert::new(der)
         .map(|parsed| parsed.subject_alt_names())
         .unwrap_or_default()
+}
+
+/// Returns when the first of the certificates in `pem` expires, in Unix seconds.
+pub fn earliest_certificate_expiry(pem: &str) -> Option<i64> {
+    let chain = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten();
+    chain
+        .filter_map(|der| {
+            Some(
+                ParsedCert::new(&der)?
+                    .certificate
+                    .validity()
+                    .not_after
+                    .timestamp(),
+            )
+        })
+        .min()
 }
 
 /// Returns a human-readable name for the certificate `der`: its common name, else its first

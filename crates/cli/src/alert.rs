@@ -3,6 +3,7 @@
 //! Alertmanager.
 
 mod client;
+mod compare;
 mod print;
 mod routes;
 mod silences;
@@ -37,7 +38,7 @@ struct AlertCommand {
 }
 
 /// Flags of all subcommands.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 struct CommonFlags {
     /// URL of an Isobar node or an Alertmanager.
     #[arg(
@@ -127,6 +128,9 @@ enum AlertSubcommand {
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
+    /// List the alerts and rules that Isobar would notify differently from an Alertmanager. Sends
+    /// nothing.
+    Compare(compare::Compare),
     /// Render templates.
     #[command(subcommand)]
     Template(template::TemplateCommand),
@@ -231,6 +235,9 @@ async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Re
         }
         AlertSubcommand::CheckConfig { files } => {
             routes::validate_alertmanager_config_files(&files, out)?
+        }
+        AlertSubcommand::Compare(compare) => {
+            compare::run_compare_command(compare, &common, out).await?
         }
         AlertSubcommand::Template(command) => {
             template::run_template_command(command, now_ms(), out)?

@@ -206,10 +206,14 @@ fn check_config_file(
         let exists = |file: &&Path| file.try_exists().unwrap_or(true);
         if let Some(file) = loaded.isobar.alertmanager_file.as_deref().filter(exists) {
             let extras = loaded.isobar.alerting.clone();
-            match config::alertmanager::load_alertmanager_config(Some(file), &[])
-                .and_then(|(config, _)| config.with_receiver_extensions(extras))
-            {
-                Ok(config) => {
+            match config::alertmanager::load_alertmanager_config(Some(file), &[]).and_then(
+                |(config, templates)| Ok((config.with_receiver_extensions(extras)?, templates)),
+            ) {
+                Ok((config, templates)) => {
+                    for missing in config.references.find_missing(&templates) {
+                        report
+                            .add_output_line(&format!("  WARNING: {}: {missing}", file.display()));
+                    }
                     config
                         .inactive_settings
                         .iter()

@@ -1,5 +1,5 @@
 //! The commands of `isobar`: `serve` (the default), `query`, `alert`, `cluster`, `federation`,
-//! `check`, `test`, `backfill`, `tsdb`, `version`.
+//! `check`, `migrate`, `test`, `backfill`, `tsdb`, `version`.
 //!
 //! # Import
 //!
@@ -18,6 +18,7 @@ mod connection;
 mod container;
 mod dump;
 mod logging;
+mod migrate;
 pub mod query;
 pub mod rules;
 pub mod tsdb;
@@ -47,6 +48,8 @@ isobar [serve] [flags]             run a node (isobar serve --help lists the fla
 isobar query instant SERVER EXPR   evaluate an expression (also: range, series, labels)
 isobar query compare OLD NEW FILE  compare the results of rule files or dashboards on two servers
 isobar alert query                 show alerts (also: silence, routes, add, log, check-config; amtool's arguments)
+isobar alert compare OLD NEW       list the alerts and rules that would page differently than with an Alertmanager
+isobar migrate operator FILE       convert the Prometheus Operator's Prometheus and Alertmanager to values of the Helm chart
 isobar cluster status              show nodes, shards, leaders and lag (also: targets, settings, transfer-leader, move,
                                    drain, undrain, rebalance, maintenance, replace, remove, recover, create-secret,
                                    release-snapshot)
@@ -102,6 +105,20 @@ fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, Strin
         .block_on(work)
 }
 
+/// Lets a command end like other programs when the reader of its output, such as `head`, has gone.
+/// The signal SIGPIPE cannot do that, because a closed connection raises it too.
+fn exit_quietly_on_closed_output() {
+    const KILLED_BY_SIGPIPE: i32 = 141;
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let message = panic.payload_as_str().unwrap_or_default();
+        if message.starts_with("failed printing to") && message.contains("Broken pipe") {
+            std::process::exit(KILLED_BY_SIGPIPE);
+        }
+        report(panic);
+    }));
+}
+
 /// Runs the command in `args`, whose first element is the name of the binary.
 ///
 /// Returns the exit code: 0 on success, 1 on failure, 2 on a usage error (1 for `query` and
@@ -114,7 +131,11 @@ fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, Strin
 pub fn run_command_line(args: &[String], revision: &str, run_node: Serve) -> ExitCode {
     let command = args.get(1).map_or("serve", String::as_str).to_owned();
     let args_from = |skip: usize| args.iter().skip(skip).cloned().collect::<Vec<_>>();
+    if command != "serve" && !command.starts_with('-') {
+        exit_quietly_on_closed_output();
+    }
     match command.as_str() {
+        "migrate" => migrate::run_migrate_command(args_from(2)),
         "query" => query::run_query_command(args_from(2)),
         "alert" => alert::run_alert_command(args_from(2)),
         "cluster" => cluster::run_cluster_command(args_from(2)),

@@ -178,11 +178,19 @@ fn move_server_flag_to_positional(mut args: Vec<String>) -> Vec<String> {
     reason = "this is the command line"
 )]
 pub fn run_query_command(args: Vec<String>) -> ExitCode {
-    let command: QueryCommand =
-        match crate::parse_command_args("isobar query", move_server_flag_to_positional(args), 1) {
-            Ok(parsed) => parsed,
-            Err(code) => return code,
-        };
+    let args = move_server_flag_to_positional(args);
+    if let [kind, only] = &args[..]
+        && ["instant", "range"].contains(&kind.as_str())
+        && !only.starts_with('-')
+        && !only.contains("://")
+    {
+        eprintln!("isobar query: the server is missing: isobar query {kind} SERVER EXPR");
+        return ExitCode::FAILURE;
+    }
+    let command: QueryCommand = match crate::parse_command_args("isobar query", args, 1) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
+    };
 
     let json = command.format == Format::Json;
     let mut query = match command.action {

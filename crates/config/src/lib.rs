@@ -44,7 +44,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use discovery::kubernetes::Access;
+use discovery::kubernetes::{Access, ObjectFilter};
 use discovery::{Discovery, TargetGroup};
 use http_client::{ClientError, HttpConfig, RequestClient};
 use model::seam::SystemClock;
@@ -129,6 +129,8 @@ pub struct LoadedConfig {
     /// Configuration fragments whose routes, receivers and other entries are added to the
     /// Alertmanager configuration.
     pub alerting_parts: Vec<String>,
+    /// Whether Prometheus Operator objects belong to the configuration, but are not all known.
+    pub lacks_operator_objects: bool,
     /// The settings of the configuration file's `alerting` section.
     pub alerting: AlertingSection,
     /// The endpoints in the configuration file's `remote_write` section.
@@ -198,11 +200,15 @@ impl LoadedConfig {
             return Err(errors.join("; "));
         }
 
-        for source in jobs.iter_mut().flat_map(|job| &mut job.discovery) {
-            if let Discovery::Kubernetes(kubernetes) = source
-                && matches!(kubernetes.access, Access::InCluster { .. })
-            {
-                kubernetes.access = access.clone();
+        for job in &mut jobs {
+            for source in &mut job.discovery {
+                if let Discovery::Kubernetes(kubernetes) = source {
+                    kubernetes.filter =
+                        ObjectFilter::from_relabel_rules(kubernetes.role, &job.relabel);
+                    if matches!(kubernetes.access, Access::InCluster { .. }) {
+                        kubernetes.access = access.clone();
+                    }
+                }
             }
         }
 
@@ -447,6 +453,7 @@ fn parse_main_config_file(
         rule_texts: Vec::new(),
         slo_objects: BTreeMap::new(),
         alerting_parts: Vec::new(),
+        lacks_operator_objects: false,
         alerting,
         remote_write,
         storage,

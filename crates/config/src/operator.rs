@@ -1,8 +1,12 @@
 //! `isobar.prometheus_operator`: which objects of the Prometheus Operator belong to the
 //! configuration.
 
+use std::collections::BTreeMap;
+
 use discovery::kubernetes::Access;
-use operator::{ConvertedObject, OperatorConfig};
+use operator::{
+    ConversionSettings, ConvertedObject, Kind, KindSelection, MatcherStrategy, OperatorConfig,
+};
 use promql::ParseOptions;
 
 use crate::sd_configs::kubernetes::{check_label_selector, read_kubernetes_api_access};
@@ -35,16 +39,17 @@ pub(crate) fn read_prometheus_operator_config(block: &mut Section<'_>) -> Option
     let access = read_kubernetes_api_access(&mut section, client, false);
 
     let namespaces = section.read_text_list("namespaces");
-    let selector = section.read_text("selector").unwrap_or_default();
-    if let Err(problem) = check_label_selector(&selector) {
-        section.report_validation_error("selector", problem);
-    }
-    let allow_files = section.read_bool_or("allow_files", true);
-    let kubelet_service = section.read_text("kubelet_service").and_then(|text| {
-        parse_namespaced_name(&text)
-            .map_err(|problem| section.report_validation_error("kubelet_service", problem))
-            .ok()
-    });
+    let selector = read_label_selector(&mut section, "selector");
+    let kinds = read_kind_selections(&mut section);
+    let conversion = ConversionSettings {
+        allow_files: section.read_bool_or("allow_files", true),
+        kubelet_service: read_namespaced_name(&mut section, "kubelet_service"),
+        global_alertmanager_config: read_namespaced_name(
+            &mut section,
+            "global_alertmanager_config",
+        ),
+        matcher_strategy: read_matcher_strategy(&mut section),
+    };
 
     let effective = section.into_effective_config();
     block.record_effective_value("prometheus_operator", effective);
@@ -52,9 +57,66 @@ pub(crate) fn read_prometheus_operator_config(block: &mut Section<'_>) -> Option
         access: access?,
         namespaces,
         selector,
-        allow_files,
-        kubelet_service,
+        kinds,
+        conversion,
     })
+}
+
+fn read_label_selector(section: &mut Section<'_>, key: &str) -> String {
+    let selector = section.read_text(key).unwrap_or_default();
+    if let Err(problem) = check_label_selector(&selector) {
+        section.report_validation_error(key, problem);
+    }
+    selector
+}
+
+fn read_namespaced_name(section: &mut Section<'_>, key: &str) -> Option<(String, String)> {
+    parse_namespaced_name(&section.read_text(key)?)
+        .map_err(|problem| section.report_validation_error(key, problem))
+        .ok()
+}
+
+fn read_kind_selections(operator: &mut Section<'_>) -> BTreeMap<Kind, KindSelection> {
+    let mut selections = BTreeMap::new();
+    let Some(mut kinds) = operator.subsection("kinds") else {
+        return selections;
+    };
+    for kind in Kind::ALL {
+        if let Some(mut section) = kinds.subsection(kind.as_str()) {
+            let selection = KindSelection {
+                is_disabled: !section.read_bool_or("enabled", true),
+                selector: read_label_selector(&mut section, "selector"),
+                namespace_selector: read_label_selector(&mut section, "namespace_selector"),
+            };
+            selections.insert(kind, selection);
+            kinds.record_effective_value(kind.as_str(), section.into_effective_config());
+        }
+    }
+    operator.record_effective_value("kinds", kinds.into_effective_config());
+    selections
+}
+
+fn read_matcher_strategy(section: &mut Section<'_>) -> Option<MatcherStrategy> {
+    const KEY: &str = "alertmanager_config_matcher_strategy";
+    const EXCEPT: &str = "OnNamespaceExceptForAlertmanagerNamespace";
+    let strategy = section.read_enum_string(KEY, &["OnNamespace", EXCEPT, "None"]);
+    match (
+        strategy.as_deref(),
+        section.read_text("alertmanager_namespace"),
+    ) {
+        (Some(EXCEPT), Some(namespace)) => Some(MatcherStrategy::OnNamespaceExceptFor(namespace)),
+        (Some(EXCEPT), None) => {
+            section.report_validation_error(KEY, format!("{EXCEPT} needs alertmanager_namespace"));
+            None
+        }
+        (_, Some(_)) => {
+            let message = format!("alertmanager_namespace needs {KEY}: {EXCEPT}");
+            section.report_validation_error("alertmanager_namespace", message);
+            None
+        }
+        (Some("None"), None) => Some(MatcherStrategy::None),
+        (strategy, None) => strategy.map(|_| MatcherStrategy::OnNamespace),
+    }
 }
 
 impl LoadedConfig {

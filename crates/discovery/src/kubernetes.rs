@@ -10,6 +10,7 @@ mod cache;
 mod client;
 mod custom;
 mod failures;
+mod filter;
 mod labels;
 #[cfg(test)]
 mod mock;
@@ -36,8 +37,9 @@ pub use access::Access;
 pub(crate) use cache::Clusters;
 use cache::{AnyWatch, Cluster, ListState, WatchedObjects};
 use client::Resource;
-pub use custom::{CustomObject, Kind as CustomKind, Watch};
+pub use custom::{CustomObject, Kind as CustomKind, Listing, Selection, Watch};
 pub use failures::{WatchFailures, WatchStatus};
+pub use filter::ObjectFilter;
 use labels::{View, Views};
 use objects::{EndpointSlice, Endpoints, Ingress, MetadataOnly, Node, Object, Pod, Service};
 pub use requests::ApiClient;
@@ -123,7 +125,7 @@ pub struct Attach {
 }
 
 /// The settings of one `kubernetes_sd_configs` entry.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub struct Kubernetes {
     /// How the API server is reached.
     pub access: Access,
@@ -137,6 +139,23 @@ pub struct Kubernetes {
     pub selectors: Vec<Selector>,
     /// The metadata of related objects to attach to targets.
     pub attach: Attach,
+    /// The objects for which targets are built.
+    pub filter: ObjectFilter,
+}
+
+/// Omits the filter, which follows from the job's relabelling. Nodes of different versions compare
+/// this text.
+impl std::fmt::Debug for Kubernetes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Kubernetes")
+            .field("access", &self.access)
+            .field("role", &self.role)
+            .field("namespaces", &self.namespaces)
+            .field("own_namespace", &self.own_namespace)
+            .field("selectors", &self.selectors)
+            .field("attach", &self.attach)
+            .finish()
+    }
 }
 
 /// A source that watches a Kubernetes cluster for targets.
@@ -178,6 +197,7 @@ impl<T: Object> Cache<T> {
 struct Caches {
     role: Role,
     attach: Attach,
+    filter: ObjectFilter,
     pods: Cache<Pod>,
     services: Cache<Service>,
     ingresses: Cache<Ingress>,
@@ -373,6 +393,7 @@ impl Caches {
         Self {
             role,
             attach,
+            filter: config.filter.clone(),
             pods: opener.open_kubernetes_object_cache(needs_pods, &scopes, ("v1", "pods", "pod")),
             services: opener.open_kubernetes_object_cache(
                 is_endpoint_role || role == Role::Service,
@@ -475,6 +496,7 @@ impl Caches {
             replica_sets: self.replica_sets.snapshot_objects(skipped),
             jobs: self.jobs.snapshot_objects(skipped),
             attach: self.attach,
+            filter: self.filter.clone(),
             interner: Arc::default(),
         };
         views.build_targets(self.role)

@@ -38,6 +38,19 @@ pub(super) struct NodeSettings {
     /// The node's other settings that must be equal on all nodes, by name. A node publishes only
     /// the settings that its roles use.
     pub(super) values: BTreeMap<String, String>,
+    pub(super) operator_objects: OperatorObjects,
+}
+
+/// Whether a node has the Prometheus Operator objects that its configuration selects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum OperatorObjects {
+    /// It has them, or selects none.
+    #[default]
+    Known,
+    /// It has only just begun to read them.
+    Awaited,
+    /// It has failed to read them in time.
+    Missing,
 }
 
 impl NodeSettings {
@@ -84,6 +97,8 @@ pub(super) struct ComparisonResult {
     pub(super) conflict: TenancyConflict,
     /// The roles that have configured work but no running node to do it.
     pub(super) unassigned: Vec<&'static str>,
+    /// Whether a role is unassigned because none of its nodes has the Prometheus Operator objects.
+    pub(super) lacks_operator_objects: bool,
     /// Whether this node may hold the alerting lease.
     pub(super) may_alert: bool,
 }
@@ -191,6 +206,8 @@ pub(super) fn compare_node_settings_for_drift(
     verdict.may_alert = me.settings.is_role_enabled_and_configured("alert")
         || me.settings.roles.contains("alert") && !has_alerting;
 
+    check_operator_objects(me, members, &mut verdict);
+
     let local = &me.settings;
     verdict.conflict = TenancyConflict {
         named: with_tenancy.filter(|_| !local.tenancy).map(|other| {
@@ -208,6 +225,43 @@ pub(super) fn compare_node_settings_for_drift(
         }),
     };
     verdict
+}
+
+/// Reports the roles in which no running node has the Prometheus Operator objects. A node without
+/// them would send alerts to the wrong receivers, so it takes the lease only as the last resort.
+fn check_operator_objects(me: &Member, members: &[Member], verdict: &mut ComparisonResult) {
+    let is_missing = |role: &str| {
+        let nodes = members
+            .iter()
+            .filter(|it| it.is_up && it.settings.roles.contains(role));
+        let states = BTreeSet::from_iter(nodes.map(|it| it.settings.operator_objects));
+        states.contains(&OperatorObjects::Missing) && !states.contains(&OperatorObjects::Known)
+    };
+    let roles = Vec::from_iter(
+        WORK_ROLES
+            .into_iter()
+            .map(|it| it.0)
+            .filter(|it| is_missing(it)),
+    );
+    verdict.may_alert &=
+        me.settings.operator_objects == OperatorObjects::Known || roles.contains(&"alert");
+    if roles.is_empty() {
+        return;
+    }
+
+    let note = format!(
+        "No running node with the role {} has the Prometheus Operator objects, so their jobs, rules or routes are not in effect. \
+         The log has the errors.",
+        roles.join(" or ")
+    );
+    verdict.banners.insert(note.clone());
+    verdict.findings.notes.push(note);
+    verdict.lacks_operator_objects = true;
+    for role in roles {
+        if !verdict.unassigned.contains(&role) {
+            verdict.unassigned.push(role);
+        }
+    }
 }
 
 /// Returns the most common default tenant among the storage nodes, so that no number of stateless
@@ -287,6 +341,26 @@ mod tests {
             .iter()
             .map(|me| extract(compare_settings_with_all_members(me, members)))
             .collect()
+    }
+
+    #[test]
+    fn a_node_without_operator_objects_alerts_only_if_none_has_them() {
+        use OperatorObjects::{Awaited, Known, Missing};
+        for (states, may_alert, is_reported) in [
+            ([Known, Missing], [true, false], false),
+            ([Awaited, Awaited], [false, false], false),
+            ([Missing, Awaited], [true, true], true),
+        ] {
+            let mut members = test_cluster_members(3);
+            members[2].is_up = false;
+            for (member, state) in members.iter_mut().zip(states) {
+                member.settings.operator_objects = state;
+            }
+            let verdicts = extract_drift_result_for_each_node(&members, |verdict| verdict);
+            assert_eq!([verdicts[0].may_alert, verdicts[1].may_alert], may_alert);
+            assert_eq!(verdicts[0].lacks_operator_objects, is_reported);
+            assert_eq!(verdicts[0].unassigned.len(), 3 * usize::from(is_reported));
+        }
     }
 
     #[test]

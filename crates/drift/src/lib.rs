@@ -31,7 +31,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::compare::{
-    ComparisonResult, Member, NodeSettings, WORK_ROLES, compare_node_settings_for_drift,
+    ComparisonResult, Member, NodeSettings, OperatorObjects, WORK_ROLES,
+    compare_node_settings_for_drift,
 };
 
 /// The name of a lease whose holder does not matter: every node that compares its configuration
@@ -43,6 +44,9 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a starting node waits for the quorum to commit its settings, and then for other nodes
 /// to acknowledge them.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node may take to read its Prometheus Operator objects before the cluster alerts
+/// without them.
+const OPERATOR_OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the published settings of the members say about their roles.
 #[derive(Clone, Debug, Default)]
@@ -55,6 +59,8 @@ pub struct RoleStatus {
     pub notifiers: Vec<NodeId>,
     /// Whether it is known that no member has scrape jobs.
     pub has_no_scrape_jobs: bool,
+    /// Whether a role has nodes, but none of them has the Prometheus Operator objects.
+    pub lacks_operator_objects: bool,
 }
 
 /// The roles of a node. They determine which of its settings are compared.
@@ -94,6 +100,8 @@ pub struct ConfigComparison {
     /// The last comparison of the cluster members' configurations: its result, the members that
     /// were compared, and whether every member had published its settings.
     last_comparison: Mutex<(ComparisonResult, Vec<Member>, bool)>,
+    /// The monotonic time since which this node lacks its Prometheus Operator objects.
+    lacks_objects_since: Mutex<Option<Duration>>,
     may_alert: watch::Sender<bool>,
     suspended: watch::Sender<bool>,
     role_status: watch::Sender<RoleStatus>,
@@ -198,6 +206,7 @@ impl ConfigComparison {
             external_url: external_url.trim_end_matches('/').to_owned(),
             local_settings: Mutex::new(local_settings),
             last_comparison: Mutex::default(),
+            lacks_objects_since: Mutex::default(),
             may_alert: watch::Sender::new(false),
             suspended: watch::Sender::new(false),
             role_status: watch::Sender::default(),
@@ -410,6 +419,7 @@ impl ConfigComparison {
         let mut local = self.local_settings.lock();
         local.work =
             selected_role_names([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
+        local.operator_objects = self.state_of_operator_objects(loaded);
         local.values = values
             .into_iter()
             .filter(|(_, used, _)| *used)
@@ -421,6 +431,16 @@ impl ConfigComparison {
         drop((local, last_comparison));
 
         self.refresh_settings_comparison();
+    }
+
+    fn state_of_operator_objects(&self, loaded: &LoadedConfig) -> OperatorObjects {
+        let (mut since, now) = (self.lacks_objects_since.lock(), self.clock.monotonic_time());
+        *since = loaded.lacks_operator_objects.then(|| since.unwrap_or(now));
+        match *since {
+            None => OperatorObjects::Known,
+            Some(since) if now < since + OPERATOR_OBJECTS_TIMEOUT => OperatorObjects::Awaited,
+            Some(_) => OperatorObjects::Missing,
+        }
     }
 
     /// Keeps this node's published settings and the result of comparing them up to date, calling
@@ -592,6 +612,7 @@ impl ConfigComparison {
             )
         });
         self.role_status.send_modify(|status| {
+            status.lacks_operator_objects = verdict.lacks_operator_objects;
             status.notifiers = notifiers.iter().map(|member| member.node).collect();
             let scrapes = |it: &NodeSettings| {
                 it.work.contains("scrape") || it.remembered_work.contains("scrape")

@@ -133,9 +133,8 @@ fn check_alternative_count(count: usize) -> Result<(), Failure> {
 impl fmt::Display for Restriction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, alternative) in self.alternatives().iter().enumerate() {
-            let quote = |it: &Matcher| {
-                format!("{:?}{}{:?}", it.name(), it.match_op().as_str(), it.value())
-            };
+            let quote =
+                |it: &Matcher| format!("{:?}{}{:?}", it.name(), it.match_op().as_str(), it.value());
             let matchers: Vec<String> = alternative.iter().map(quote).collect();
             let separator = if index == 0 { "" } else { " or " };
             write!(f, "{separator}{{{}}}", matchers.join(","))?;

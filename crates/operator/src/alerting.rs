@@ -1,10 +1,10 @@
-//! Converts an `AlertmanagerConfig` object to sections of an Alertmanager configuration, restricted
-//! to the alerts of the object's namespace.
+//! Converts an `AlertmanagerConfig` object to sections of an Alertmanager configuration. By default,
+//! they apply only to the alerts of the object's namespace.
 
 use serde_json::{Map, Value, json};
 
-use crate::Object;
 use crate::convert::{Converter, is_null_or_empty_json};
+use crate::{ConversionSettings, MatcherStrategy, Object};
 
 /// The keys whose values are lists of `{key, value}` in `AlertmanagerConfig` objects, but maps in
 /// `alertmanager.yml`.
@@ -38,33 +38,53 @@ const MATCHER_FIELDS: [&str; 4] = ["matchType", "name", "regex", "value"];
 pub(crate) fn convert_alertmanager_config(
     object: &Object,
     converter: &Converter<'_>,
+    settings: &ConversionSettings,
 ) -> Result<Value, String> {
     let spec = &object.spec;
     let list = |key: &str| spec[key].as_array().into_iter().flatten();
-    let namespace_matcher = format!("namespace={}", quote_matcher_value(&object.namespace));
+    let is_global = settings.is_global(object.kind, &object.namespace, &object.name);
+    let gets_all_alerts = match &settings.matcher_strategy {
+        None | Some(MatcherStrategy::OnNamespace) => is_global,
+        Some(MatcherStrategy::OnNamespaceExceptFor(it)) => is_global || *it == object.namespace,
+        Some(MatcherStrategy::None) => true,
+    };
+    let scoped_matchers = |list: &Value| {
+        let mut matchers = convert_crd_matchers_to_alertmanager(list)?;
+        if !gets_all_alerts {
+            matchers.push(format!(
+                "namespace={}",
+                quote_matcher_value(&object.namespace)
+            ));
+        }
+        Ok::<_, String>(matchers)
+    };
     let inhibit_rules = list("inhibitRules").map(|rule| {
-        let side = |key: &str| {
-            convert_crd_matchers_to_alertmanager(&rule[key]).map(|configured| [configured, vec![namespace_matcher.clone()]].concat())
-        };
-        let equal = rule["equal"].as_array().cloned().unwrap_or_default();
-        Ok(json!({ "source_matchers": side("sourceMatch")?, "target_matchers": side("targetMatch")?, "equal": equal }))
+        Ok(json!({
+            "source_matchers": scoped_matchers(&rule["sourceMatch"])?,
+            "target_matchers": scoped_matchers(&rule["targetMatch"])?,
+            "equal": rule["equal"].as_array().cloned().unwrap_or_default(),
+        }))
     });
     let mut parts = json!({ "inhibit_rules": inhibit_rules.collect::<Result<Vec<_>, String>>()? });
 
     // Omit the receivers of an `AlertmanagerConfig` without a route, because they would never be
     // notified.
     if !spec["route"].is_object() {
-        return Ok(parts);
+        return match is_global {
+            true => Err("the global AlertmanagerConfig needs a route".into()),
+            false => Ok(parts),
+        };
     }
 
     let mut top_route = convert_crd_route_to_alertmanager(&spec["route"], object)?;
-    let mut route_matchers = convert_crd_matchers_to_alertmanager(&spec["route"]["matchers"])?;
-    route_matchers.push(namespace_matcher);
-    top_route["matchers"] = json!(route_matchers);
-    // Force `continue: true`, because the routes of other `AlertmanagerConfig` objects may match
-    // the same alerts.
-    top_route["continue"] = json!(true);
-    parts["route"] = top_route;
+    top_route["matchers"] = json!(scoped_matchers(&spec["route"]["matchers"])?);
+    if is_global {
+        parts["root_route"] = top_route;
+    } else {
+        // The routes of other `AlertmanagerConfig` objects may match the same alerts.
+        top_route["continue"] = json!(true);
+        parts["route"] = top_route;
+    }
 
     let receivers =
         list("receivers").map(|spec| convert_crd_receiver_to_alertmanager(spec, object, converter));

@@ -5,13 +5,14 @@
 //! is text. The behaviour follows the operator's `pkg/prometheus/promcfg.go` and
 //! `pkg/alertmanager/amcfg.go`.
 //!
-//! `watcher` watches the objects, reads their secrets, and reports rejected objects as Kubernetes
-//! events. Validating the resulting configuration is left to the caller.
+//! `watcher` watches the objects, reads their secrets, keeps both on disk, and reports rejected
+//! objects as Kubernetes events. Validating the resulting configuration is left to the caller.
 
 mod alerting;
 mod convert;
 mod jobs;
 mod kubelet;
+mod migration;
 mod relabel;
 mod secrets;
 #[cfg(test)]
@@ -19,14 +20,16 @@ mod tests;
 mod unused_fields;
 mod watcher;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use convert::Converter;
+pub use migration::{Migration, MigrationOptions};
 pub use secrets::{SecretKind, SecretRef, Secrets};
-pub use watcher::{Operator, OperatorConfig, SCRAPE_KINDS};
+pub use watcher::{KindSelection, MergedObjects, Operator, OperatorConfig, SCRAPE_KINDS};
 
 /// The supported kinds of Prometheus Operator objects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Kind {
     /// An object that selects Kubernetes Services whose endpoints are scraped.
     ServiceMonitor,
@@ -57,6 +60,40 @@ pub struct Object {
     pub spec: Value,
 }
 
+/// Which alerts the routes and inhibition rules of an `AlertmanagerConfig` apply to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MatcherStrategy {
+    /// Those whose `namespace` label is the object's namespace.
+    OnNamespace,
+    /// The same, except that the objects in this namespace apply to all alerts.
+    OnNamespaceExceptFor(String),
+    /// All alerts.
+    None,
+}
+
+/// The settings that decide what an object means. The operator takes most of them from its
+/// `Prometheus` and `Alertmanager` objects.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConversionSettings {
+    /// Whether objects may refer to files on the node that reads them.
+    pub allow_files: bool,
+    /// The namespace and name of the Service through which ServiceMonitors select the kubelets. It
+    /// need not exist.
+    pub kubelet_service: Option<(String, String)>,
+    /// The namespace and name of the `AlertmanagerConfig` whose route is the root of all routes.
+    pub global_alertmanager_config: Option<(String, String)>,
+    /// The strategy for the other `AlertmanagerConfig` objects; [`MatcherStrategy::OnNamespace`] if unset.
+    pub matcher_strategy: Option<MatcherStrategy>,
+}
+
+impl ConversionSettings {
+    pub(crate) fn is_global(&self, kind: Kind, namespace: &str, name: &str) -> bool {
+        let global = self.global_alertmanager_config.as_ref();
+        kind == Kind::AlertmanagerConfig
+            && global.is_some_and(|it| it.0 == namespace && it.1 == name)
+    }
+}
+
 /// The configuration text that a Prometheus Operator object was converted to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConvertedObject {
@@ -66,8 +103,8 @@ pub enum ConvertedObject {
     Rules(String),
     /// SLO definitions, in the format of a file listed in `isobar.slo_files`.
     Slos(String),
-    /// Sections of an Alertmanager configuration file: `route`, `receivers`, `inhibit_rules`,
-    /// `time_intervals`.
+    /// Sections of an Alertmanager configuration file: `route` or `root_route`, `receivers`,
+    /// `inhibit_rules`, `time_intervals`.
     Alerting(String),
 }
 
@@ -115,22 +152,19 @@ impl Kind {
 
 impl Object {
     /// Converts the object to configuration. `secrets` records the references that it cannot
-    /// resolve yet, and the result is valid only if there are none. The object may refer to files
-    /// on the node only if `allow_files` is set. `kubelet_service` is the namespace and name of the
-    /// Service that represents the kubelets.
+    /// resolve yet, and the result is valid only if there are none.
     ///
     /// # Errors
     /// Returns the reason why the object cannot be used.
     pub fn convert_to_prometheus_or_alertmanager_config(
         &self,
         secrets: &Secrets,
-        allow_files: bool,
-        kubelet_service: Option<&(String, String)>,
+        settings: &ConversionSettings,
     ) -> Result<ConvertedObject, String> {
         let converter = Converter {
             namespace: &self.namespace,
             secrets,
-            allow_files,
+            allow_files: settings.allow_files,
         };
         let jobs =
             |jobs: Vec<Value>| ConvertedObject::Jobs(json!({ "scrape_configs": jobs }).to_string());
@@ -138,7 +172,7 @@ impl Object {
             Kind::ServiceMonitor => jobs(jobs::convert_service_monitor(
                 self,
                 &converter,
-                kubelet_service,
+                settings.kubelet_service.as_ref(),
             )?),
             Kind::PodMonitor => jobs(jobs::convert_pod_monitor(self, &converter)?),
             Kind::Probe => jobs(vec![jobs::convert_probe(self, &converter)?]),
@@ -150,7 +184,7 @@ impl Object {
                 json!({"kind": self.kind.as_str(), "spec": self.spec}).to_string(),
             ),
             Kind::AlertmanagerConfig => ConvertedObject::Alerting(
-                alerting::convert_alertmanager_config(self, &converter)?.to_string(),
+                alerting::convert_alertmanager_config(self, &converter, settings)?.to_string(),
             ),
         })
     }

@@ -33,9 +33,19 @@ fn build_test_kubernetes_secrets() -> Secrets {
     secrets
 }
 
+fn settings_with_files(allow_files: bool) -> ConversionSettings {
+    ConversionSettings {
+        allow_files,
+        ..ConversionSettings::default()
+    }
+}
+
 fn convert_operator_object_to_config_json(kind: Kind, spec: Value) -> Value {
     let text = match build_test_kubernetes_object(kind, spec)
-        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
+        .convert_to_prometheus_or_alertmanager_config(
+            &build_test_kubernetes_secrets(),
+            &settings_with_files(true),
+        )
         .unwrap()
     {
         ConvertedObject::Jobs(text)
@@ -223,7 +233,10 @@ fn probe_scrapes_the_prober_for_each_target() {
     assert_eq!(ingress["kubernetes_sd_configs"][0]["role"], "ingress");
 
     let error = build_test_kubernetes_object(Kind::Probe, json!({"prober": {"url": "x"}}))
-        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
+        .convert_to_prometheus_or_alertmanager_config(
+            &build_test_kubernetes_secrets(),
+            &settings_with_files(true),
+        )
         .unwrap_err();
     assert!(
         error.contains("neither staticConfig nor ingress"),
@@ -339,7 +352,7 @@ fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
 
     let mut secrets = Secrets::default();
     monitor("k")
-        .convert_to_prometheus_or_alertmanager_config(&secrets, true, None)
+        .convert_to_prometheus_or_alertmanager_config(&secrets, &settings_with_files(true))
         .unwrap();
     let reference = (SecretKind::Secret, "shop".to_owned(), "later".to_owned());
     assert_eq!(
@@ -356,12 +369,12 @@ fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
     );
     assert!(
         monitor("k")
-            .convert_to_prometheus_or_alertmanager_config(&secrets, true, None)
+            .convert_to_prometheus_or_alertmanager_config(&secrets, &settings_with_files(true))
             .is_ok()
             && secrets.take_missing_secret_refs().is_empty()
     );
     let error = monitor("other")
-        .convert_to_prometheus_or_alertmanager_config(&secrets, true, None)
+        .convert_to_prometheus_or_alertmanager_config(&secrets, &settings_with_files(true))
         .unwrap_err();
     assert_eq!(
         error,
@@ -371,7 +384,7 @@ fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
     secrets.insert(reference, Err("forbidden".into()));
     assert_eq!(
         monitor("k")
-            .convert_to_prometheus_or_alertmanager_config(&secrets, true, None)
+            .convert_to_prometheus_or_alertmanager_config(&secrets, &settings_with_files(true))
             .unwrap_err(),
         "forbidden"
     );
@@ -385,18 +398,23 @@ fn service_monitor_file_references_are_rejected_unless_allow_files_is_set() {
         monitor
             .convert_to_prometheus_or_alertmanager_config(
                 &build_test_kubernetes_secrets(),
-                true,
-                None
+                &settings_with_files(true)
             )
             .is_ok()
     );
     let error = monitor
-        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), false, None)
+        .convert_to_prometheus_or_alertmanager_config(
+            &build_test_kubernetes_secrets(),
+            &settings_with_files(false),
+        )
         .unwrap_err();
     assert!(error.contains("allow_files"), "{error}");
 
     let error = build_test_kubernetes_object(Kind::ScrapeConfig, json!({"scrapeClass": "x"}))
-        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
+        .convert_to_prometheus_or_alertmanager_config(
+            &build_test_kubernetes_secrets(),
+            &settings_with_files(true),
+        )
         .unwrap_err();
     assert!(error.contains("scrapeClass"), "{error}");
 }
@@ -458,8 +476,7 @@ fn alertmanager_child_routes_are_decoded_as_by_the_prometheus_operator() {
         build_test_kubernetes_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}})))
             .convert_to_prometheus_or_alertmanager_config(
                 &build_test_kubernetes_secrets(),
-                true,
-                None,
+                &settings_with_files(true),
             );
     assert_eq!(error.unwrap_err(), "unknown field \"match\" in a route");
 }
@@ -518,10 +535,47 @@ fn scrape_config_crd_quantities_enums_and_empty_values_are_normalized() {
         error
             .convert_to_prometheus_or_alertmanager_config(
                 &build_test_kubernetes_secrets(),
-                true,
-                None
+                &settings_with_files(true)
             )
             .unwrap_err()
             .contains("is not a quantity")
     );
+}
+
+#[test]
+fn the_matcher_strategy_and_the_global_object_decide_which_alerts_a_config_gets() {
+    let spec = json!({
+        "route": {"receiver": "a"}, "receivers": [{"name": "a"}], "inhibitRules": [{"equal": ["x"]}],
+    });
+    let object = build_test_kubernetes_object(Kind::AlertmanagerConfig, spec);
+    let convert = |matcher_strategy, global: &str| {
+        let settings = ConversionSettings {
+            matcher_strategy,
+            global_alertmanager_config: Some((object.namespace.clone(), global.to_owned())),
+            ..ConversionSettings::default()
+        };
+        match object.convert_to_prometheus_or_alertmanager_config(&Secrets::default(), &settings) {
+            Ok(ConvertedObject::Alerting(text)) => serde_json::from_str::<Value>(&text).unwrap(),
+            other => panic!("{other:?}"),
+        }
+    };
+
+    let except = |namespace: &str| Some(MatcherStrategy::OnNamespaceExceptFor(namespace.into()));
+    let own = json!(["namespace=\"shop\""]);
+    for (strategy, matchers) in [
+        (None, &own),
+        (except("monitoring"), &own),
+        (except("shop"), &json!([])),
+        (Some(MatcherStrategy::None), &json!([])),
+    ] {
+        let parts = convert(strategy, "other");
+        assert_eq!(&parts["route"]["matchers"], matchers);
+        assert_eq!(&parts["inhibit_rules"][0]["target_matchers"], matchers);
+        assert_eq!(parts["route"]["continue"], true);
+    }
+
+    let parts = convert(None, &object.name);
+    assert_eq!(parts["inhibit_rules"][0]["source_matchers"], json!([]));
+    assert_eq!(parts["root_route"]["matchers"], json!([]));
+    assert!(parts["route"].is_null() && parts["root_route"]["continue"].is_null());
 }

@@ -1,12 +1,16 @@
 //! Watches the Prometheus Operator objects that the configuration selects, and converts them.
 
 mod events;
+mod known;
+mod reader;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use discovery::kubernetes::{Access, CustomKind, CustomObject, Watch};
+use discovery::kubernetes::Access;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -14,8 +18,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 
-use crate::{ConvertedObject, Kind, Object, SecretKind, SecretRef, Secrets};
-use events::{ObjectRef, Rejections};
+use crate::{ConversionSettings, ConvertedObject, Kind};
+use events::Rejections;
+use known::KnownObjects;
+use reader::Reader;
 
 /// The object kinds that produce scrape jobs. A process that evaluates no rules needs only these.
 pub const SCRAPE_KINDS: [Kind; 4] = [
@@ -34,12 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// are applied.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
 
-/// Each Prometheus Operator object with the configuration that it was converted to or the
-/// conversion error, and with its fields that have no effect.
-type ConvertedObjects = Vec<(ObjectRef, Result<ConvertedObject, String>, Vec<String>)>;
-
-/// The contents of Secrets and ConfigMaps as they were last read.
-type SecretCache = BTreeMap<SecretRef, BTreeMap<String, String>>;
+/// The file in a node's data directory that has the known objects and their Secrets.
+const FILE_NAME: &str = "operator-objects.json";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct State {
@@ -55,11 +57,31 @@ pub struct OperatorConfig {
     pub namespaces: Vec<String>,
     /// A Kubernetes label selector for the Prometheus Operator objects; empty selects all.
     pub selector: String,
-    /// Whether Prometheus Operator objects may refer to files on the node that reads them.
-    pub allow_files: bool,
-    /// The namespace and name of the Service through which ServiceMonitors select the kubelets. It
-    /// need not exist.
-    pub kubelet_service: Option<(String, String)>,
+    /// Further conditions for single kinds.
+    pub kinds: BTreeMap<Kind, KindSelection>,
+    /// What the objects mean.
+    pub conversion: ConversionSettings,
+}
+
+/// Which objects of one kind are selected. The default selects all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KindSelection {
+    /// Whether no object is selected.
+    pub is_disabled: bool,
+    /// A label selector for the objects.
+    pub selector: String,
+    /// A label selector for their namespaces.
+    pub namespace_selector: String,
+}
+
+/// The outcome of merging the objects into a configuration.
+#[derive(Debug, Default)]
+pub struct MergedObjects {
+    /// The fields that have no effect.
+    pub unused_fields: Vec<String>,
+    /// Whether objects may be missing, because they have not been read yet, or because there is no
+    /// valid global `AlertmanagerConfig`.
+    pub is_incomplete: bool,
 }
 
 /// The Prometheus Operator objects that this node watches.
@@ -69,20 +91,21 @@ pub struct Operator {
     discovery: discovery::Context,
     /// The section of the active configuration that selects Prometheus Operator objects.
     config: watch::Sender<Option<OperatorConfig>>,
-    objects: Mutex<ConvertedObjects>,
+    known: Mutex<Arc<KnownObjects>>,
+    file: PathBuf,
     /// The Prometheus Operator objects that were skipped when the configuration was last loaded,
     /// with the reasons.
     rejected: watch::Sender<Rejections>,
-    secret_cache: Mutex<SecretCache>,
     object_counts: Family<State, Gauge>,
 }
 
 impl Operator {
-    /// Creates a watcher of Prometheus Operator objects. It watches nothing until its configuration
-    /// is set.
+    /// Creates a watcher that starts with the objects that it has saved in `data_dir`. It watches
+    /// nothing until its configuration is set.
     pub fn new(
         kinds: &'static [Kind],
         discovery: discovery::Context,
+        data_dir: &std::path::Path,
         registry: &mut Registry,
     ) -> Self {
         let object_counts = Family::default();
@@ -92,56 +115,93 @@ impl Operator {
             object_counts.clone(),
         );
 
-        let (config, objects, rejected, secret_cache) = Default::default();
+        let file = data_dir.join(FILE_NAME);
         Self {
             kinds,
             discovery,
-            config,
-            objects,
-            rejected,
-            secret_cache,
+            config: watch::Sender::default(),
+            known: Mutex::new(Arc::new(KnownObjects::load(&file))),
+            file,
+            rejected: watch::Sender::default(),
             object_counts,
         }
     }
 
+    fn known(&self) -> Arc<KnownObjects> {
+        Arc::clone(&self.known.lock())
+    }
+
     /// Passes each converted Prometheus Operator object, with its display name, to `add_object`. An
-    /// object that is invalid, or that `add_object` rejects, is skipped and logged. Without a
-    /// `config`, all objects are forgotten. Returns the fields of the added objects that have no
-    /// effect.
+    /// object that is invalid, or that `add_object` rejects, is skipped and logged.
     pub fn merge_operator_objects_into_config(
         &self,
         config: Option<&OperatorConfig>,
         mut add_object: impl FnMut(&str, ConvertedObject, &Access) -> Result<(), String>,
-    ) -> Vec<String> {
+    ) -> MergedObjects {
         let Some(config) = config else {
-            self.objects.lock().clear();
             self.rejected.send_replace(Rejections::new());
             self.object_counts.clear();
-            return Vec::new();
+            return MergedObjects::default();
         };
 
-        let objects = self.objects.lock().clone();
-        let count = objects.len();
+        let (known, settings) = (self.known(), &config.conversion);
         let mut rejected = BTreeMap::new();
-        let mut inactive = Vec::new();
-        for (object, converted, unused_fields) in objects {
-            let title = object.to_string();
-            let outcome =
-                converted.and_then(|converted| add_object(&title, converted, &config.access));
-            if let Err(reason) = outcome {
-                let reason = self.redact_secrets(&object.namespace, reason);
-                rejected.insert(object, reason);
-            } else {
-                inactive.extend(
-                    unused_fields
-                        .iter()
-                        .map(|field| format!("{field} ({title})")),
-                );
+        let mut unused_fields = known.ignored_fields.clone();
+        let mut global_text = None;
+        for (reference, object, converted) in known.convert(settings) {
+            let title = reference.to_string();
+            let text = match &converted {
+                Ok(ConvertedObject::Alerting(text))
+                    if settings.is_global(object.kind, &object.namespace, &object.name) =>
+                {
+                    Some(text.clone())
+                }
+                _ => None,
+            };
+            match converted.and_then(|converted| add_object(&title, converted, &config.access)) {
+                Ok(()) => {
+                    let fields = object.unused_fields().into_iter();
+                    unused_fields.extend(fields.map(|field| format!("{field} ({title})")));
+                    global_text = global_text.or(text);
+                }
+                Err(reason) => {
+                    let reason = known.redact_secrets(&object.namespace, reason);
+                    rejected.insert(reference.clone(), reason);
+                }
             }
         }
 
+        let mut is_incomplete = !known.is_complete;
+        let global = settings.global_alertmanager_config.as_ref();
+        if let Some(name) = global.filter(|_| self.kinds.contains(&Kind::AlertmanagerConfig)) {
+            if let Some(text) = global_text {
+                Arc::make_mut(&mut self.known.lock()).last_global_config =
+                    Some((name.clone(), text));
+            } else {
+                // All pages depend on this object, so its last valid version stays in effect.
+                let title = format!("AlertmanagerConfig {}/{}", name.0, name.1);
+                let last = known.last_global_config.clone().filter(|it| it.0 == *name);
+                let has_last = last.is_some_and(|(_, text)| {
+                    add_object(&title, ConvertedObject::Alerting(text), &config.access).is_ok()
+                });
+                is_incomplete |= !has_last;
+                unused_fields.push(format!(
+                    "isobar.prometheus_operator.global_alertmanager_config: {title} is missing or invalid; {}",
+                    if has_last { "its last valid version is in effect" } else { "its routes are not in effect" }
+                ));
+            }
+        }
+
+        self.report_rejections(known.objects.len(), rejected);
+        MergedObjects {
+            unused_fields,
+            is_incomplete,
+        }
+    }
+
+    fn report_rejections(&self, object_count: usize, rejected: Rejections) {
         for (state, count) in [
-            ("used", count - rejected.len()),
+            ("used", object_count - rejected.len()),
             ("refused", rejected.len()),
         ] {
             self.object_counts
@@ -158,28 +218,6 @@ impl Operator {
             }
             std::mem::replace(before, rejected) != *before
         });
-        inactive
-    }
-
-    /// Redacts Secret values from `reason`. An error can quote them, and more users can read events
-    /// than Secrets.
-    fn redact_secrets(&self, namespace: &str, reason: String) -> String {
-        let cache = self.secret_cache.lock();
-        let secrets = cache.iter().filter(|((store, secret_namespace, _), _)| {
-            *store == SecretKind::Secret && secret_namespace == namespace
-        });
-        // Redact only secret values of at least six bytes, because shorter ones would match parts
-        // of words.
-        let values = secrets
-            .flat_map(|(_, data)| data.values())
-            .map(|value| value.trim())
-            .filter(|value| value.len() >= 6);
-        values.fold(reason, |reason, value| {
-            reason.replace(value, http_client::REDACTED).replace(
-                format!("{value:?}").trim_matches('"'),
-                http_client::REDACTED,
-            )
-        })
     }
 
     /// Sets the configuration that selects which objects
@@ -211,189 +249,89 @@ impl Operator {
         reload: impl Fn() -> F,
     ) -> Infallible {
         let mut config_updates = self.config.subscribe();
-        let mut active_watch = None;
+        let mut reader = None;
         loop {
             let config = config_updates.borrow_and_update().clone();
+            if config.is_none() {
+                *self.known.lock() = Arc::default();
+            }
+            self.save().await;
             let next = async {
                 match &config {
-                    Some(config) => {
-                        self.wait_for_changed_objects(config, &mut active_watch)
-                            .await
-                    }
+                    Some(config) => self.wait_for_changed_objects(config, &mut reader).await,
                     None => std::future::pending().await,
                 }
             };
 
             tokio::select! {
-                converted = next => {
-                    *self.objects.lock() = converted;
+                changed = next => {
+                    *self.known.lock() = Arc::new(changed);
+                    // The reload may wait for a quorum.
+                    self.save().await;
                     // The result of the configuration reload can be ignored, because the `reload`
                     // callback logs and counts it.
                     let _ = reload().await;
                 }
                 // Waiting for a configuration change cannot fail, because the channel's sender
                 // lives as long as `self`.
-                _ = config_updates.changed() => active_watch = None,
+                _ = config_updates.changed() => reader = None,
             }
         }
     }
 
-    /// Waits until the converted Prometheus Operator objects differ from those in use, and returns
-    /// the new ones.
+    async fn save(&self) {
+        let (known, file) = (self.known(), self.file.clone());
+        let saved = tokio::task::spawn_blocking(move || known.save(&file)).await;
+        if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
+            tracing::error!(file = %self.file.display(), %error, "failed to save the Prometheus Operator objects");
+        }
+    }
+
+    /// Waits until the API server reports something other than what is known, and returns the result.
     async fn wait_for_changed_objects(
         &self,
         config: &OperatorConfig,
-        active_watch: &mut Option<Watch>,
-    ) -> ConvertedObjects {
+        reader: &mut Option<Reader>,
+    ) -> KnownObjects {
         let failures = self.discovery.watch_failures();
         let status = failures.status_of("Prometheus Operator objects".into());
+        let mut has_failed = false;
         loop {
-            if let Some(watch) = active_watch {
-                let is_change =
-                    tokio::time::timeout(REFRESH_INTERVAL, watch.wait_for_object_change())
-                        .await
-                        .is_ok();
-                if is_change {
-                    tokio::time::sleep(DEBOUNCE_DELAY).await;
-                }
+            let refresh_after = if self.known().is_complete {
+                REFRESH_INTERVAL
+            } else {
+                RETRY_DELAY
+            };
+            if let Some(Reader { watch, .. }) = reader
+                && !std::mem::take(&mut has_failed)
+                && (tokio::time::timeout(refresh_after, watch.wait_for_object_change()).await)
+                    .is_ok()
+            {
+                tokio::time::sleep(DEBOUNCE_DELAY).await;
             }
 
-            let kinds: Vec<CustomKind> =
-                self.kinds.iter().map(|kind| kind.api_resource()).collect();
-            // Starting the watch again keeps the existing Kubernetes watches, and adds watches for
-            // newly installed resource kinds.
-            let started = Watch::start(
-                &self.discovery,
-                &config.access,
-                &kinds,
-                &config.namespaces,
-                &config.selector,
-            )
-            .await;
-
-            match started {
-                Ok(watch) => {
+            // Starting again keeps the existing watches, and adds those of newly installed kinds.
+            match Reader::start(&self.discovery, config, self.kinds, &self.known()).await {
+                Ok(started) => {
                     status.record_start();
-                    if active_watch.is_none() && watch.served_kubernetes_kinds().is_empty() {
+                    if reader.is_none() && !started.has_any_kind() {
                         tracing::warn!(
                             "the Kubernetes cluster has no Prometheus Operator objects yet"
                         );
                     }
-                    let converted = self
-                        .convert_operator_objects_to_config(active_watch.insert(watch), config)
-                        .await;
-                    if converted != *self.objects.lock() {
-                        return converted;
+                    let known = self.known();
+                    let updated = reader.insert(started).update(&known, config).await;
+                    if updated != *known {
+                        return updated;
                     }
                 }
                 Err(error) => {
                     status.record_failure(None);
                     tracing::error!(%error, "failed to read Prometheus Operator objects; keeping their last known state");
                     tokio::time::sleep(RETRY_DELAY).await;
+                    has_failed = reader.is_some();
                 }
             }
         }
-    }
-
-    /// Converts the watched Prometheus Operator objects to configuration. Secrets that fail to load
-    /// keep their last values.
-    async fn convert_operator_objects_to_config(
-        &self,
-        watch: &Watch,
-        config: &OperatorConfig,
-    ) -> ConvertedObjects {
-        let kind_of = |resource: CustomKind| {
-            self.kinds
-                .iter()
-                .copied()
-                .find(|kind| kind.api_resource() == resource)
-        };
-        let found = watch.snapshot_objects().into_iter().filter_map(
-            |(
-                resource,
-                CustomObject {
-                    namespace,
-                    name,
-                    uid,
-                    spec,
-                },
-            )| {
-                let kind = kind_of(resource)?;
-                let reference = ObjectRef {
-                    kind,
-                    namespace: namespace.clone(),
-                    name: name.clone(),
-                    uid,
-                };
-                Some((
-                    reference,
-                    Object {
-                        kind,
-                        namespace,
-                        name,
-                        spec,
-                    },
-                ))
-            },
-        );
-        let found = found.collect::<Vec<_>>();
-        let mut secrets = Secrets::default();
-
-        loop {
-            let converted = found.iter().map(|(reference, object)| {
-                (
-                    reference.clone(),
-                    object.convert_to_prometheus_or_alertmanager_config(
-                        &secrets,
-                        config.allow_files,
-                        config.kubelet_service.as_ref(),
-                    ),
-                    object.unused_fields(),
-                )
-            });
-            let converted = converted.collect();
-
-            let wanted = secrets.take_missing_secret_refs();
-            if wanted.is_empty() {
-                return converted;
-            }
-            for secret_ref in wanted {
-                let data = read_secret(watch, &secret_ref, &self.secret_cache).await;
-                secrets.insert(secret_ref, data);
-            }
-        }
-    }
-}
-
-async fn read_secret(
-    watch: &Watch,
-    secret_ref: &SecretRef,
-    cache: &Mutex<SecretCache>,
-) -> Result<BTreeMap<String, String>, String> {
-    let (store, namespace, name) = secret_ref;
-    let kind_name = if *store == SecretKind::Secret {
-        "secret"
-    } else {
-        "config map"
-    };
-    match watch
-        .fetch_secret_or_config_map(*store == SecretKind::Secret, namespace, name)
-        .await
-    {
-        Ok(Some(data)) => {
-            cache.lock().insert(secret_ref.clone(), data.clone());
-            Ok(data)
-        }
-        Ok(None) => {
-            cache.lock().remove(secret_ref);
-            Err(format!(
-                "there is no {kind_name} {name:?} in namespace {namespace:?}"
-            ))
-        }
-        Err(error) => cache
-            .lock()
-            .get(secret_ref)
-            .cloned()
-            .ok_or_else(|| format!("{kind_name} {namespace}/{name}: {error}")),
     }
 }

@@ -227,6 +227,11 @@ impl Tracker {
         now
     }
 
+    /// Whether a role has nodes, but none of them has the Prometheus Operator objects.
+    pub fn lacks_operator_objects(&self) -> bool {
+        self.roles.borrow().lacks_operator_objects
+    }
+
     fn outages_without_waits(&self, tenant: &TenantId, now: i64) -> Vec<Outage> {
         let mut outages = match self.recorded_since.get() {
             Some(_) => self.storing.lock().outages(OutageCause::Storage, now),

@@ -65,6 +65,7 @@ pub use batch::TimedResult;
 pub use config::Config;
 pub use cost_limits::CostLimits;
 pub use distributed::runner::Leaf;
+pub use distributed::tenant_union::TENANT_ID_LABEL;
 pub use engine::{
     Annotation, AnnotationKind, HistogramPoint, Point, Sample, SampleValue, Series, Value,
 };
@@ -91,4 +92,3 @@ pub use scheduler::threads::{
 pub use stats::{
     CacheStatus, CacheUse, NetworkStats, QueryStats, RegionCost, StepSamples, Timings,
 };
-pub use distributed::tenant_union::TENANT_ID_LABEL;

@@ -105,10 +105,14 @@ impl Frontend {
             let restriction = options.restriction.clone();
 
             let work = move || {
-                let selectors = selections.iter().enumerate().flat_map(|(index, selection)| {
-                    let selectors = restriction.restrict_selector(&selection.matchers);
-                    (selectors.into_iter().enumerate()).map(move |it| (index, selection.range, it))
-                });
+                let selectors = selections
+                    .iter()
+                    .enumerate()
+                    .flat_map(|(index, selection)| {
+                        let selectors = restriction.restrict_selector(&selection.matchers);
+                        (selectors.into_iter().enumerate())
+                            .map(move |it| (index, selection.range, it))
+                    });
                 for (index, range, (alternative, matchers)) in selectors {
                     let request = SelectRequest {
                         tenant: tenant.clone(),

@@ -118,7 +118,9 @@ struct TenantEntries {
 }
 
 fn entry_bytes(key: &Key, entry: &Entry) -> u64 {
-    ENTRY_BYTES + (key.query.len() + key.restriction.len() + size_of_val(&entry.versions[..])) as u64 + entry.result_bytes
+    ENTRY_BYTES
+        + (key.query.len() + key.restriction.len() + size_of_val(&entry.versions[..])) as u64
+        + entry.result_bytes
 }
 
 #[derive(Default)]

@@ -191,7 +191,7 @@ impl Problem {
     pub fn no_node_for_role(role: &str) -> Self {
         let summary = format!("No running Isobar node does the work of the role {role}.");
         let description = "New incidents may go unnoticed; firing alerts stay firing. Start the nodes with that role, \
-                           or restore the network to them.";
+                           or restore the network to them and from them to the Kubernetes API server.";
         let mut problem = Self::new(NO_NODE_FOR_ROLE, summary, description);
         problem.labels = problem.labels.with_label("role", role);
         problem

@@ -34,3 +34,4 @@ pub use self::outage::{Outage, OutageCause, RecoveryPhase};
 pub use self::records::{has_group_caught_up, read_last_evaluation_time, wait_end_key};
 pub(crate) use self::recovery::{Plan, Recovery};
 pub(crate) use self::sensitivity::keeps_label_separate;
+pub(crate) use self::unscraped::format_selector;

@@ -14,6 +14,7 @@ use crate::sample::{Sample, SampleValue};
 use crate::templates::{
     TemplateEnvironment, TemplateFunctions, TemplateQueryResults, TemplateText,
 };
+use crate::twins;
 
 /// How long a resolved alert is kept and resent, in ms, in case the Alertmanager has missed it.
 const RESOLVED_RETENTION: i64 = 15 * 60 * 1000;
@@ -223,7 +224,14 @@ pub fn evaluate_rule(
             }
 
             let mut state = state.clone();
-            let outcome = new_alerts.and_then(|new_alerts| {
+            // Global alerts get no external labels.
+            let no_labels = Labels::empty();
+            let external_labels = match rule.is_global {
+                true => &no_labels,
+                false => &template_env.external_labels,
+            };
+            let outcome = new_alerts.and_then(|mut new_alerts| {
+                twins::inherit_starts(&mut new_alerts, &state.alerts, external_labels);
                 update_alert_states(
                     &mut state.alerts,
                     new_alerts,
@@ -232,6 +240,7 @@ pub fn evaluate_rule(
                     *keep_firing_for,
                     group.interval,
                 );
+                twins::remove_resolved_twins(&mut state.alerts, external_labels);
                 let active_count = state
                     .alerts
                     .values()

@@ -189,6 +189,8 @@ pub(crate) struct DueEvaluation {
     /// Whether an earlier attempt, possibly on another node, may have applied part of this
     /// evaluation.
     pub(crate) is_resumed: bool,
+    /// Whether the group is new to this cluster, and so continues the alerts of its previous server.
+    pub(crate) adopts_alerts: bool,
     /// The monotonic time at which this node last confirmed that no other node has taken over the
     /// evaluation.
     pub(crate) claimed_at: Duration,
@@ -421,7 +423,7 @@ impl RunningGroup {
         let started_at = shared.clock.now_ms();
         shared.metrics.evaluations.get_or_create(&self.label).inc();
 
-        let previous_state = self.rules[index].lock().0.clone();
+        let mut previous_state = self.rules[index].lock().0.clone();
         let rule = &self.group.rules[index];
         let result = self
             .query_with_retries(
@@ -435,6 +437,9 @@ impl RunningGroup {
         (self.attempts).record_query(result.as_ref().err(), shared.clock.monotonic_time());
         let outcome = match result {
             Ok(result) => {
+                if due.adopts_alerts && !result.is_empty() {
+                    Box::pin(self.adopt_recent_alerts(rule, &mut previous_state, due)).await;
+                }
                 self.compute_rule_outcome(
                     rule,
                     &previous_state,

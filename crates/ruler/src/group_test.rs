@@ -113,6 +113,7 @@ fn rule_group_evaluation_due_at(eval_time: i64) -> DueEvaluation {
         eval_time,
         retry_until: eval_time + 60_000,
         is_resumed: false,
+        adopts_alerts: false,
         claimed_at: Duration::MAX,
     }
 }

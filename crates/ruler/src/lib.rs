@@ -45,6 +45,7 @@
 //! differ from the stored ones (`aggregation.rs`). To detect changes, a checkpoint in the
 //! coordination store summarises the inputs behind them.
 
+mod adoption;
 mod aggregation;
 mod assignment;
 mod batching;
@@ -74,6 +75,7 @@ mod scope;
 mod seam;
 mod slo;
 mod templates;
+mod twins;
 pub mod unit;
 mod view;
 mod wire;

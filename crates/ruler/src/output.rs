@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use engine::distribute::RegionMask;
 use model::seam::{RejectReason, WriteBatch, WriteOrigin};
-use model::{Failure, Labels, LabelsBuilder, TenantId, stale_nan};
+use model::{Failure, Labels, TenantId, stale_nan};
 
 use crate::evaluation::OutgoingAlert;
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Group;
 use crate::sample::SampleValue;
 use crate::templates::TemplateEnvironment;
+use crate::twins::with_external_labels;
 
 type Samples = Vec<(Labels, SampleValue)>;
 
@@ -68,15 +69,7 @@ impl Group {
             return labels;
         }
 
-        let mut builder = LabelsBuilder::from_labels(&labels);
-        for (name, value) in template_env
-            .external_labels
-            .iter()
-            .filter(|(name, _)| labels.get(name).is_none())
-        {
-            builder.set(name, value);
-        }
-        builder.build().unwrap_or(labels)
+        with_external_labels(&labels, &template_env.external_labels)
     }
 }
 

@@ -103,6 +103,13 @@ pub struct PreviewEnvironment {
     pub(crate) has_tenancy: bool,
 }
 
+impl PreviewEnvironment {
+    /// Returns the labels that receivers see for an alert of a local rule that has `labels`.
+    pub fn with_external_labels(&self, labels: &Labels) -> Labels {
+        crate::twins::with_external_labels(labels, &self.templates.external_labels)
+    }
+}
+
 impl Preview {
     /// Prepares the preview of a group. Fails unless all its rules can be previewed exactly.
     pub fn for_group(group: Group) -> Result<Self, String> {

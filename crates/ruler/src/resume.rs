@@ -91,6 +91,7 @@ impl RunningGroup {
             eval_time: last_eval_time,
             retry_until,
             is_resumed: true,
+            adopts_alerts: false,
             claimed_at: shared.clock.monotonic_time(),
         };
         let rules = group

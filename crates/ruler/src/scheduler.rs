@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::adoption::ADOPTING_EVALUATIONS;
 use crate::assignment::{Progress, rule_group_progress_key};
 use crate::catch_up::{Outage, OutageCause, Plan, Recovery, format_time};
 use crate::group::{DueEvaluation, RunningGroup};
@@ -203,6 +204,7 @@ impl RunningGroup {
     async fn run_evaluation_loop(&self, mut position: Position) {
         let (clock, interval) = (&self.shared.clock, self.group.interval);
         let mut completed = 0u64;
+        let is_new = position.progress.is_none();
         let mut global_rules = self.init_global_rule_schedule();
 
         while self.wait_until_runnable(&mut position).await {
@@ -240,6 +242,7 @@ impl RunningGroup {
                         eval_time,
                         retry_until,
                         is_resumed,
+                        adopts_alerts: is_new && completed < ADOPTING_EVALUATIONS,
                         claimed_at,
                     };
                     self.evaluate_group(due, &mut global_rules).await;

@@ -25,6 +25,8 @@ use crate::{
     Settings, TemplateEnvironment,
 };
 
+#[path = "adoption_test.rs"]
+mod adoption;
 #[path = "catch_up/tests.rs"]
 mod catch_up;
 #[path = "outage_test.rs"]
@@ -77,6 +79,7 @@ struct World {
     /// The time until which instant queries fail, in ms.
     failing_until: Mutex<i64>,
     resend_delay: Mutex<i64>,
+    external_labels: Mutex<Labels>,
 }
 
 impl World {
@@ -367,6 +370,7 @@ impl World {
             outage_cause: Mutex::new(OutageCause::Storage),
             failing_until: Mutex::default(),
             resend_delay: Mutex::new(3_600_000),
+            external_labels: Mutex::default(),
         })
     }
 
@@ -416,8 +420,12 @@ impl World {
             query_offset: 0,
         };
         let groups = Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap();
+        let environment = TemplateEnvironment {
+            external_labels: self.external_labels.lock().clone(),
+            ..TemplateEnvironment::default()
+        };
         manager
-            .replace_running_rule_groups(groups, TemplateEnvironment::default())
+            .replace_running_rule_groups(groups, environment)
             .await;
     }
 

@@ -167,6 +167,11 @@ pub trait CoordinationStore: Send + Sync {
     /// Returns the outages of this cluster that affect `tenant` and had not ended at `since` (ms).
     fn outages_since<'a>(&'a self, tenant: &'a TenantId, since: i64) -> BoxFuture<'a, Vec<Outage>>;
 
+    /// Whether some jobs, rules or routes are not in effect because no node has read them.
+    fn lacks_configuration(&self) -> bool {
+        false
+    }
+
     /// Requests the status of the rule groups that `peer` evaluates, as encoded by
     /// [`crate::Manager::encode_owned_group_views`].
     fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;

@@ -6,6 +6,7 @@ mod other_receivers;
 mod payload;
 mod receiver;
 mod receiver_extensions;
+mod references;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub(crate) use receiver::{
 pub use receiver::{HttpConfigYaml, Integration, Receiver, Service};
 pub use receiver_extensions::Extras;
 pub(crate) use receiver_extensions::FALLBACK_TIMEOUT_MS;
+use references::References;
 
 use crate::interval::Interval;
 use crate::matcher::{parse_matchers, sort_matchers};
@@ -53,6 +55,8 @@ pub struct Config {
     pub inactive_settings: Vec<String>,
     /// Problems that do not stop the file from loading, with line and column.
     pub warnings: Vec<String>,
+    /// The templates and files that notifications need.
+    pub references: References,
     /// The configuration as YAML, with secrets masked.
     pub masked_yaml: String,
     /// The receiver settings that Isobar's own configuration adds to alertmanager.yml, such as
@@ -99,6 +103,7 @@ impl Config {
             intervals: BTreeMap::new(),
             inactive_settings: Vec::new(),
             warnings: Vec::new(),
+            references: References::default(),
             masked_yaml: EMPTY_CONFIG_YAML.into(),
             extras: Extras::default(),
             tenants: crate::Tenants::default(),
@@ -141,8 +146,8 @@ impl Config {
     }
 
     /// Loads the file at `path`, if any, and merges the YAML `fragments` into it. Each fragment may
-    /// add receivers, time intervals, inhibition rules and one route, which precedes the routes of
-    /// the file.
+    /// add receivers, time intervals, inhibition rules and one `route`, which precedes the routes of
+    /// the file. A fragment's `root_route` replaces the file's whole routing tree.
     pub fn load_with_fragments(
         path: Option<&Path>,
         fragments: &[String],
@@ -181,6 +186,10 @@ impl Config {
             for (key, value) in part {
                 if key.scalar_text() == Some("route") {
                     routes.push(value);
+                } else if key.scalar_text() == Some("root_route") {
+                    if let Some(route) = mapping_value_mut(&mut root, "route") {
+                        *route = value;
+                    }
                 } else if let (Some(key), Kind::List(items)) = (key.scalar_text(), value.kind) {
                     get_or_insert_list(&mut root, key).extend(items);
                 }
@@ -311,6 +320,7 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
         intervals,
         inactive_settings: Vec::new(),
         warnings: reader.take_warnings(),
+        references: References::from_yaml(root, &reader.dir),
         masked_yaml: String::new(),
         extras: Extras::default(),
         tenants: crate::Tenants::default(),

@@ -36,11 +36,7 @@ impl Guard {
         let web = self.state.web.load();
         let state = &self.state;
         let notifications = Arc::clone(&state.notifications);
-        web.set_reload_gauge_and_banners(
-            state.metrics.web_config.clone(),
-            notifications,
-            Arc::clone(&state.clock),
-        );
+        web.set_reload_gauge_and_banners(&state.metrics, notifications, Arc::clone(&state.clock));
 
         if !web.tenants.is_empty() && !self.state.settings.tenancy_enabled {
             let users: Vec<&String> = web.tenants.keys().collect();

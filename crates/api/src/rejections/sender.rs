@@ -78,7 +78,8 @@ pub(crate) fn record_write_to_unknown_path(state: &ApiState, request: &Parts) {
     let path = request.uri.path();
     let protocol = Protocol::from_path(path).or_else(|| {
         let names_write = |part| ["write", "push", "receive", "import", "put"].contains(&part);
-        let is_snappy = (request.headers.get(header::CONTENT_ENCODING)).is_some_and(|it| it == "snappy");
+        let is_snappy =
+            (request.headers.get(header::CONTENT_ENCODING)).is_some_and(|it| it == "snappy");
         let is_write = path.split('/').any(names_write) || is_snappy && !path.ends_with("/read");
         is_write.then_some(Protocol::RemoteWrite)
     });

@@ -18,7 +18,10 @@ impl ExtraLabels {
 
     /// Returns the most by which the labels of `series` series grow.
     pub(crate) fn added_bytes(&self, series: usize) -> u64 {
-        let sizes = self.0.iter().map(|(name, value)| name.len() + value.len() + 8);
+        let sizes = self
+            .0
+            .iter()
+            .map(|(name, value)| name.len() + value.len() + 8);
         sizes.sum::<usize>() as u64 * series as u64
     }
 
@@ -34,8 +37,8 @@ impl ExtraLabels {
             return Ok(state.sink.write(batch).await?);
         }
 
-        let received = (batch.label_resolver.as_ref())
-            .map_or(batch.buffer.len(), |it| it.total_label_bytes());
+        let received =
+            (batch.label_resolver.as_ref()).map_or(batch.buffer.len(), |it| it.total_label_bytes());
         let bytes = received as u64 + self.added_bytes(batch.series.len());
         if bytes > u64::from(u32::MAX) {
             return Err(ApiError::write_too_large(state.settings.write_limits));
@@ -45,7 +48,10 @@ impl ExtraLabels {
 
         let labels = self.0.clone();
         let change = move || Ok((batch.set_labels(&labels), batch));
-        let (invalid, batch) = state.write_permits.decode_on_blocking_thread(change).await?;
+        let (invalid, batch) = state
+            .write_permits
+            .decode_on_blocking_thread(change)
+            .await?;
         let mut report = state.sink.write(batch).await?;
         for (series, error) in invalid {
             let reason = RejectReason::InvalidLabels;

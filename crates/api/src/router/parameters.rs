@@ -138,7 +138,12 @@ pub(super) const RELABEL: &[Parameter] = &[
     required_query_param("labels", "{\"a\":\"b\"}"),
 ];
 pub(super) const POOL: &[Parameter] = &[required_query_param("scrapePool", "x")];
-pub(super) const ROUTES: &[Parameter] = &[optional_query_param("label[]", "severity=critical")];
+pub(super) const ROUTES: &[Parameter] = &[
+    optional_query_param("label[]", "severity=critical"),
+    optional_query_param("external_labels", "true"),
+    optional_query_param("render", "true"),
+    optional_query_param("annotation[]", "summary=Down"),
+];
 pub(super) const RULES: &[Parameter] = &[
     optional_query_param("type", "alert"),
     optional_query_param("rule_name[]", "x"),

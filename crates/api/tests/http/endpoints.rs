@@ -3,7 +3,9 @@
 
 use std::path::Path;
 
-use api::{ParameterLocation, ResponseMedia, RestrictionPolicy, all_http_endpoints, render_markdown_table};
+use api::{
+    ParameterLocation, ResponseMedia, RestrictionPolicy, all_http_endpoints, render_markdown_table,
+};
 use axum::body::Body;
 use http::Request;
 
@@ -164,9 +166,13 @@ async fn every_endpoint_applies_or_rejects_restrictions() {
         let path = endpoint.path.replace(['{', '}', '*'], "");
         for method in endpoint.methods {
             let send = async |query: &str, policy: &str| {
-                let request = Request::builder().method(*method).uri(format!("{path}?{query}"));
+                let request = Request::builder()
+                    .method(*method)
+                    .uri(format!("{path}?{query}"));
                 let request = request.header("X-Prom-Label-Policy", policy);
-                server.send_request(request.body(Body::empty()).unwrap()).await
+                server
+                    .send_request(request.body(Body::empty()).unwrap())
+                    .await
             };
             let unrestricted = send("extra_label=&extra_filters[]=", "").await;
             assert!(!String::from_utf8_lossy(&unrestricted.body).contains("cannot apply the r"));
@@ -182,7 +188,11 @@ async fn every_endpoint_applies_or_rejects_restrictions() {
                 match endpoint.restrictions {
                     RestrictionPolicy::Rejected => {
                         assert_eq!(response.status, 400, "{context}");
-                        assert!(response.body_text().contains("cannot apply the restriction"));
+                        assert!(
+                            response
+                                .body_text()
+                                .contains("cannot apply the restriction")
+                        );
                     }
                     RestrictionPolicy::Applied if query.is_empty() => {
                         assert_eq!(response.status, 403, "{context}");
@@ -199,8 +209,14 @@ async fn every_endpoint_applies_or_rejects_restrictions() {
     );
 
     let form = "match[]=up&extra_label=team%3Dshop";
-    let response = server.post_form("/api/v1/admin/tsdb/delete_series", form).await;
-    assert!(response.body_text().contains("cannot apply the restriction extra_label"));
+    let response = server
+        .post_form("/api/v1/admin/tsdb/delete_series", form)
+        .await;
+    assert!(
+        response
+            .body_text()
+            .contains("cannot apply the restriction extra_label")
+    );
     assert!(server.deleted.lock().is_empty());
 }
 

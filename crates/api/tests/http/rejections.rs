@@ -388,7 +388,10 @@ async fn writes_to_unknown_paths_and_ignored_tenants_are_listed() {
         (WRITE, "team-a", 204),
     ] {
         let (headers, body) = ([("x-scope-orgid", tenant)], snappy_compress(&[]));
-        assert_eq!(post_and_return_status(&server, path, &headers, body).await, status);
+        assert_eq!(
+            post_and_return_status(&server, path, &headers, body).await,
+            status
+        );
     }
     assert_eq!(
         fetch_fields_of_rejected_writes(&server, LIST, &[], &["reason", "requests"]).await,

@@ -438,7 +438,8 @@ async fn extra_labels_replace_those_of_the_series() {
     ];
     let path = "/api/v1/write?extra_label=env=prod&extra_label=team=a%3Db&extra_label=zone=\
                 &extra_label=&extra_filters[]=not+a+selector";
-    let response = send_post_request(&server, path, V1_HEADERS, snappy_compress(&body.concat())).await;
+    let response =
+        send_post_request(&server, path, V1_HEADERS, snappy_compress(&body.concat())).await;
     assert_eq!(response.status, 400, "the second series has a label twice");
 
     let stored = RecordingSink::float_samples(&server.sink.batches.lock()[0]);

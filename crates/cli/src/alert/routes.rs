@@ -178,7 +178,7 @@ pub(super) fn validate_alertmanager_config_files(
                 failed_count += 1;
                 out.push_str(&format!("  FAILED: {error}\n"));
             }
-            Ok((config, _)) => {
+            Ok((config, templates)) => {
                 out.push_str(&format!(
                     "  SUCCESS\nFound:\n - global config\n - route\n - {} inhibit rules\n - {} receivers\n - {} templates\n",
                     config.inhibit_rules.len(),
@@ -190,7 +190,11 @@ pub(super) fn validate_alertmanager_config_files(
                         "  NOTE: {setting} is accepted but has no effect yet\n"
                     ));
                 }
-                for warning in &config.warnings {
+                for warning in config
+                    .warnings
+                    .iter()
+                    .chain(&config.references.find_missing(&templates))
+                {
                     out.push_str(&format!("  WARNING: {warning}\n"));
                 }
                 if !config.templates.is_empty() {

@@ -46,6 +46,7 @@ pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Di
                     own_namespace,
                     selectors,
                     attach,
+                    filter: Default::default(),
                 })));
             }
             item.into_effective_config()

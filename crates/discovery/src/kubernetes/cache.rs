@@ -62,9 +62,11 @@ pub(super) enum ListState {
     /// The initial Kubernetes list request has not succeeded yet. Holds the number of failures so
     /// far.
     Pending(u8),
-    /// The Kubernetes list request was forbidden or failed repeatedly. It is still retried, but
-    /// discovery no longer waits for it.
+    /// The Kubernetes list request has failed repeatedly. It is still retried, but discovery no
+    /// longer waits for it.
     Failing,
+    /// Like [`ListState::Failing`], but the API server has denied the request.
+    Forbidden,
     /// The initial Kubernetes list request has succeeded, so the cache is populated.
     Listed,
 }
@@ -79,11 +81,10 @@ impl ListState {
     /// would drop the targets that the node that ran discovery before may have found.
     fn state_after_failed_list_request(self, error: &ApiError) -> Self {
         match self {
-            Self::Pending(failures @ ..2) if error.status() != Some(403) => {
-                Self::Pending(failures + 1)
-            }
-            Self::Pending(_) | Self::Failing => Self::Failing,
             Self::Listed => Self::Listed,
+            _ if error.status() == Some(403) => Self::Forbidden,
+            Self::Pending(failures @ ..2) => Self::Pending(failures + 1),
+            Self::Pending(_) | Self::Failing | Self::Forbidden => Self::Failing,
         }
     }
 }

@@ -78,7 +78,7 @@ pub(crate) enum Change<T> {
 impl Resource {
     /// Returns the API path with the selectors. It ends in `?` or `&`, so that more parameters can
     /// be appended.
-    fn path_with_selectors(&self) -> String {
+    pub(super) fn path_with_selectors(&self) -> String {
         let root = if self.version.contains('/') {
             "/apis"
         } else {

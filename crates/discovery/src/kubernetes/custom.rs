@@ -71,26 +71,82 @@ impl<'de> Deserialize<'de> for CachedObject {
     }
 }
 
+impl From<&CachedObject> for CustomObject {
+    fn from(CachedObject { metadata, spec }: &CachedObject) -> Self {
+        Self {
+            namespace: metadata.namespace.to_string(),
+            name: metadata.name.to_string(),
+            uid: metadata.uid.to_string(),
+            spec: spec.clone(),
+        }
+    }
+}
+
+/// The objects of one kind to watch.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// The kind of the objects.
+    pub kind: Kind,
+    /// The namespaces of the objects. An empty list or an empty name means all.
+    pub namespaces: Vec<String>,
+    /// A label selector; empty selects all objects.
+    pub label_selector: String,
+    /// A field selector; empty selects all objects.
+    pub field_selector: String,
+    /// Whether to watch the kind even if the API server does not list it among its kinds, which one
+    /// that is starting may fail to do.
+    pub is_expected: bool,
+}
+
+impl Selection {
+    fn resources(&self) -> impl Iterator<Item = Resource> {
+        let namespaces = client::namespaces_to_watch(self.namespaces.iter().map(String::as_str));
+        namespaces.into_iter().map(|namespace| Resource {
+            version: self.kind.0,
+            plural: self.kind.1,
+            namespace,
+            label_selector: self.label_selector.clone(),
+            field_selector: self.field_selector.clone(),
+        })
+    }
+}
+
+/// What is known about the selected objects in one namespace, or in all.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Listing {
+    /// These are all the objects.
+    Objects(Vec<CustomObject>),
+    /// The API server has answered that the request is forbidden, or that there is no such kind.
+    Denied,
+    /// The API server has not answered yet.
+    Unknown,
+}
+
+/// The watch of a [`Selection`] in one namespace.
+struct Source {
+    selection: usize,
+    namespace: Option<String>,
+    is_served: bool,
+    objects: Option<Arc<WatchedObjects<CachedObject>>>,
+}
+
 /// A watch of several kinds of objects, which runs until it is dropped.
 pub struct Watch {
     cluster: Arc<Cluster>,
-    kinds: Vec<(Kind, Vec<Arc<WatchedObjects<CachedObject>>>)>,
+    sources: Vec<Source>,
     states: Vec<watch::Receiver<ListState>>,
 }
 
 impl Watch {
-    /// Starts watching those of `kinds` that the cluster serves, in `namespaces` (empty means all)
-    /// and with the label selector `selector`. Returns once the objects are listed, except for
-    /// those that cannot be listed.
+    /// Starts watching those of `selections` whose kind the cluster serves. Returns once the objects
+    /// are listed, except for those that cannot be listed.
     ///
     /// # Errors
     /// Fails if the API server cannot be queried.
     pub async fn start(
         context: &Context,
         access: &Access,
-        kinds: &[Kind],
-        namespaces: &[String],
-        selector: &str,
+        selections: &[Selection],
     ) -> Result<Self, String> {
         let metrics = &context.metrics;
         let cluster = context
@@ -99,39 +155,28 @@ impl Watch {
             .await
             .map_err(|e| e.to_string())?;
 
-        let mut served_kinds = Vec::new();
-        let mut groups: Vec<&str> = kinds.iter().map(|(group, _)| *group).collect();
-        groups.sort_unstable();
-        groups.dedup();
-        for group in groups {
-            let plurals = cluster
-                .fetch_api_group_resources(group)
-                .await
-                .map_err(|error| error.to_string())?;
-            served_kinds.extend(kinds.iter().filter(|(kind_group, plural)| {
-                *kind_group == group && plurals.iter().any(|name| name == plural)
+        let mut plurals_by_group = BTreeMap::new();
+        let mut sources = Vec::new();
+        for (index, selection) in selections.iter().enumerate() {
+            let (group, plural) = selection.kind;
+            if group.contains('/') && !plurals_by_group.contains_key(group) {
+                let plurals = cluster.fetch_api_group_resources(group).await;
+                plurals_by_group.insert(group, plurals.map_err(|error| error.to_string())?);
+            }
+            let is_served = (plurals_by_group.get(group))
+                .is_none_or(|plurals| plurals.iter().any(|name| name == plural));
+            sources.extend(selection.resources().map(|resource| {
+                Source {
+                    selection: index,
+                    namespace: resource.namespace.clone(),
+                    is_served,
+                    objects: (is_served || selection.is_expected)
+                        .then(|| cluster.watch_kubernetes_resource(resource, plural)),
+                }
             }));
         }
 
-        let scopes = client::namespaces_to_watch(namespaces.iter().map(String::as_str));
-        let watch_kind = |(version, plural): &Kind| {
-            let resources = scopes.iter().map(|namespace| Resource {
-                version,
-                plural,
-                namespace: namespace.clone(),
-                label_selector: selector.to_owned(),
-                field_selector: String::new(),
-            });
-            (
-                (*version, *plural),
-                resources
-                    .map(|resource| cluster.watch_kubernetes_resource(resource, plural))
-                    .collect::<Vec<_>>(),
-            )
-        };
-        let kinds: Vec<_> = served_kinds.into_iter().map(watch_kind).collect();
-
-        let all_watches = kinds.iter().flat_map(|(_, watches)| watches);
+        let all_watches = sources.iter().filter_map(|source| source.objects.as_ref());
         let mut states: Vec<_> = all_watches
             .map(|watch| watch.subscribe_to_cache_changes())
             .collect();
@@ -155,14 +200,14 @@ impl Watch {
         states.iter_mut().for_each(watch::Receiver::mark_unchanged);
         Ok(Self {
             cluster,
-            kinds,
+            sources,
             states,
         })
     }
 
-    /// Returns the requested kinds that the cluster serves.
-    pub fn served_kubernetes_kinds(&self) -> Vec<Kind> {
-        self.kinds.iter().map(|(kind, _)| *kind).collect()
+    /// Whether the cluster serves the kind of the selection at `index`.
+    pub fn is_served(&self, index: usize) -> bool {
+        (self.sources.iter()).any(|source| source.selection == index && source.is_served)
     }
 
     /// Waits until an object may have changed. Never returns if nothing is watched.
@@ -174,31 +219,46 @@ impl Watch {
         let _ = select_all(self.states.iter_mut().map(|state| state.changed().boxed())).await;
     }
 
-    /// Returns a snapshot of all watched objects.
-    pub fn snapshot_objects(&self) -> Vec<(Kind, CustomObject)> {
-        let mut snapshot = Vec::new();
-        for (kind, watches) in &self.kinds {
-            for objects in watches
-                .iter()
-                .map(|watch| watch.cached_kubernetes_objects())
-            {
-                snapshot.extend(objects.values().map(|object| {
-                    let CachedObject { metadata, spec } = &**object;
-                    let namespace = metadata.namespace.to_string();
-                    let name = metadata.name.to_string();
-                    (
-                        *kind,
-                        CustomObject {
-                            namespace,
-                            name,
-                            uid: metadata.uid.to_string(),
-                            spec: spec.clone(),
-                        },
-                    )
-                }));
+    /// Returns what is known about the selection at `index`, for each of its namespaces. `None`
+    /// stands for all namespaces.
+    pub fn listings(&self, index: usize) -> Vec<(Option<&str>, Listing)> {
+        let listing = |source: &Source| {
+            let Some(watch) = &source.objects else {
+                return Listing::Denied;
+            };
+            let state = *watch.subscribe_to_cache_changes().borrow();
+            match state {
+                ListState::Listed => {
+                    let objects = watch.cached_kubernetes_objects();
+                    Listing::Objects(objects.values().map(|it| (&**it).into()).collect())
+                }
+                _ if state == ListState::Forbidden || !source.is_served => Listing::Denied,
+                _ => Listing::Unknown,
             }
+        };
+        let sources = self.sources.iter().filter(|it| it.selection == index);
+        (sources.map(|source| (source.namespace.as_deref(), listing(source)))).collect()
+    }
+
+    /// Lists the objects of `selection` once.
+    ///
+    /// # Errors
+    /// Fails if the API server does not respond, denies access or has no such kind.
+    pub async fn fetch_objects(
+        &self,
+        selection: &Selection,
+    ) -> Result<Vec<CustomObject>, ApiError> {
+        #[derive(Deserialize)]
+        struct List {
+            items: Vec<CachedObject>,
         }
-        snapshot
+        let mut objects = Vec::new();
+        for resource in selection.resources() {
+            let path = resource.path_with_selectors();
+            let list: List = (self.cluster.get_json(path.trim_end_matches(['?', '&']))).await?;
+            objects.extend(list.items.iter().map(CustomObject::from));
+        }
+        Ok(objects)
     }
 
     /// Fetches the data of a Secret if `is_secret`, and of a ConfigMap otherwise. Returns `None` if
@@ -211,7 +271,7 @@ impl Watch {
         is_secret: bool,
         namespace: &str,
         name: &str,
-    ) -> Result<Option<BTreeMap<String, String>>, String> {
+    ) -> Result<Option<BTreeMap<String, String>>, ApiError> {
         #[derive(Deserialize)]
         struct DataObject {
             #[serde(default)]
@@ -226,7 +286,7 @@ impl Watch {
         );
         let object: DataObject = match self.cluster.get_json(&path).await {
             Err(error) if error.status() == Some(404) => return Ok(None),
-            outcome => outcome.map_err(|error| error.to_string())?,
+            outcome => outcome?,
         };
 
         let data = object.data.unwrap_or_default().into_iter();

@@ -11,7 +11,7 @@ use super::cache::{Objects, namespaced_name_key};
 use super::objects::{
     EndpointSlice, Endpoints, Ingress, Metadata, MetadataOnly, Node, Pairs, Pod, Service,
 };
-use super::{Attach, Role};
+use super::{Attach, ObjectFilter, Role};
 use crate::config::TargetGroup;
 use crate::meta_labels::{LabelNameInterner, MetaLabels, join_host_port, sanitize_label_name};
 
@@ -50,6 +50,7 @@ pub(super) struct Views {
     pub(super) replica_sets: View<MetadataOnly>,
     pub(super) jobs: View<MetadataOnly>,
     pub(super) attach: Attach,
+    pub(super) filter: ObjectFilter,
     pub(super) interner: Arc<LabelNameInterner>,
 }
 
@@ -91,7 +92,10 @@ impl Views {
         // selectors exclude.
         let on_unknown_node =
             || self.attach.node && self.nodes.get("", &pod.spec.node_name).is_none();
-        if pod.status.pod_ip.is_empty() || on_unknown_node() {
+        if pod.status.pod_ip.is_empty()
+            || on_unknown_node()
+            || !self.filter.keeps(Some(&pod.metadata))
+        {
             return;
         }
 

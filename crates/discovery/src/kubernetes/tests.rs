@@ -25,6 +25,7 @@ fn kubernetes_config(mock: &MockApiServer, role: Role) -> Kubernetes {
         own_namespace: false,
         selectors: Vec::new(),
         attach: Attach::default(),
+        filter: ObjectFilter::default(),
     }
 }
 
@@ -412,18 +413,23 @@ async fn custom_object_watches_skip_forbidden_namespaces_and_treat_an_empty_name
     let context = Context::for_tests();
     let access = kubernetes_config(&mock, Role::Pod).access;
     for (names, expected) in [
-        (["open", "closed", "open"], "open"),
+        (["open", "closed", "open"], "Denied open"),
         (["open", "", "open"], "closed open"),
     ] {
-        let kinds = [("example.com/v1", "things")];
-        let watch = Watch::start(&context, &access, &kinds, &names.map(String::from), "")
-            .await
-            .unwrap();
-        let found: Vec<String> = watch
-            .snapshot_objects()
+        let selection = Selection {
+            kind: ("example.com/v1", "things"),
+            namespaces: names.map(String::from).into(),
+            ..Selection::default()
+        };
+        let watch = Watch::start(&context, &access, &[selection]).await.unwrap();
+        let found = watch
+            .listings(0)
             .into_iter()
-            .map(|(_, object)| object.namespace)
-            .collect();
+            .flat_map(|(_, listing)| match listing {
+                Listing::Objects(objects) => objects.into_iter().map(|it| it.namespace).collect(),
+                other => vec![format!("{other:?}")],
+            });
+        let found = Vec::from_iter(found);
         assert_eq!(found.join(" "), expected);
     }
 }

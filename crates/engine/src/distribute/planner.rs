@@ -116,7 +116,8 @@ impl Planner<'_> {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => false,
             // Other nodes know nothing of a restriction that is not part of the selector.
             Kind::Select(select) | Kind::Matrix(select, _) => {
-                (self.shared)(&select.matchers) || !self.ctx.restriction.is_part_of(&select.matchers)
+                (self.shared)(&select.matchers)
+                    || !self.ctx.restriction.is_part_of(&select.matchers)
             }
             Kind::Subquery(sub) => reads(&sub.inner),
             Kind::Call(call) => call.args.iter().any(reads),

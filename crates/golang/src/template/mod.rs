@@ -17,7 +17,7 @@ mod parse;
 mod tests;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::value::{Kind, Value};
@@ -295,6 +295,42 @@ impl Templates {
     /// Returns the names of the defined templates.
     pub fn template_names(&self) -> impl Iterator<Item = &str> {
         self.trees.keys().map(String::as_str)
+    }
+
+    /// Returns the names of the undefined templates that `text` calls, directly or through others.
+    pub fn undefined_template_names(
+        &self,
+        text: &str,
+        functions: &dyn Functions,
+    ) -> Result<BTreeSet<String>, TemplateError> {
+        let local = parse::parse_go_template_definitions("", text, functions)?;
+        let library = Library {
+            local: &local,
+            shared: &self.trees,
+        };
+        let (mut seen, mut undefined) = (BTreeSet::new(), BTreeSet::new());
+        let mut nodes = Vec::from_iter(local.get("").into_iter().flat_map(|tree| &tree.root));
+        while let Some(node) = nodes.pop() {
+            match node {
+                node::Node::If(branch) | node::Node::With(branch) | node::Node::Range(branch) => {
+                    nodes.extend(
+                        branch
+                            .arms
+                            .iter()
+                            .flat_map(|arm| &arm.1)
+                            .chain(&branch.otherwise),
+                    );
+                }
+                node::Node::Template { name, .. } if seen.insert(name) => {
+                    match library.find_template(name) {
+                        Some(tree) => nodes.extend(&tree.root),
+                        None => drop(undefined.insert(name.clone())),
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(undefined)
     }
 
     /// Executes the template `name` of this set with `data`, and returns its output.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use discovery::kubernetes::{Access, ApiClient};
 use http_client::api::{ApiError, percent_encode};
 use model::seam::{Clock as _, SystemClock};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -22,7 +23,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_REASON_CHARS: usize = 1000;
 
 /// The identity of a Prometheus Operator object in Kubernetes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(super) struct ObjectRef {
     pub(super) kind: Kind,
     pub(super) namespace: String,

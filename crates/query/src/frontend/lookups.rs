@@ -206,7 +206,9 @@ impl Frontend {
         if selectors.is_empty() {
             selectors.push(Vec::new());
         }
-        if !options.restriction.allows_all() && !matches!(lookup_request, LookupRequest::Metadata(_)) {
+        if !options.restriction.allows_all()
+            && !matches!(lookup_request, LookupRequest::Metadata(_))
+        {
             selectors = options.restriction.restrict_selectors(&selectors)?;
             // Other stores reject a selector that matches the empty label set.
             for matchers in &mut selectors {

@@ -22,7 +22,7 @@ pub(super) const SHORTEST_GAP: i64 = 60_000;
 /// The jobs that each query has found. The rules of a group share many selectors.
 pub(super) type JobsByQuery = BTreeMap<String, Vec<Labels>>;
 
-fn format_selector(matchers: &[Matcher]) -> String {
+pub(crate) fn format_selector(matchers: &[Matcher]) -> String {
     let matchers = matchers.iter().map(|matcher| {
         let [name, value] = [matcher.name(), matcher.value()].map(quote_go_string);
         format!("{name}{}{value}", matcher.match_op().as_str())

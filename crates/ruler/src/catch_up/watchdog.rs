@@ -21,7 +21,9 @@ impl RunningGroup {
             let is_long = self.shared.clock.now_ms() - outage.start >= WATCHDOG_TOLERANCE;
             outage.end.is_none() && (is_long || outage.cause == OutageCause::Restore)
         };
-        self.is_watchdog(rule) && self.recovery.lock().outages.iter().any(stops_it)
+        self.is_watchdog(rule)
+            && (self.shared.coordination.lacks_configuration()
+                || self.recovery.lock().outages.iter().any(stops_it))
     }
 
     /// Evaluates the watchdogs at `time`, ahead of the other rules, and stores no samples.
@@ -30,6 +32,7 @@ impl RunningGroup {
             eval_time: time,
             retry_until: time,
             is_resumed: false,
+            adopts_alerts: false,
             claimed_at: self.shared.clock.monotonic_time(),
         };
         let template_env = Arc::clone(&self.shared.template_env.read());

@@ -125,6 +125,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
     let operator = Operator::new(
         &operator::SCRAPE_KINDS,
         scraper.discovery_context().clone(),
+        &flags.agent_dir,
         &mut registry,
     );
     let parse_options = frontend.config().parser;

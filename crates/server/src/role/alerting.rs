@@ -54,6 +54,8 @@ pub(super) struct PreparedAlerting {
     config: Config,
     templates: NotificationTemplates,
     clients: ClientsByConfig,
+    /// Whether a receiver needs a template or a file that does not exist.
+    pub(super) has_missing_references: bool,
     /// The digest by which nodes compare their Alertmanager configurations; `None` if this node has
     /// none.
     pub(super) digest: Option<String>,
@@ -213,7 +215,8 @@ impl Alerting {
         for setting in &config.inactive_settings {
             tracing::warn!(%setting, "setting in the Alertmanager configuration is not active yet");
         }
-        for warning in &config.warnings {
+        let missing = config.references.find_missing(&templates);
+        for warning in config.warnings.iter().chain(&missing) {
             tracing::warn!(%warning, "mistake in the Alertmanager configuration");
         }
 
@@ -225,6 +228,7 @@ impl Alerting {
             config,
             templates,
             clients,
+            has_missing_references: !missing.is_empty(),
             digest,
             limits: Arc::clone(&loaded.isobar.limits),
             built_in: ruler::built_in::Settings {

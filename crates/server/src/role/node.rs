@@ -310,7 +310,7 @@ impl RunningNode {
     async fn become_ready(&self, horizon_known: tokio::sync::oneshot::Receiver<()>) -> Result<()> {
         tokio::select! {
             () = wait_until_raft_groups_catch_up(&self.replication) => {}
-            never = self.rules.enable_built_in_alerts_if_startup_is_slow(&self.current, &self.scraper) => match never {},
+            never = self.rules.enable_built_in_alerts_if_startup_is_slow(|| self.startup_config_with_saved_objects(), &self.scraper) => match never {},
         }
         self.config_comparison
             .publish_tenancy_settings_at_startup()

@@ -104,6 +104,7 @@ struct RuleConfig {
     groups: Vec<Group>,
     /// Whether the coordination store has a cluster-wide name for each of the rule files.
     is_recorded: bool,
+    lacks_operator_objects: bool,
     defaults: Defaults,
     scrape_interval: i64,
     has_selective_retention: bool,
@@ -127,7 +128,8 @@ impl RunningGroups {
         let version = self.stored.groups_version();
         let stored = self.stored.load_all_groups(config.defaults);
         let version = version.filter(|_| stored.is_ok());
-        let is_complete = stored.is_ok() && !*self.suspended.borrow();
+        let is_complete =
+            stored.is_ok() && !*self.suspended.borrow() && !config.lacks_operator_objects;
         let mut stored = stored.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the rule groups stored through the API");
             Vec::new()
@@ -253,6 +255,11 @@ pub(super) struct PreparedRules {
 }
 
 impl PreparedRules {
+    /// Whether a receiver needs a template or a file that does not exist.
+    pub(super) fn has_missing_references(&self) -> bool {
+        self.alerting.has_missing_references
+    }
+
     /// Returns the receivers of built-in and shipped pages, if they differ.
     pub(super) fn find_paging_mismatch(
         &self,
@@ -512,6 +519,7 @@ impl Rules {
                 files,
                 groups,
                 is_recorded: false,
+                lacks_operator_objects: loaded.lacks_operator_objects,
                 defaults,
                 scrape_interval: global.scrape_interval,
                 has_selective_retention: retention_rules

@@ -259,9 +259,10 @@ pub(super) fn merge_prometheus_operator_objects(
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     let config = loaded.isobar.operator.clone();
-    let unused_fields =
+    let merged =
         operator.merge_operator_objects_into_config(config.as_ref(), |title, converted, access| {
             loaded.add_prometheus_operator_object(title, converted, access, options, &env)
         });
-    loaded.inactive_keys.extend(unused_fields);
+    loaded.lacks_operator_objects = merged.is_incomplete;
+    loaded.inactive_keys.extend(merged.unused_fields);
 }

@@ -28,36 +28,66 @@ fn route_to_json(route: &Route, matched: &[&Route]) -> Value {
     })
 }
 
+fn parse_pairs(params: &Params, name: &str) -> Result<Labels, ApiError> {
+    let pairs: Option<Vec<_>> = params
+        .get_all(name)
+        .map(|pair| pair.split_once('='))
+        .collect();
+    let pairs = pairs.ok_or_else(|| ApiError::invalid_parameter(name, "expected name=value"))?;
+    Labels::from_pairs(pairs).map_err(|error| ApiError::invalid_parameter(name, error))
+}
+
 /// Returns the routing tree with the routes that match `label[]` marked, or null in a process
-/// without alerting.
+/// without alerting. With `render`, it also has the errors of the messages of those routes.
 pub(crate) async fn get_routing_tree(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let pairs: Option<Vec<_>> = params
-        .get_all("label[]")
-        .map(|pair| pair.split_once('='))
-        .collect();
-    let pairs =
-        pairs.ok_or_else(|| ApiError::invalid_parameter("label[]", "expected name=value"))?;
-    let labels =
-        Labels::from_pairs(pairs).map_err(|error| ApiError::invalid_parameter("label[]", error))?;
-    let tree = super::tenant_alertmanager_if_enabled(&state, &params).map(|alerting| {
-        // A tenant's own configuration routes its alerts, also when the operator looks at them.
-        let tenant = params.tenant();
-        let is_owned = labels.get("tenant") == Some(tenant.as_str());
-        let own = is_owned.then(|| alerting.root_route_of_tenant(&tenant));
-        let root = own.flatten().unwrap_or_else(|| alerting.root_route());
-        let matched = if labels.is_empty() {
-            Vec::new()
-        } else {
-            root.matching_routes(&labels)
-        };
-        let mut tree = route_to_json(&root, &matched);
-        tree["isHidden"] = alerting.follows_hidden_routes().into();
-        tree
-    });
-    Ok(success_response(|out| {
-        out.push_str(&json!(tree).to_string())
-    }))
+    let mut labels = parse_pairs(&params, "label[]")?;
+    let (Some(alerting), Some(rules)) = (
+        super::tenant_alertmanager_if_enabled(&state, &params),
+        &state.rules,
+    ) else {
+        return Ok(success_response(|out| out.push_str("null")));
+    };
+    if params.parse_bool_flag("external_labels")? {
+        labels = rules
+            .rules
+            .preview_environment()
+            .with_external_labels(&labels);
+    }
+
+    // A tenant's own configuration routes its alerts, also when the operator looks at them.
+    let tenant = params.tenant();
+    let is_owned = labels.get("tenant") == Some(tenant.as_str());
+    let own = is_owned
+        .then(|| alerting.root_route_of_tenant(&tenant))
+        .flatten();
+    let (alerting, root) = match own {
+        Some(root) => (alerting.for_tenant(Some(tenant)), root),
+        None => (alerting.clone(), alerting.root_route()),
+    };
+    let matched = if labels.is_empty() {
+        Vec::new()
+    } else {
+        root.matching_routes(&labels)
+    };
+    let mut tree = route_to_json(&root, &matched);
+    tree["isHidden"] = alerting.follows_hidden_routes().into();
+
+    if params.parse_bool_flag("render")? {
+        let annotations = parse_pairs(&params, "annotation[]")?;
+        let (mut receivers, mut errors) = (Vec::new(), Vec::new());
+        for route in matched.into_iter().filter(|it| !it.receiver.is_empty()) {
+            let rendered =
+                alerting.render_test_notification(route, labels.clone(), annotations.clone());
+            errors.extend(rendered.await?.into_iter().filter_map(|(integration, error)| {
+                Some(json!({"receiver": route.receiver, "integration": integration, "error": error?}))
+            }));
+            receivers.push(&route.receiver);
+        }
+        let labels = Value::from_iter(labels.iter());
+        tree["rendered"] = json!({"labels": labels, "receivers": receivers, "errors": errors});
+    }
+    Ok(success_response(|out| out.push_str(&tree.to_string())))
 }

@@ -11,6 +11,7 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use super::{ClientAuth, Mapping, Web, WebSettings, WebSource};
 use crate::banner::Notifications;
+use crate::metrics::ApiMetrics;
 
 /// The banner in the web UI after a failed reload of the web configuration.
 const RELOAD_FAILED: &str = "Web configuration reload has failed.";
@@ -22,29 +23,17 @@ pub(super) struct ReloadReporter(OnceLock<ReportTargets>);
 
 struct ReportTargets {
     successful: Gauge,
+    certificate_expiry: Gauge,
     notifications: Arc<Notifications>,
     clock: Arc<dyn Clock>,
 }
 
 impl ReloadReporter {
-    /// Sets the gauge and the banner list to which reloads are reported.
-    fn set_reload_gauge_and_banners(
-        &self,
-        successful: Gauge,
-        notifications: Arc<Notifications>,
-        clock: Arc<dyn Clock>,
-    ) {
-        successful.set(1);
-        // If several HTTP interfaces are built, the first one keeps receiving the reload outcomes.
-        let _ = self.0.set(ReportTargets {
-            successful,
-            notifications,
-            clock,
-        });
-    }
-
-    fn report_reload_outcome(&self, successful: bool) {
+    fn report_reload_outcome(&self, successful: bool, active: &WebSettings) {
         let Some(targets) = self.0.get() else { return };
+        let expiry =
+            (active.tls.as_ref()).and_then(|tls| certs::earliest_certificate_expiry(&tls.cert));
+        targets.certificate_expiry.set(expiry.unwrap_or(0));
         targets.successful.set(successful.into());
         targets
             .notifications
@@ -57,12 +46,22 @@ impl Web {
     /// changes them.
     pub(crate) fn set_reload_gauge_and_banners(
         &self,
-        successful: Gauge,
+        metrics: &ApiMetrics,
         notifications: Arc<Notifications>,
         clock: Arc<dyn Clock>,
     ) {
-        self.reload_reporter
-            .set_reload_gauge_and_banners(successful, notifications, clock);
+        let targets = ReportTargets {
+            successful: metrics.web_config.clone(),
+            certificate_expiry: metrics.certificate_expiry.clone(),
+            notifications,
+            clock,
+        };
+        metrics.web_config.set(1);
+        // If several HTTP interfaces are built, the first one keeps receiving the reload outcomes.
+        if self.reload_reporter.0.set(targets).is_ok() {
+            self.reload_reporter
+                .report_reload_outcome(true, &self.settings);
+        }
     }
 }
 
@@ -96,7 +95,7 @@ pub fn apply_reloaded_config(
     });
     before
         .reload_reporter
-        .report_reload_outcome(outcome.is_ok());
+        .report_reload_outcome(outcome.is_ok(), &source.load().settings);
     outcome
 }
 

@@ -6,7 +6,7 @@ use model::METRIC_NAME;
 use promql::ast::{Extended, Modifiers, Selector};
 use promql::quote::quote_go_string;
 use promql::{Expr, ParseOptions, ValueType};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::EvalGrid;
 use super::variables::Variables;
@@ -84,8 +84,7 @@ pub(super) fn read_rule_or_dashboard_expressions(
     // A rule file may also be valid JSON, so JSON is a dashboard only if it has no `groups` key.
     let inputs = match serde_json::from_str::<Value>(&text) {
         Ok(json) if json.get("groups").is_none() => {
-            // A response of Grafana's API has the dashboard under the key `dashboard`.
-            let dashboard = json.get("dashboard").unwrap_or(&json);
+            let dashboard = &to_classic_dashboard(&json);
             let mut inputs = Vec::new();
             read_panel_queries(
                 dashboard,
@@ -109,6 +108,42 @@ pub(super) fn read_rule_or_dashboard_expressions(
         return Err("found neither rules nor dashboard panels with queries".to_owned());
     }
     Ok(inputs)
+}
+
+/// Returns the panels, queries and variables of any export of Grafana in its classic model.
+fn to_classic_dashboard(export: &Value) -> Value {
+    // These keys have the dashboard in a response of Grafana's API, and in a resource.
+    let dashboard = export
+        .get("dashboard")
+        .or(export.get("spec"))
+        .unwrap_or(export);
+    let Some(elements) = dashboard["elements"].as_object() else {
+        return dashboard.clone();
+    };
+    let items = |list: &Value| list.as_array().cloned().unwrap_or_default().into_iter();
+    // Since v2beta1, a plugin is named by `group` instead of `kind`.
+    let plugin = |object: &Value| object.get("group").unwrap_or(&object["kind"]).clone();
+    let panels = elements.values().map(|element| {
+        let mut panel = json!({"title": element["spec"]["title"], "type": plugin(&element["spec"]["vizConfig"])});
+        if element["kind"] == "LibraryPanel" {
+            panel["libraryPanel"] = element["spec"]["libraryPanel"].clone();
+        }
+        panel["targets"] = Value::from_iter(items(&element["spec"]["data"]["spec"]["queries"]).map(|it| {
+            let query = &it["spec"]["query"];
+            json!({"refId": it["spec"]["refId"], "expr": query["spec"]["expr"], "datasource": {"type": plugin(query)}})
+        }));
+        panel
+    });
+    let variables = items(&dashboard["variables"]).filter_map(|variable| {
+        let kind = variable["kind"]
+            .as_str()?
+            .trim_end_matches("Variable")
+            .to_lowercase();
+        let mut classic = variable["spec"].as_object()?.clone();
+        classic.insert("type".into(), kind.replace("text", "textbox").into());
+        Some(classic)
+    });
+    json!({"panels": Value::from_iter(panels), "templating": {"list": Value::from_iter(variables)}})
 }
 
 fn read_rule_expressions(text: &str, file: &str) -> Result<Vec<InputExpression>, String> {

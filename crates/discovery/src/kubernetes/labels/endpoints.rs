@@ -24,9 +24,14 @@ impl Views {
         targets: &mut Vec<TargetGroup>,
     ) {
         let metadata = &endpoints.metadata;
+        let service = self.services.get(&metadata.namespace, &metadata.name);
+        if !self.filter.keeps(service.map(|it| &it.metadata)) {
+            return;
+        }
+
         let mut common = self.new_empty_kubernetes_meta_labels();
         common.set("namespace", &*metadata.namespace);
-        if let Some(service) = self.services.get(&metadata.namespace, &metadata.name) {
+        if let Some(service) = service {
             common.merge_labels_from(&self.service_labels(service));
         }
         add_object_metadata_labels(&mut common, metadata, "endpoints");
@@ -94,14 +99,18 @@ impl Views {
         targets: &mut Vec<TargetGroup>,
     ) {
         let metadata = &slice.metadata;
+        let service = metadata.labels.get(SERVICE_NAME_LABEL);
+        let service = service.and_then(|name| self.services.get(&metadata.namespace, name));
+        if !self.filter.keeps(service.map(|it| &it.metadata)) {
+            return;
+        }
+
         let mut common = self.new_empty_kubernetes_meta_labels();
         common
             .set("namespace", &*metadata.namespace)
             .set("endpointslice_address_type", &*slice.address_type);
         add_object_metadata_labels(&mut common, metadata, "endpointslice");
 
-        let service = metadata.labels.get(SERVICE_NAME_LABEL);
-        let service = service.and_then(|name| self.services.get(&metadata.namespace, name));
         if let Some(service) = service {
             common.merge_labels_from(&self.service_labels(service));
         }

@@ -35,6 +35,7 @@ fn assert_kubernetes_targets(role: Role, attach: Attach, objects: &Value, want: 
         replica_sets: kubernetes_cache_view_from_json(&objects["replica_sets"]),
         jobs: kubernetes_cache_view_from_json(&objects["jobs"]),
         attach,
+        filter: ObjectFilter::default(),
         interner: Arc::default(),
     };
     let got = format_target_groups(&views.build_targets(role)).replace(" kubernetes_", " ");

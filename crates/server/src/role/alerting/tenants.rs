@@ -86,7 +86,14 @@ impl TenantConfigs {
         let senders = Senders::new(Arc::clone(&self.clock), firewall.clone());
         senders.set_notification_http_clients(senders.build_notification_http_clients(&parsed.0)?);
 
-        for warning in parsed.0.warnings.iter().chain(&parsed.0.inactive_settings) {
+        let missing = parsed.0.references.find_missing(&parsed.1);
+        for warning in parsed
+            .0
+            .warnings
+            .iter()
+            .chain(&parsed.0.inactive_settings)
+            .chain(&missing)
+        {
             tracing::warn!(%tenant, %warning, "mistake or inactive setting in a tenant's Alertmanager configuration");
         }
         Ok(TenantConfig::new(

@@ -6,6 +6,9 @@ use std::time::Duration;
 use api::{ApiMetrics, ApiState, Readiness, ReadyState, RuntimeInfo, Settings, WritePermits};
 use config::LoadedConfig;
 use model::seam::SampleSink;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +30,27 @@ pub(super) struct ApiComponents {
     pub(super) readiness: Arc<Readiness>,
     /// Cancelling this token shuts the process down cleanly.
     pub(super) stop: CancellationToken,
+}
+
+/// Exports the time before which a query finds no samples. A Thanos sidecar waits for this metric.
+#[derive(Debug)]
+struct LowestTimestamp(std::sync::Weak<RunningNode>);
+
+impl Collector for LowestTimestamp {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        // Other regions have their own retention.
+        let local = self
+            .0
+            .upgrade()
+            .filter(|it| it.current.load().isobar.regions.is_empty());
+        let floor = local.map_or(0, |it| {
+            it.replication.oldest_retained_time_and_check_time().floor
+        });
+        let gauge = ConstGauge::new(floor.max(0) / 1000);
+        let name = "prometheus_tsdb_lowest_timestamp_seconds";
+        let help = "The start of the retention period; 0 without one, or with other regions";
+        gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)
+    }
 }
 
 impl ApiComponents {
@@ -60,6 +84,8 @@ impl ApiComponents {
 
         let reload = Arc::clone(&node.reload_state);
         registry.register_collector(Box::new(AlertmanagerReloadMetrics(reload)));
+
+        registry.register_collector(Box::new(LowestTimestamp(Arc::downgrade(node))));
 
         let registry = Arc::new(registry);
         let readiness = Arc::clone(&node.readiness);

@@ -11,6 +11,10 @@ use super::{RELOAD_FAILED, RunningNode, retention};
 use crate::role::start::{self, load_config};
 use crate::role::{inactive, web};
 
+/// Every user sees the banner, so it names no receiver.
+const MISSING_REFERENCES: &str = "Some notifications will fail: at the last reload, a template or a secret file of a receiver was missing. \
+                                  The log names it.";
+
 impl RunningNode {
     /// Reloads the configuration file, all or nothing. The error names the file, line and column.
     pub(super) async fn reload_config(&self) -> Result<(), String> {
@@ -45,6 +49,15 @@ impl RunningNode {
             tracing::error!(%error, "failed to apply the last good configuration; this node runs no scrape jobs or rules until a reload succeeds");
         }
         Ok(())
+    }
+
+    /// Returns the configuration with which the node was started, and the Prometheus Operator objects
+    /// of its last run. The routes of built-in alerts may be among them.
+    pub(super) fn startup_config_with_saved_objects(&self) -> LoadedConfig {
+        let mut loaded = LoadedConfig::clone(&self.current.load());
+        let options = &self.frontend.config().parser;
+        start::merge_prometheus_operator_objects(&self.operator, &mut loaded, options);
+        loaded
     }
 
     /// Reloads the configuration after Prometheus Operator objects have changed. If the
@@ -129,6 +142,12 @@ impl RunningNode {
             mismatch.is_some(),
             self.clock.now_ms(),
         );
+        let will_fail = rules.has_missing_references() && self.roles.alert;
+        (self.notifications).set_banner_active(MISSING_REFERENCES, will_fail, self.clock.now_ms());
+        if loaded.lacks_operator_objects {
+            // Applying the rules makes this node a candidate for the alerting lease.
+            self.update_settings_for_drift_detection(&loaded);
+        }
         self.rules.apply_config(rules, &self.scraper).await;
 
         self.request_retention(&loaded);

@@ -301,6 +301,7 @@ impl PreparedNode {
             operator: Operator::new(
                 &operator::Kind::ALL,
                 scraper.discovery_context().clone(),
+                &flags.data_dir,
                 &mut registry,
             ),
             regions,

@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use config::LoadedConfig;
 use model::seam::BoxFuture;
 use model::{Failure, NodeId};
@@ -48,11 +47,11 @@ impl Rules {
     /// which needs a quorum. Never returns.
     pub(in crate::role) async fn enable_built_in_alerts_if_startup_is_slow(
         &self,
-        loaded: &ArcSwap<LoadedConfig>,
+        load_config: impl FnOnce() -> LoadedConfig,
         scraper: &scrape::Manager,
     ) -> Infallible {
         tokio::time::sleep(SLOW_START).await;
-        let loaded = loaded.load_full();
+        let loaded = load_config();
         match self
             .external_alertmanagers
             .validate_config_and_build_clients(&loaded.alerting)

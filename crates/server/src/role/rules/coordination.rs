@@ -102,6 +102,10 @@ impl ruler::CoordinationStore for RuleCoordination {
         Box::pin(self.outages.outages_since(tenant, since))
     }
 
+    fn lacks_configuration(&self) -> bool {
+        self.outages.lacks_operator_objects()
+    }
+
     fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(self.coordinator.send_request_to_node(
             NodeId(peer.node),

@@ -34,9 +34,8 @@ const SLO_NAMESPACE: &str = "/slos";
 /// tenant could cause a pending deletion, which pages the operator.
 const HAD_SLOS_KEY: &[u8] = b"rules/stored/%slos";
 const VERSION_KEY: &[u8] = b"rules/version";
-/// The number of attempts to change the stored rule groups when concurrent changes conflict, and
-/// the delay before a retry.
-const CHANGE_TRIES: (usize, Duration) = (20, Duration::from_millis(50));
+/// How long a change of the stored rule groups is repeated while those of other nodes get ahead.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rule groups that were stored through the HTTP API.
 #[derive(Clone)]
@@ -48,6 +47,8 @@ pub(super) struct StoredRuleGroups {
     defaults: Arc<Mutex<Option<Defaults>>>,
     /// The parsed groups by key, so that changing one group does not parse the others again.
     loaded: Arc<Mutex<HashMap<Vec<u8>, LoadedGroup>>>,
+    /// Makes this node's changes take turns, so that they compete only with those of other nodes.
+    change_lock: Arc<tokio::sync::Mutex<()>>,
     /// Whether an SLO has ever been stored.
     pub(super) has_slos: watch::Sender<bool>,
 }
@@ -112,6 +113,7 @@ impl StoredRuleGroups {
             limits: Arc::default(),
             defaults: Arc::default(),
             loaded: Arc::default(),
+            change_lock: Arc::default(),
             has_slos: watch::Sender::default(),
         }
     }
@@ -288,19 +290,29 @@ impl StoredRuleGroups {
         &self,
         plan: impl Fn() -> Result<Option<Vec<CoordinationWrite>>, Failure>,
     ) -> Result<bool, Failure> {
-        let (tries, retry_delay) = CHANGE_TRIES;
+        let is_changed = self.commit_after_other_changes(plan).await?;
+        if is_changed {
+            self.activate_change().await?;
+        }
+        Ok(is_changed)
+    }
+
+    async fn commit_after_other_changes(
+        &self,
+        plan: impl Fn() -> Result<Option<Vec<CoordinationWrite>>, Failure>,
+    ) -> Result<bool, Failure> {
+        let deadline = tokio::time::Instant::now() + CHANGE_TIMEOUT;
+        let _turn = self.change_lock.lock().await;
         // A stale replica must not be the reason for a rejection, or for "not found".
         if !matches!(plan(), Ok(Some(_))) {
             self.coordinator.catch_up_with_key(VERSION_KEY).await?;
         }
-        for attempt in 0..tries {
+        let mut has_tried = false;
+        while tokio::time::Instant::now() < deadline {
             let before = self.coordinator.get(VERSION_KEY)?;
             let Some(mut writes) = plan()? else {
-                if attempt == 0 {
-                    return Ok(false);
-                }
-                // The previous attempt may have been committed, with only its response lost.
-                return self.activate_change().await.map(|()| true);
+                // A previous attempt may have been committed, with only its response lost.
+                return Ok(has_tried);
             };
             let count = before
                 .as_ref()
@@ -313,9 +325,10 @@ impl StoredRuleGroups {
                 .compare_and_set(vec![(VERSION_KEY.to_vec(), before)], writes)
                 .await?
             {
-                return self.activate_change().await.map(|()| true);
+                return Ok(true);
             }
-            tokio::time::sleep(retry_delay).await;
+            has_tried = true;
+            self.coordinator.catch_up_with_key(VERSION_KEY).await?;
         }
 
         Err(Failure::unavailable(
