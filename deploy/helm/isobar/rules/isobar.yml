@@ -518,6 +518,15 @@ groups:
     annotations:
       summary: Global rules cannot read region {{ or $labels.exported_region $labels.region }}
       runbook_url: docs/operate/runbooks.md#isobarglobalrulesmissregion
+  - alert: IsobarRegionUnavailable
+    expr: >-
+      sum by (region, exported_region) (rate(isobar_region_failures_total{job="isobar"}[10m]))
+      > 0.5 * sum by (region, exported_region) (rate(isobar_region_requests_total{job="isobar"}[10m]))
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: Most requests to region {{ or $labels.exported_region $labels.region }} fail
+      runbook_url: docs/operate/runbooks.md#isobarregionunavailable
   - alert: IsobarRulesLate
     expr: sum by (rule_group) (increase(prometheus_rule_group_iterations_missed_total{job="isobar"}[10m])) > 0
     for: 10m
@@ -586,3 +595,10 @@ groups:
     annotations:
       summary: The peer certificate of {{ $labels.instance }} expires within 14 days
       runbook_url: docs/operate/runbooks.md#isobarcertificaterunsout
+  - alert: IsobarWebCertificateExpiring
+    expr: 0 < isobar_web_certificate_not_after_timestamp_seconds < time() + 14 * 24 * 3600
+    for: 1h
+    labels: {severity: ticket}
+    annotations:
+      summary: The certificate of the HTTP port of {{ $labels.instance }} expires within 14 days
+      runbook_url: docs/operate/runbooks.md#isobarwebcertificateexpiring

@@ -627,3 +627,28 @@ tests:
       exp_annotations:
         summary: Targets of job files are not scraped by any node
         runbook_url: docs/operate/runbooks.md#isobartargetsnotscraped
+- name: the certificate of the HTTP port, and the regions that depend on it
+  interval: 1m
+  input_series:
+  - {series: 'isobar_web_certificate_not_after_timestamp_seconds{instance="soon"}', values: 432000x70}
+  - {series: 'isobar_web_certificate_not_after_timestamp_seconds{instance="later"}', values: 31536000x70}
+  - {series: 'isobar_web_certificate_not_after_timestamp_seconds{instance="plain"}', values: 0x70}
+  - {series: 'isobar_region_requests_total{job="isobar", region="us"}', values: 0+10x70}
+  - {series: 'isobar_region_failures_total{job="isobar", region="us"}', values: 0+10x70}
+  - {series: 'isobar_region_requests_total{job="isobar", region="eu"}', values: 0+10x70}
+  - {series: 'isobar_region_failures_total{job="isobar", region="eu"}', values: 0+1x70}
+  alert_rule_test:
+  - eval_time: 65m
+    alertname: IsobarWebCertificateExpiring
+    exp_alerts:
+    - exp_labels: {instance: soon, severity: ticket}
+      exp_annotations:
+        summary: The certificate of the HTTP port of soon expires within 14 days
+        runbook_url: docs/operate/runbooks.md#isobarwebcertificateexpiring
+  - eval_time: 20m
+    alertname: IsobarRegionUnavailable
+    exp_alerts:
+    - exp_labels: {region: us, severity: ticket}
+      exp_annotations:
+        summary: Most requests to region us fail
+        runbook_url: docs/operate/runbooks.md#isobarregionunavailable
