@@ -64,7 +64,7 @@ seeds: deps ## the property tests of storage and the simulations with more seeds
 
 test-kubernetes: image ## the chart and the release image on a one-node Kubernetes (root; SUITES="guide growth" selects)
 	@scripts/deps.sh kubernetes
-	@python3 -B tests/kubernetes/run.py $(SUITES)
+	@ISOBAR_BIN=$(packaged_binary) python3 -B tests/kubernetes/run.py $(SUITES)
 
 compare-discovery: $(if $(ISOBAR_BIN),deps,quick) ## service discovery beside Prometheus, on the same mocks (MECHANISMS="ec2 consul" selects)
 	@prometheus=$$(scripts/prometheus3.sh prometheus-all-sd) && python3 -B tests/discovery/compare.py "$$prometheus" "$${ISOBAR_BIN:-$${CARGO_TARGET_DIR:-target}/quick/isobar}" $(MECHANISMS)

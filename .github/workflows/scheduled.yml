@@ -41,6 +41,10 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # One suite upgrades from an earlier chart.
+          fetch-depth: 0
       - name: Clone kube-prometheus
         run: git clone --depth 1 --branch v0.18.0 https://github.com/prometheus-operator/kube-prometheus "$RUNNER_TEMP/kube-prometheus"
-      - run: KUBE_PROMETHEUS_DIR=$RUNNER_TEMP/kube-prometheus REQUIRE_TIERS=all make test-kubernetes
+      - name: Clone kube-prometheus-stack
+        run: git clone --depth 1 --branch kube-prometheus-stack-88.5.3 https://github.com/prometheus-community/helm-charts "$RUNNER_TEMP/helm-charts"
+      - run: KUBE_PROMETHEUS_DIR=$RUNNER_TEMP/kube-prometheus HELM_CHARTS_DIR=$RUNNER_TEMP/helm-charts REQUIRE_TIERS=all make test-kubernetes

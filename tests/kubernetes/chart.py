@@ -9,6 +9,7 @@ from pathlib import Path
 
 from kube import (
     INSTALL,
+    ROOT,
     TEMPLATE,
     UPGRADE,
     api,
@@ -51,6 +52,22 @@ def install() -> None:
     rejected(f"{INSTALL} {REGISTRY} {TYPO}", "did you mean scrape_interval")
     assert not get("statefulsets,services")["items"]
     sh(guide("Kubernetes", "get-started/install.md"))
+
+
+def install_released_chart() -> None:
+    push_image()
+    sh(f"mkdir released && git -C {ROOT} archive 26dc860b deploy/helm/isobar | tar --extract --directory released")
+    workloads = "frontends.enabled=true,scrapers.enabled=true,service.aliases={prometheus}"
+    sh(f"cd released && {INSTALL} {REGISTRY} --set '{workloads}' --wait")
+
+
+def upgrade_from_released_chart() -> None:
+    """`--reuse-values` leaves out the defaults of all newer values."""
+    before = processes()
+    sh("helm upgrade isobar deploy/helm/isobar --namespace monitoring --reuse-values --wait --timeout 10m")
+    wait_healthy(3)
+    assert restarted(before) == ALL
+    assert query("vector(1)", "prometheus.monitoring")
 
 
 def pod_deletion() -> None:

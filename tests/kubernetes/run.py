@@ -15,11 +15,13 @@ import chart
 import kube_prometheus
 import namespaces
 import restore
+import stack
 import web
 from kube import ROOT, eventually, query, sh
 from writer import Writer
 
-CLONE = "git clone --depth 1 --branch v0.18.0 https://github.com/prometheus-operator/kube-prometheus"
+# The suites that need a checkout, with the variable that names it.
+CHECKOUTS = {"kube-prometheus": "KUBE_PROMETHEUS_DIR", "kube-prometheus-stack": "HELM_CHARTS_DIR"}
 SUITES: dict[str, list[Callable[[], None]]] = {
     "guide": [
         chart.install,
@@ -54,6 +56,7 @@ SUITES: dict[str, list[Callable[[], None]]] = {
     ],
     "namespaces": [namespaces.install, namespaces.moved_pods, namespaces.new_rule, namespaces.forbidden_watch],
     "frontend": [chart.install_one_node, chart.standalone_frontend],
+    "upgrade": [chart.install_released_chart, chart.upgrade_from_released_chart],
     "gitops": [chart.install_rendered, chart.repeated_apply],
     "ipv6": [chart.install_subchart, chart.all_workloads_on_ipv6],
     "kube-prometheus": [
@@ -63,6 +66,7 @@ SUITES: dict[str, list[Callable[[], None]]] = {
         kube_prometheus.network_policies,
         kube_prometheus.secrets_and_events,
     ],
+    "kube-prometheus-stack": [stack.install, stack.compare, stack.cut_over, stack.check_objects, stack.restart],
 }
 # These stop the cluster or change its protocol on purpose. All others after a suite's installation run with a writer.
 OUTAGES = (
@@ -105,11 +109,14 @@ def run_suite(suite: str) -> str:
     (directory / "target").mkdir(parents=True)
     shutil.copytree(ROOT / "deploy/helm", directory / "deploy/helm")
     (directory / "target/image").symlink_to(ROOT / "target/image")
+    source = os.environ.get(CHECKOUTS.get(suite, ""), "")
+    if suite in CHECKOUTS and not source:
+        print(f"{suite}: skipped: tier upstream: set {CHECKOUTS[suite]} as CONTRIBUTING.md describes")
+        return "FAILED" if {"upstream", "all"} & set(os.environ.get("REQUIRE_TIERS", "").split(",")) else "SKIPPED"
     if suite == "kube-prometheus":
-        if not (source := os.environ.get("KUBE_PROMETHEUS_DIR")):
-            print(f"{suite}: skipped: tier upstream: set KUBE_PROMETHEUS_DIR to the directory of `{CLONE}`")
-            return "FAILED" if {"upstream", "all"} & set(os.environ.get("REQUIRE_TIERS", "").split(",")) else "SKIPPED"
         shutil.copytree(Path(source, "manifests"), directory / "kube-prometheus/manifests")
+    if suite == "kube-prometheus-stack":
+        stack.prepare(Path(source), directory)
     try:
         subprocess.run([*cluster, "up"], check=True, env=os.environ | {"FAMILY": "6" if suite == "ipv6" else "4"})
         done = subprocess.run([*cluster, "run", sys.executable, "-B", __file__, "--on-node", suite], cwd=directory)

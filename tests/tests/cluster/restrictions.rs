@@ -54,7 +54,10 @@ const CASES: [Case; 5] = [
     },
     Case {
         reference: "overlapping",
-        url: &[("extra_filters[]", "{job='j1'}"), ("extra_filters[]", "{zone=''}")],
+        url: &[
+            ("extra_filters[]", "{job='j1'}"),
+            ("extra_filters[]", "{zone=''}"),
+        ],
         form: &[],
         policy: &[],
         allows: |has| has("job", "j1") || has("zone", ""),
@@ -62,7 +65,10 @@ const CASES: [Case; 5] = [
     Case {
         reference: "body",
         url: &[("extra_filters[]", "{job='j0'}")],
-        form: &[("extra_filters[]", "{job='j1'}"), ("extra_filters[]", "{code='200'}")],
+        form: &[
+            ("extra_filters[]", "{job='j1'}"),
+            ("extra_filters[]", "{code='200'}"),
+        ],
         policy: &[],
         allows: |has| has("job", "j0") && has("code", "200"),
     },
@@ -93,19 +99,30 @@ fn encode(pairs: &[(&str, &str)]) -> String {
 /// Writes the series of each case to its tenant, and returns the time of their start in seconds.
 fn write_tenants(node: &Node, seed: u64) -> Result<i64> {
     let start_ms = (SystemClock::new().now_ms() - TIME_RANGE_MS.1) / 1000 * 1000;
-    let mut all = memory_source_to_remote_write_series(&random_series(&mut Random::xorshift_star(seed)))?;
+    let mut all =
+        memory_source_to_remote_write_series(&random_series(&mut Random::xorshift_star(seed)))?;
     for series in &mut all {
-        series.samples.iter_mut().for_each(|it| (it.0, it.2) = (it.0 + start_ms, 0));
-        series.histograms.iter_mut().for_each(|it| (it.0, it.2) = (it.0 + start_ms, 0));
+        series
+            .samples
+            .iter_mut()
+            .for_each(|it| (it.0, it.2) = (it.0 + start_ms, 0));
+        series
+            .histograms
+            .iter_mut()
+            .for_each(|it| (it.0, it.2) = (it.0 + start_ms, 0));
         *series = std::mem::take(series).with_exemplar(start_ms + 600_000, 1.0, &[("trace", "t")]);
     }
     for case in CASES.iter().chain([&UNRESTRICTED]) {
-        let allows = |labels: &Labels| {
-            (case.allows)(&|name, value| labels.get(name).unwrap_or("") == value)
-        };
-        let own: Vec<Series> = all.iter().filter(|it| allows(&it.labels)).cloned().collect();
+        let allows =
+            |labels: &Labels| (case.allows)(&|name, value| labels.get(name).unwrap_or("") == value);
+        let own: Vec<Series> = all
+            .iter()
+            .filter(|it| allows(&it.labels))
+            .cloned()
+            .collect();
         let body = encode_remote_write_v2(&own);
-        let response = send_write_request(&mut node.client(), Version::V2, Some(case.reference), &body)?;
+        let response =
+            send_write_request(&mut node.client(), Version::V2, Some(case.reference), &body)?;
         ensure!(response.written.is_some_and(|it| it[0] > 0), "{response:?}");
     }
     Ok(start_ms / 1000)
@@ -113,12 +130,19 @@ fn write_tenants(node: &Node, seed: u64) -> Result<i64> {
 
 /// Sends a request of `tenant` with the restrictions of `case`. Only a POST request has its form.
 fn send(node: &Node, tenant: &str, case: &Case, path: &str) -> Result<(u16, Vec<u8>)> {
-    let policy = case.policy.iter().map(|it| format!("{tenant}:{}", percent_encode(it)));
+    let policy = case
+        .policy
+        .iter()
+        .map(|it| format!("{tenant}:{}", percent_encode(it)));
     let policy = Vec::from_iter(policy).join(",");
     let mut headers = vec![("X-Scope-OrgID", tenant), ("X-Prom-Label-Policy", &policy)];
     let (method, body) = if path.contains("/read") {
-        let (mut matcher, mut query, mut request) = <(ProtoWriter, ProtoWriter, ProtoWriter)>::default();
-        matcher.put_varint(1, 2).put_bytes(2, b"job").put_bytes(3, b".+");
+        let (mut matcher, mut query, mut request) =
+            <(ProtoWriter, ProtoWriter, ProtoWriter)>::default();
+        matcher
+            .put_varint(1, 2)
+            .put_bytes(2, b"job")
+            .put_bytes(3, b".+");
         query.put_varint(2, 1 << 50).put_bytes(3, &matcher.0);
         request.put_bytes(1, &query.0);
         ("POST", snap::raw::Encoder::new().compress_vec(&request.0)?)
@@ -129,7 +153,8 @@ fn send(node: &Node, tenant: &str, case: &Case, path: &str) -> Result<(u16, Vec<
         ("POST", encode(case.form).into_bytes())
     };
     let path = format!("{path}{}", encode(case.url));
-    node.client().fetch_status_and_body(method, &path, &headers, &body)
+    node.client()
+        .fetch_status_and_body(method, &path, &headers, &body)
 }
 
 /// Removes what depends on the order in which series are read: the order of a list, the series that
@@ -139,20 +164,32 @@ fn normalize(body: Vec<u8>) -> String {
         return String::from_utf8_lossy(&body).into_owned();
     };
     let mut data = response["data"].take();
-    let list = if data.is_object() { &mut data["result"] } else { &mut data };
+    let list = if data.is_object() {
+        &mut data["result"]
+    } else {
+        &mut data
+    };
     if let Some(list) = list.as_array_mut() {
         list.sort_by_key(Value::to_string);
     }
     format!("{} {data}", response["errorType"])
 }
 
-fn compare_with_references(node: &Node, start: i64, seed: u64, random_queries: usize) -> Result<()> {
+fn compare_with_references(
+    node: &Node,
+    start: i64,
+    seed: u64,
+    random_queries: usize,
+) -> Result<()> {
     let range = format!("start={}&end={}", start + 100, start + 1_200);
     let mut generator = QueryGenerator::new(seed, false);
     let random = (0..random_queries).map(|_| generator.next_query());
     let queries = FIXED_QUERIES.into_iter().map(String::from).chain(random);
     let mut paths = Vec::from_iter(queries.map(|query| {
-        format!("/api/v1/query_range?{range}&step=50&query={}", percent_encode(&query))
+        format!(
+            "/api/v1/query_range?{range}&step=50&query={}",
+            percent_encode(&query)
+        )
     }));
     paths.extend([
         format!("/api/v1/query?time={}&query=g[2m]", start + 600),
@@ -161,7 +198,11 @@ fn compare_with_references(node: &Node, start: i64, seed: u64, random_queries: u
         "/api/v1/labels?".to_owned(),
         "/api/v1/search/metric_names?".to_owned(),
     ]);
-    let without_form = ["/api/v1/label/instance/values?", "/federate?match[]=g", "/api/v1/read?"];
+    let without_form = [
+        "/api/v1/label/instance/values?",
+        "/federate?match[]=g",
+        "/api/v1/read?",
+    ];
 
     let mut differing = 0;
     for case in &CASES {
@@ -170,7 +211,10 @@ fn compare_with_references(node: &Node, start: i64, seed: u64, random_queries: u
             // This also fills the cache with a result that the restricted request must not get.
             let unrestricted = normalize(send(node, "all", &UNRESTRICTED, path)?.1);
             let (status, expected) = send(node, case.reference, &UNRESTRICTED, path)?;
-            ensure!(status == 200 || path.contains("query_range"), "{path}: {status}");
+            ensure!(
+                status == 200 || path.contains("query_range"),
+                "{path}: {status}"
+            );
             let expected = normalize(expected);
             for _ in ["evaluated", "cached"] {
                 let actual = normalize(send(node, "all", case, path)?.1);
@@ -183,22 +227,35 @@ fn compare_with_references(node: &Node, start: i64, seed: u64, random_queries: u
             differing += usize::from(unrestricted != expected);
         }
     }
-    ensure!(differing > 2 * paths.len(), "only {differing} results were restricted");
+    ensure!(
+        differing > 2 * paths.len(),
+        "only {differing} results were restricted"
+    );
     Ok(())
 }
 
-const FLAGS: [&str; 2] = ["--tenancy.enabled", "--enable-feature=promql-experimental-functions"];
+const FLAGS: [&str; 2] = [
+    "--tenancy.enabled",
+    "--enable-feature=promql-experimental-functions",
+];
 
 #[test]
-fn restricted_requests_equal_those_of_a_smaller_tenant_on_one_node_and_through_a_frontend() -> Result<()> {
+fn restricted_requests_equal_those_of_a_smaller_tenant_on_one_node_and_through_a_frontend()
+-> Result<()> {
     let dir = tempfile::tempdir()?;
-    let node = Node::builder(&dir.path().join("a")).flag("--config.file=/dev/null").flags(&FLAGS).start()?;
+    let node = Node::builder(&dir.path().join("a"))
+        .flag("--config.file=/dev/null")
+        .flags(&FLAGS)
+        .start()?;
     let start = write_tenants(&node, 1)?;
     compare_with_references(&node, start, 1, 150)?;
 
     let file = dir.path().join("frontend.yml");
     let region = format!("{{name: eu, endpoints: ['http://{}']}}", node.address);
-    std::fs::write(&file, format!("isobar: {{federation: {{regions: [{region}]}}}}"))?;
+    std::fs::write(
+        &file,
+        format!("isobar: {{federation: {{regions: [{region}]}}}}"),
+    )?;
     let frontend = Node::builder(&dir.path().join("unused"))
         .flag("--role=query")
         .flag(format!("--config.file={}", file.display()))
@@ -206,18 +263,31 @@ fn restricted_requests_equal_those_of_a_smaller_tenant_on_one_node_and_through_a
         .start()?;
     compare_with_references(&frontend, start, 2, 60)?;
 
-    let policy = format!("all:{},label:{}", percent_encode("{job='j1'}"), percent_encode("{job='j0'}"));
-    let headers = [("X-Scope-OrgID", "all|label"), ("X-Prom-Label-Policy", &policy)];
+    let policy = format!(
+        "all:{},label:{}",
+        percent_encode("{job='j1'}"),
+        percent_encode("{job='j0'}")
+    );
+    let headers = [
+        ("X-Scope-OrgID", "all|label"),
+        ("X-Prom-Label-Policy", &policy),
+    ];
     let query = percent_encode("group by (__tenant_id__, job) (last_over_time(g[1h]))");
     for node in [&node, &frontend] {
         let path = format!("/api/v1/query?query={query}");
-        let (_, body) = node.client().fetch_status_and_body("GET", &path, &headers, &[])?;
+        let (_, body) = node
+            .client()
+            .fetch_status_and_body("GET", &path, &headers, &[])?;
         let response: Value = serde_json::from_slice(&body)?;
         let series = response["data"]["result"].as_array().into_iter().flatten();
         let mut found = Vec::from_iter(series.map(|it| it["metric"].to_string()));
         found.sort();
         ensure!(
-            found == [r#"{"__tenant_id__":"all","job":"j1"}"#, r#"{"__tenant_id__":"label","job":"j0"}"#],
+            found
+                == [
+                    r#"{"__tenant_id__":"all","job":"j1"}"#,
+                    r#"{"__tenant_id__":"label","job":"j0"}"#
+                ],
             "{response}"
         );
     }

@@ -6,6 +6,8 @@
     reason = "it polls real processes, and extends their PATH"
 )]
 
+mod incidents;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -43,6 +45,22 @@ struct Guide {
 }
 
 impl Guide {
+    /// Reads the guide, with the addresses of Isobar, the first Prometheus and Alertmanager.
+    fn read(dir: &Path, binaries: &[String], addresses: [&str; 3]) -> Result<Self> {
+        std::fs::create_dir(dir.join("bin"))?;
+        std::os::unix::fs::symlink(binary_path(), dir.join("bin/isobar"))?;
+        std::os::unix::fs::symlink(&binaries[3], dir.join("bin/amtool"))?;
+        let text =
+            std::fs::read_to_string(script_path("../docs/get-started/migrate/prometheus.md"))?
+                .replace("isobar:9090", addresses[0])
+                .replace("prometheus:9090", addresses[1])
+                .replace("alertmanager:9093", addresses[2]);
+        Ok(Self {
+            text,
+            dir: dir.into(),
+        })
+    }
+
     /// Returns the code blocks of step `number` of the guide.
     fn code_blocks_of_step<const N: usize>(&self, number: usize) -> Result<[String; N]> {
         let section = self.text.split("\n## ").nth(number).context("a step")?;
@@ -51,7 +69,14 @@ impl Guide {
             .skip(1)
             .step_by(2)
             .filter_map(|block| block.split_once('\n'));
-        let blocks: Vec<_> = blocks.map(|(_, code)| code.to_owned()).collect();
+        // The closing fence of a block in a list has the indentation of all its lines.
+        let unindent = |code: &str| {
+            let indent = code.rsplit('\n').next().unwrap_or_default();
+            format!("\n{code}")
+                .replace(&format!("\n{indent}"), "\n")
+                .split_off(1)
+        };
+        let blocks: Vec<_> = blocks.map(|(_, code)| unindent(code)).collect();
         blocks.try_into().map_err(|blocks| {
             anyhow::anyhow!("step {number} has unexpected code blocks: {blocks:#?}")
         })
@@ -158,23 +183,66 @@ fn start_prometheus(
         .output()?;
     ensure!(created.status.success(), "{created:?}");
 
-    let flags = [
-        "--web.enable-admin-api",
+    spawn_prometheus(binaries, dir, address, &["--web.enable-admin-api"])
+}
+
+fn spawn_prometheus(
+    binaries: &[String],
+    dir: &Path,
+    address: &str,
+    flags: &[&str],
+) -> Result<ChildGuard> {
+    let mut command = Command::new(&binaries[0]);
+    command.args([
         "--web.enable-lifecycle",
         &format!("--web.listen-address={address}"),
-    ];
-    let server = ChildGuard(
-        Command::new(&binaries[0])
+    ]);
+    Ok(ChildGuard(
+        command
             .args(flags)
             .current_dir(dir)
             .stderr(Stdio::null())
             .spawn()?,
-    );
-    Ok(server)
+    ))
 }
 
-#[test]
-fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
+fn start_alertmanager(binaries: &[String], dir: &Path, address: &str) -> Result<ChildGuard> {
+    let flags = [
+        "--config.file=alertmanager.yml",
+        "--storage.path=am",
+        "--cluster.listen-address=",
+    ];
+    // Debian's Alertmanager reads its templates from /usr/share.
+    let share = Path::new(&binaries[2])
+        .parent()
+        .context("a directory")?
+        .with_file_name("share");
+    let mut command = Command::new("unshare");
+    command.args([
+        "--mount",
+        "--map-root-user",
+        "sh",
+        "-c",
+        "mount --bind \"$0\" /usr/share && exec \"$@\"",
+    ]);
+    command.arg(share).arg(&binaries[2]);
+    command
+        .args(flags)
+        .arg(format!("--web.listen-address={address}"));
+    Ok(ChildGuard(
+        command.current_dir(dir).stderr(Stdio::null()).spawn()?,
+    ))
+}
+
+fn scrape_job(target: &str) -> String {
+    format!(
+        "scrape_configs:\n- job_name: shop\n  scrape_interval: 1s\n  fallback_scrape_protocol: PrometheusText0.0.4\n  \
+         static_configs: [{{targets: ['{target}']}}]\n"
+    )
+}
+
+/// Returns the paths of Prometheus, promtool, Alertmanager and amtool, or `None` to skip the test.
+fn find_binaries() -> Result<Option<Vec<String>>> {
     let alertmanager = |binary| debian_package_binary("prometheus-alertmanager", binary);
     let binaries = [
         prometheus3_binary("prometheus"),
@@ -184,15 +252,18 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     ];
     let binaries: Result<Vec<_>, _> = binaries.into_iter().collect();
     if !testkit::has_test_prerequisites("peers", binaries.clone().err()) {
-        return Ok(());
+        return Ok(None);
     }
+    binaries.map(Some).map_err(anyhow::Error::msg)
+}
 
-    let binaries = binaries.map_err(anyhow::Error::msg)?;
+#[test]
+fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
+    let Some(binaries) = find_binaries()? else {
+        return Ok(());
+    };
     let temp_dir = tempfile::tempdir()?;
     let dir = temp_dir.path();
-    std::fs::create_dir(dir.join("bin"))?;
-    std::os::unix::fs::symlink(binary_path(), dir.join("bin/isobar"))?;
-    std::os::unix::fs::symlink(&binaries[3], dir.join("bin/amtool"))?;
 
     let target = start_mock_server(|_, _| {
         (
@@ -202,10 +273,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
                 .concat(),
         )
     })?;
-    let job = format!(
-        "scrape_configs:\n- job_name: shop\n  scrape_interval: 1s\n  fallback_scrape_protocol: PrometheusText0.0.4\n  \
-         static_configs: [{{targets: ['{target}']}}]\n"
-    );
+    let job = scrape_job(&target);
 
     let pair = [
         ("a", free_loopback_address()?),
@@ -228,31 +296,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         home.join("alertmanager.yml"),
         "{route: {receiver: team}, receivers: [{name: team}]}",
     )?;
-    let flags = [
-        "--config.file=alertmanager.yml",
-        "--storage.path=am",
-        "--cluster.listen-address=",
-    ];
-    // Debian's Alertmanager reads its templates from /usr/share.
-    let share = Path::new(&binaries[2])
-        .parent()
-        .context("a directory")?
-        .with_file_name("share");
-    let mut command = Command::new("unshare");
-    command.args([
-        "--mount",
-        "--map-root-user",
-        "sh",
-        "-c",
-        "mount --bind \"$0\" /usr/share && exec \"$@\"",
-    ]);
-    command.arg(share).arg(&binaries[2]);
-    command
-        .args(flags)
-        .arg(format!("--web.listen-address={old_alertmanager}"));
-    running.push(ChildGuard(
-        command.current_dir(&home).stderr(Stdio::null()).spawn()?,
-    ));
+    running.push(start_alertmanager(&binaries, &home, &old_alertmanager)?);
 
     std::fs::create_dir(home.join("dashboards"))?;
     let panels = json!({"panels": [{"title": "Orders", "targets": [{"expr": "sum(rate(orders_total[5m]))"}, {"expr": "db_size_bytes"}]}]});
@@ -274,15 +318,8 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
 
     let live_ms = now_ms();
     let past_ms = Some(now_ms() - HISTORY_MS / 2);
-    let text = std::fs::read_to_string(script_path("../docs/get-started/migrate/prometheus.md"))?
-        .replace("isobar:9090", isobar)
-        .replace("prometheus:9090", &pair[0].1)
-        .replace("alertmanager:9093", &old_alertmanager)
-        .replace("2026-12-01T12:00:00Z", &format_rfc3339(live_ms));
-    let guide = Guide {
-        text,
-        dir: dir.into(),
-    };
+    let mut guide = Guide::read(dir, &binaries, [isobar, &pair[0].1, &old_alertmanager])?;
+    guide.text = (guide.text).replace("2026-12-01T12:00:00Z", &format_rfc3339(live_ms));
 
     // Step 1 of the migration guide: forward new samples to Isobar by remote write.
     let [ha, remote_write] = guide.code_blocks_of_step(1)?;
@@ -322,6 +359,8 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     )?;
     wait_for_query_result(isobar, all_series_present, past_ms)?;
     wait_for_query_result(isobar, all_series_present, None)?;
+    let (is_equal, output) = guide.run_shell_commands(&compare)?;
+    assert!(is_equal, "{output}");
 
     reload_config(isobar, &config, &ha)?;
     for commands in [&import, &compare] {
@@ -336,13 +375,16 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     )?;
 
     // Step 5 of the migration guide: move rules and alerts to Isobar.
-    let [rules, silences, built_in] = guide.code_blocks_of_step(5)?;
+    let [rules, silences, built_in, _] = guide.code_blocks_of_step(5)?;
     reload_config(isobar, &config, &format!("{ha}{rules}"))?;
     poll_until_json_response_matches(&old_alertmanager, "/api/v2/alerts", |alerts| {
         alerts[0]["labels"]["alertname"] == "Lag"
     })?;
 
-    let rule_files = rules.lines().next().context("rule_files")?;
+    let rule_files = rules
+        .lines()
+        .find(|it| it.starts_with("rule_files"))
+        .context("rule_files")?;
     let built_in_config = format!(
         "{ha}{}{rule_files}\n",
         built_in.trim_start_matches("isobar:\n")
