@@ -131,6 +131,8 @@ pub struct LoadedConfig {
     pub alerting_parts: Vec<String>,
     /// Whether Prometheus Operator objects belong to the configuration, but are not all known.
     pub lacks_operator_objects: bool,
+    /// When those objects were saved, in ms, as long as they come only from the node's disk.
+    pub operator_objects_saved_at: Option<i64>,
     /// The settings of the configuration file's `alerting` section.
     pub alerting: AlertingSection,
     /// The endpoints in the configuration file's `remote_write` section.
@@ -454,6 +456,7 @@ fn parse_main_config_file(
         slo_objects: BTreeMap::new(),
         alerting_parts: Vec::new(),
         lacks_operator_objects: false,
+        operator_objects_saved_at: None,
         alerting,
         remote_write,
         storage,

@@ -39,6 +39,8 @@ pub(super) struct NodeSettings {
     /// the settings that its roles use.
     pub(super) values: BTreeMap<String, String>,
     pub(super) operator_objects: OperatorObjects,
+    /// When those objects were saved, in ms, as long as they come only from the node's disk.
+    pub(super) operator_objects_saved_at: Option<i64>,
 }
 
 /// Whether a node has the Prometheus Operator objects that its configuration selects.
@@ -245,6 +247,16 @@ fn check_operator_objects(me: &Member, members: &[Member], verdict: &mut Compari
     );
     verdict.may_alert &=
         me.settings.operator_objects == OperatorObjects::Known || roles.contains(&"alert");
+
+    // A node may have missed changes while it was down.
+    let age = |it: &NodeSettings| Reverse(it.operator_objects_saved_at.unwrap_or(i64::MAX));
+    verdict.may_alert &= !members.iter().any(|it| {
+        it.is_up
+            && it.node != me.node
+            && it.settings.is_role_enabled_and_configured("alert")
+            && it.settings.operator_objects == OperatorObjects::Known
+            && age(&it.settings) < age(&me.settings)
+    });
     if roles.is_empty() {
         return;
     }
@@ -360,6 +372,25 @@ mod tests {
             assert_eq!([verdicts[0].may_alert, verdicts[1].may_alert], may_alert);
             assert_eq!(verdicts[0].lacks_operator_objects, is_reported);
             assert_eq!(verdicts[0].unassigned.len(), 3 * usize::from(is_reported));
+        }
+    }
+
+    #[test]
+    fn the_nodes_with_the_newest_operator_objects_alert() {
+        for (saved_at, may_alert) in [
+            ([None, None], [true, true]),
+            ([Some(9), None], [false, true]),
+            ([Some(9), Some(5)], [true, false]),
+            ([Some(5), Some(5)], [true, true]),
+        ] {
+            let mut members = test_cluster_members(3);
+            members[2].is_up = false;
+            for (member, time) in members.iter_mut().zip(saved_at.into_iter().chain([None])) {
+                member.settings.work.insert("alert".into());
+                member.settings.operator_objects_saved_at = time;
+            }
+            let verdicts = extract_drift_result_for_each_node(&members, |it| it.may_alert);
+            assert_eq!(verdicts[..2], may_alert, "{saved_at:?}");
         }
     }
 

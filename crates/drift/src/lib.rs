@@ -420,6 +420,7 @@ impl ConfigComparison {
         local.work =
             selected_role_names([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
         local.operator_objects = self.state_of_operator_objects(loaded);
+        local.operator_objects_saved_at = loaded.operator_objects_saved_at;
         local.values = values
             .into_iter()
             .filter(|(_, used, _)| *used)

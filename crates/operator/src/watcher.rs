@@ -82,6 +82,8 @@ pub struct MergedObjects {
     /// Whether objects may be missing, because they have not been read yet, or because there is no
     /// valid global `AlertmanagerConfig`.
     pub is_incomplete: bool,
+    /// When the objects were saved, in ms, as long as they come only from the node's disk.
+    pub saved_at: Option<i64>,
 }
 
 /// The Prometheus Operator objects that this node watches.
@@ -196,6 +198,7 @@ impl Operator {
         MergedObjects {
             unused_fields,
             is_incomplete,
+            saved_at: known.saved_at,
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -26,6 +27,9 @@ pub(super) struct KnownObjects {
     pub(super) ignored_fields: Vec<String>,
     /// The name and the conversion of the global `AlertmanagerConfig` when it was last valid.
     pub(super) last_global_config: Option<((String, String), String)>,
+    /// When the file was written, in ms, if the API server has not answered since it was loaded.
+    #[serde(skip)]
+    pub(super) saved_at: Option<i64>,
 }
 
 impl ObjectRef {
@@ -42,7 +46,14 @@ impl ObjectRef {
 impl KnownObjects {
     /// Reads what [`KnownObjects::save`] has written. Without a valid file, nothing is known.
     pub(super) fn load(file: &Path) -> Self {
-        match std::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        let read = || -> io::Result<Self> {
+            let written = file.metadata()?.modified()?.duration_since(UNIX_EPOCH);
+            Ok(Self {
+                saved_at: Some(written.map_or(0, |it| it.as_millis() as i64)),
+                ..serde_json::from_slice(&std::fs::read(file)?)?
+            })
+        };
+        match read() {
             Ok(known) => known,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Self::default(),
             Err(error) => {

@@ -122,6 +122,7 @@ impl Reader {
             secrets,
             ignored_fields: ignored_fields.unwrap_or_else(|| known.ignored_fields.clone()),
             last_global_config: known.last_global_config.clone(),
+            saved_at: known.saved_at.filter(|_| !has_all_objects),
         }
     }
 

@@ -144,7 +144,7 @@ impl RunningNode {
         );
         let will_fail = rules.has_missing_references() && self.roles.alert;
         (self.notifications).set_banner_active(MISSING_REFERENCES, will_fail, self.clock.now_ms());
-        if loaded.lacks_operator_objects {
+        if loaded.lacks_operator_objects || loaded.operator_objects_saved_at.is_some() {
             // Applying the rules makes this node a candidate for the alerting lease.
             self.update_settings_for_drift_detection(&loaded);
         }
