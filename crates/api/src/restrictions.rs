@@ -4,6 +4,8 @@
 
 pub(crate) mod writes;
 
+use std::collections::BTreeMap;
+
 use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -21,8 +23,9 @@ use crate::http::raw_urls::query_string;
 use crate::http::work_bounds::WorkBound;
 use crate::state::ApiState;
 
+// These are prefixes, because clients add `[]` or an index to the name of a repeated parameter.
 const EXTRA_LABEL: &str = "extra_label";
-const EXTRA_FILTERS: [&str; 2] = ["extra_filters[]", "extra_filters"];
+const EXTRA_FILTERS: &str = "extra_filters";
 const POLICY_HEADER: &str = "X-Prom-Label-Policy";
 
 type Pairs = [(String, String)];
@@ -138,9 +141,12 @@ fn url_pairs(request: &Parts) -> Result<Vec<(String, String)>, ApiError> {
     Ok(pairs)
 }
 
-fn values<'p>(pairs: &'p Pairs, names: &'p [&str]) -> impl Iterator<Item = &'p str> {
-    let named = pairs.iter().filter(|(name, _)| names.contains(&&**name));
-    named.map(|(_, it)| it.as_str()).filter(|it| !it.is_empty())
+/// Returns the names and values of the parameters that start with `prefix` and are not empty.
+fn with_prefix<'p>(
+    pairs: &'p Pairs,
+    prefix: &'p str,
+) -> impl Iterator<Item = &'p (String, String)> {
+    (pairs.iter()).filter(move |(name, value)| name.starts_with(prefix) && !value.is_empty())
 }
 
 /// Returns the entries of the policy header, each of the form `TENANT:SELECTOR`.
@@ -151,8 +157,8 @@ fn policy_entries(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 }
 
 fn reject_restrictions(request: &Parts, pairs: &Pairs) -> Result<(), ApiError> {
-    let mut parameters = [EXTRA_LABEL].into_iter().chain(EXTRA_FILTERS);
-    let name = (parameters.find(|name| values(pairs, &[name]).next().is_some())).or_else(|| {
+    let mut parameters = [EXTRA_LABEL, EXTRA_FILTERS].into_iter();
+    let name = (parameters.find(|name| with_prefix(pairs, name).next().is_some())).or_else(|| {
         policy_entries(&request.headers)
             .next()
             .map(|_| POLICY_HEADER)
@@ -172,20 +178,27 @@ fn parse_extra_labels(pairs: &Pairs) -> Result<Vec<(String, String)>, ApiError> 
             format!("{:?} is not NAME=VALUE", truncate_for_message(text)),
         )),
     };
-    values(pairs, &[EXTRA_LABEL]).map(parse).collect()
+    with_prefix(pairs, EXTRA_LABEL)
+        .map(|it| parse(&it.1))
+        .collect()
 }
 
 /// Parses the parameters of one part of a request. A series must have every extra label, and match
-/// one of the filters.
+/// one of the filters of each spelling: a proxy removes only the spelling that it sets itself.
 fn parse_parameters(state: &ApiState, pairs: &Pairs) -> Result<Restriction, ApiError> {
     let labels = parse_extra_labels(pairs)?.into_iter();
     let labels = labels.map(|(name, value)| Matcher::equal(name, value));
-    let filters = values(pairs, &EXTRA_FILTERS).map(|text| {
-        (state.frontend.parse_selector(text))
-            .map_err(|error| ApiError::invalid_parameter(EXTRA_FILTERS[0], error))
-    });
-    let filters = Restriction::any_of(filters.collect::<Result<_, _>>()?)?;
-    Ok(Restriction::any_of(vec![labels.collect()])?.and(&filters)?)
+    let mut filters = BTreeMap::<_, Vec<_>>::new();
+    for (name, text) in with_prefix(pairs, EXTRA_FILTERS) {
+        let selector = (state.frontend.parse_selector(text))
+            .map_err(|error| ApiError::invalid_parameter("extra_filters[]", error))?;
+        filters.entry(name).or_default().push(selector);
+    }
+    let mut restriction = Restriction::any_of(vec![labels.collect()])?;
+    for selectors in filters.into_values() {
+        restriction = restriction.and(&Restriction::any_of(selectors)?)?;
+    }
+    Ok(restriction)
 }
 
 /// Parses the policy header. A series must match one of the selectors of its tenant.

@@ -27,6 +27,9 @@ const FIXED_QUERIES: [&str; 9] = [
     "g / on (job, instance, code) k",
 ];
 
+/// Whether a series has a label with a value.
+type HasLabel<'a> = &'a dyn Fn(&str, &str) -> bool;
+
 /// One way to restrict a request, and the series that it allows.
 struct Case {
     /// The tenant that has only the allowed series.
@@ -34,7 +37,7 @@ struct Case {
     url: &'static [(&'static str, &'static str)],
     form: &'static [(&'static str, &'static str)],
     policy: &'static [&'static str],
-    allows: fn(&dyn Fn(&str, &str) -> bool) -> bool,
+    allows: fn(HasLabel<'_>) -> bool,
 }
 
 const CASES: [Case; 5] = [
@@ -47,7 +50,10 @@ const CASES: [Case; 5] = [
     },
     Case {
         reference: "names",
-        url: &[("extra_filters", "{__name__=~'g|c_total', zone!='z1'}")],
+        url: &[
+            ("extra_filters", "{__name__=~'g|c_total'}"),
+            ("extra_filters[0]", "{zone!='z1'}"),
+        ],
         form: &[],
         policy: &[],
         allows: |has| (has("__name__", "g") || has("__name__", "c_total")) && !has("zone", "z1"),
@@ -159,9 +165,9 @@ fn send(node: &Node, tenant: &str, case: &Case, path: &str) -> Result<(u16, Vec<
 
 /// Removes what depends on the order in which series are read: the order of a list, the series that
 /// an error names, and the text of annotations.
-fn normalize(body: Vec<u8>) -> String {
-    let Ok(mut response) = serde_json::from_slice::<Value>(&body) else {
-        return String::from_utf8_lossy(&body).into_owned();
+fn normalize(body: &[u8]) -> String {
+    let Ok(mut response) = serde_json::from_slice::<Value>(body) else {
+        return String::from_utf8_lossy(body).into_owned();
     };
     let mut data = response["data"].take();
     let list = if data.is_object() {
@@ -209,15 +215,15 @@ fn compare_with_references(
         let more = without_form.into_iter().filter(|_| case.form.is_empty());
         for path in paths.iter().map(String::as_str).chain(more) {
             // This also fills the cache with a result that the restricted request must not get.
-            let unrestricted = normalize(send(node, "all", &UNRESTRICTED, path)?.1);
+            let unrestricted = normalize(&send(node, "all", &UNRESTRICTED, path)?.1);
             let (status, expected) = send(node, case.reference, &UNRESTRICTED, path)?;
             ensure!(
                 status == 200 || path.contains("query_range"),
                 "{path}: {status}"
             );
-            let expected = normalize(expected);
+            let expected = normalize(&expected);
             for _ in ["evaluated", "cached"] {
-                let actual = normalize(send(node, "all", case, path)?.1);
+                let actual = normalize(&send(node, "all", case, path)?.1);
                 ensure!(
                     actual == expected,
                     "{} {path}\nexpected {expected}\nactual   {actual}",

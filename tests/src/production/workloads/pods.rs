@@ -66,6 +66,12 @@ fn verify_small_results(api: &Api, rounds: &str, first_ms: i64) -> Result<()> {
     }
 
     let start = first_ms / 1000 - 3600;
+    let path = format!("/api/v1/label/pod/values?start={start}&extra_label=pod=1");
+    let response: Value = serde_json::from_str(&api.send_expecting_success(&Request::get(&path))?)?;
+    ensure!(
+        response["data"] == json!(["1"]),
+        "{path} must have one value: {response}"
+    );
     for limit in [PODS_PER_ROUND - 1, PODS_PER_ROUND] {
         let path = format!("/api/v1/label/pod/values?start={start}&limit={limit}");
         let response = api.send_expecting_success(&Request::get(&path))?;
