@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use alert::{Config, Route};
+use alert::Config;
 use clap::Args;
 use http_client::api::percent_encode;
 use model::Labels;
@@ -84,55 +84,130 @@ async fn render(
     Ok(tree["rendered"].take())
 }
 
-/// Compares what Isobar has `rendered` with the receivers of the old Alertmanager.
-fn find_problems(old: &BTreeSet<&str>, rendered: &Value) -> Vec<String> {
-    let new = BTreeSet::from_iter(items(&rendered["receivers"]).filter_map(Value::as_str));
-    let text = |error: &Value, key: &str| error[key].as_str().unwrap_or_default().to_owned();
-    let errors = items(&rendered["errors"]).map(|it| {
-        format!(
-            "the message of {}, {} fails: {}",
-            text(it, "receiver"),
-            text(it, "integration"),
-            text(it, "error")
-        )
-    });
-    let receivers = (*old != new).then(|| format!("the receivers change from {old:?} to {new:?}"));
-    receivers.into_iter().chain(errors).collect()
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }
 
-async fn compare_live_alerts(old: &Client, new: &Client) -> Result<Vec<Finding>, String> {
-    let (old_alerts, new_alerts) = (
-        old.get_json("/api/v2/alerts").await?,
-        new.get_json("/api/v2/alerts").await?,
-    );
-    let mut states = BTreeMap::new();
+/// Describes where and when a route notifies.
+fn describe_route(
+    receiver: &str,
+    integrations: &[&str],
+    [muted, active]: [Vec<&str>; 2],
+) -> String {
+    let mut description = format!("{receiver} ({})", integrations.join(", "));
+    for (word, intervals) in [("except", muted), ("only", active)] {
+        if !intervals.is_empty() {
+            description += &format!(" {word} during {}", intervals.join(", "));
+        }
+    }
+    description
+}
+
+/// Compares what Isobar has `rendered` with the routes of the old Alertmanager.
+fn find_problems(old: &Config, labels: &Labels, rendered: &Value) -> Vec<String> {
+    let old = BTreeSet::from_iter(old.route.matching_routes(labels).into_iter().map(|route| {
+        let integrations = old
+            .receivers
+            .get(&route.receiver)
+            .map(|it| &it.integrations);
+        let names = integrations
+            .into_iter()
+            .flatten()
+            .map(|it| it.name.as_str());
+        let intervals = [&route.mute_time_intervals, &route.active_time_intervals];
+        let intervals = intervals.map(|names| names.iter().map(String::as_str).collect());
+        describe_route(&route.receiver, &Vec::from_iter(names), intervals)
+    }));
+
+    let (mut new, mut problems) = (BTreeSet::new(), Vec::new());
+    for route in items(&rendered["routes"]) {
+        let receiver = text(&route["receiver"]);
+        let names = items(&route["integrations"]).map(|it| text(&it["name"]));
+        let intervals = ["muteTimeIntervals", "activeTimeIntervals"];
+        let intervals = intervals.map(|key| items(&route[key]).map(text).collect());
+        new.insert(describe_route(receiver, &Vec::from_iter(names), intervals));
+        for failed in items(&route["integrations"]).filter(|it| !it["error"].is_null()) {
+            let (name, error) = (text(&failed["name"]), text(&failed["error"]));
+            problems.push(format!("the message of {receiver}, {name} fails: {error}"));
+        }
+    }
+    if old != new {
+        problems.push(format!("the receivers change from {old:?} to {new:?}"));
+    }
+    problems
+}
+
+/// Returns the IDs of the silences of all alerts, such as the one that keeps Isobar quiet while it
+/// runs beside the old servers.
+fn find_blanket_silences(silences: &Value) -> BTreeSet<&str> {
+    let matches_all = |it: &Value| {
+        it["name"] == "alertname"
+            && it["isRegex"] == true
+            && it["isEqual"] != false
+            && matches!(text(&it["value"]), ".+" | ".*")
+    };
+    let blanket = items(silences).filter(|it| items(&it["matchers"]).all(matches_all));
+    blanket.map(|it| text(&it["id"])).collect()
+}
+
+/// Whether `alert` is inhibited, or silenced by another silence than the `ignored` ones.
+fn is_muted(alert: &Value, ignored: &BTreeSet<&str>) -> bool {
+    items(&alert["status"]["inhibitedBy"]).next().is_some()
+        || items(&alert["status"]["silencedBy"]).any(|id| !ignored.contains(text(id)))
+}
+
+async fn compare_live_alerts(
+    old: &Client,
+    old_config: &Config,
+    new: &Client,
+) -> Result<Vec<Finding>, String> {
+    let old_alerts = old.get_json("/api/v2/alerts").await?;
+    let new_alerts = new.get_json("/api/v2/alerts").await?;
+    let silences = new.get_json("/api/v2/silences").await?;
+    let blanket = find_blanket_silences(&silences);
+    let mut muted_in_new = BTreeMap::new();
     for alert in items(&new_alerts) {
-        states.insert(labels_of(&alert["labels"])?, &alert["status"]["state"]);
+        muted_in_new.insert(labels_of(&alert["labels"])?, is_muted(alert, &blanket));
     }
 
     let mut findings = Vec::new();
-    for alert in items(&old_alerts) {
-        let labels = labels_of(&alert["labels"])?;
-        let receivers = items(&alert["receivers"]).filter_map(|it| it["name"].as_str());
-        let rendered = render(new, &labels, &alert["annotations"], false).await?;
-        let mut problems = find_problems(&receivers.collect(), &rendered);
-        match states.get(&labels) {
-            None => problems.push("it does not fire in Isobar with these labels".into()),
-            Some(state) if *state == "active" && alert["status"]["state"] == "suppressed" => {
-                problems.push("it is silenced or inhibited, but not in Isobar".into());
-            }
-            Some(_) => {}
-        }
+    let mut add = |labels, problems| {
         findings.push(Finding {
             kind: "alert",
             labels,
             problems,
-        });
+        })
+    };
+    for alert in items(&old_alerts) {
+        let labels = labels_of(&alert["labels"])?;
+        let rendered = render(new, &labels, &alert["annotations"], false).await?;
+        let mut problems = find_problems(old_config, &labels, &rendered);
+        let problem = match (
+            is_muted(alert, &BTreeSet::new()),
+            muted_in_new.remove(&labels),
+        ) {
+            (_, None) => Some("it does not fire in Isobar with these labels"),
+            (true, Some(false)) => Some("it is silenced or inhibited, but not in Isobar"),
+            (false, Some(true)) => Some("it is silenced or inhibited only in Isobar"),
+            _ => None,
+        };
+        problems.extend(problem.map(String::from));
+        add(labels, problems);
+    }
+    for (labels, is_muted) in muted_in_new {
+        // The old servers do not have the rules with which Isobar monitors itself.
+        if !is_muted
+            && !labels
+                .get("alertname")
+                .is_some_and(|it| it.starts_with("Isobar"))
+        {
+            add(labels, vec!["it fires only in Isobar".into()]);
+        }
     }
     Ok(findings)
 }
 
-async fn compare_rules(old_route: &Route, new: &Client) -> Result<Vec<Finding>, String> {
+async fn compare_rules(old: &Config, new: &Client) -> Result<Vec<Finding>, String> {
     let response = new
         .get_json("/api/v1/rules?type=alert&exclude_alerts=true")
         .await?;
@@ -146,10 +221,9 @@ async fn compare_rules(old_route: &Route, new: &Client) -> Result<Vec<Finding>, 
         }
         let rendered = render(new, &labels, &rule["annotations"], true).await?;
         let labels = labels_of(&rendered["labels"])?;
-        let routes = old_route.matching_routes(&labels).into_iter();
         findings.push(Finding {
             kind: "rule",
-            problems: find_problems(&routes.map(|it| it.receiver.as_str()).collect(), &rendered),
+            problems: find_problems(old, &labels, &rendered),
             labels,
         });
     }
@@ -178,9 +252,9 @@ pub(super) async fn run_compare_command(
     )
     .map_err(|error| format!("the configuration of the old Alertmanager: {error}"))?;
 
-    let mut findings = compare_live_alerts(&old, &new).await?;
+    let mut findings = compare_live_alerts(&old, &old_config, &new).await?;
     let alerts = findings.len();
-    findings.extend(compare_rules(&old_config.route, &new).await?);
+    findings.extend(compare_rules(&old_config, &new).await?);
     let rules = findings.len() - alerts;
     findings.retain(|it| !it.problems.is_empty());
 
@@ -218,5 +292,60 @@ pub(super) async fn run_compare_command(
     match findings.len() {
         0 => Ok(()),
         count => Err(format!("{count} of them differ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receiver_differs_by_its_integrations_and_time_intervals() {
+        let file =
+            "{route: {receiver: a}, receivers: [{name: a, webhook_configs: [{url: 'http://a'}]}]}";
+        let old = Config::parse(file, Path::new("")).unwrap();
+        let webhook = json!([{"name": "webhook[0]", "error": null}]);
+        let broken = json!([{"name": "webhook[0]", "error": "no template"}]);
+        for (route, problem) in [
+            (json!({"receiver": "a", "integrations": webhook}), None),
+            (
+                json!({"receiver": "b", "integrations": webhook}),
+                Some("to {\"b (webhook[0])\"}"),
+            ),
+            (
+                json!({"receiver": "a", "integrations": []}),
+                Some("to {\"a ()\"}"),
+            ),
+            (
+                json!({"receiver": "a", "integrations": webhook, "muteTimeIntervals": ["night"]}),
+                Some("except during night\"}"),
+            ),
+            (
+                json!({"receiver": "a", "integrations": broken}),
+                Some("fails: no template"),
+            ),
+        ] {
+            let labels = Labels::empty().with_label("alertname", "A");
+            let found = find_problems(&old, &labels, &json!({"routes": [route]}));
+            assert_eq!(found.len(), usize::from(problem.is_some()), "{found:?}");
+            assert!(
+                found
+                    .iter()
+                    .zip(problem)
+                    .all(|(found, end)| found.ends_with(end)),
+                "{found:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_silence_of_all_alerts_hides_no_other_muting() {
+        let silence = |id, value| json!({"id": id, "matchers": [{"name": "alertname", "isRegex": true, "value": value}]});
+        let silences = json!([silence("all", ".+"), silence("some", "A.+")]);
+        let blanket = find_blanket_silences(&silences);
+        let muted = |status| is_muted(&json!({"status": status}), &blanket);
+        assert!(!muted(json!({"silencedBy": ["all"]})));
+        assert!(muted(json!({"silencedBy": ["all", "some"]})));
+        assert!(muted(json!({"silencedBy": ["all"], "inhibitedBy": ["1"]})));
     }
 }

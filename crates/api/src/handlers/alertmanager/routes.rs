@@ -77,17 +77,19 @@ pub(crate) async fn get_routing_tree(
 
     if params.parse_bool_flag("render")? {
         let annotations = parse_pairs(&params, "annotation[]")?;
-        let (mut receivers, mut errors) = (Vec::new(), Vec::new());
+        let mut routes = Vec::new();
         for route in matched.into_iter().filter(|it| !it.receiver.is_empty()) {
             let rendered =
                 alerting.render_test_notification(route, labels.clone(), annotations.clone());
-            errors.extend(rendered.await?.into_iter().filter_map(|(integration, error)| {
-                Some(json!({"receiver": route.receiver, "integration": integration, "error": error?}))
+            routes.push(json!({
+                "receiver": route.receiver,
+                "integrations": Value::from_iter(rendered.await?.into_iter().map(|(name, error)| json!({"name": name, "error": error}))),
+                "muteTimeIntervals": route.mute_time_intervals,
+                "activeTimeIntervals": route.active_time_intervals,
             }));
-            receivers.push(&route.receiver);
         }
         let labels = Value::from_iter(labels.iter());
-        tree["rendered"] = json!({"labels": labels, "receivers": receivers, "errors": errors});
+        tree["rendered"] = json!({"labels": labels, "routes": routes});
     }
     Ok(success_response(|out| out.push_str(&tree.to_string())))
 }
