@@ -21,7 +21,8 @@ CHART = Path("prometheus-community/kube-prometheus-stack")
 NAME = "stack-kube-prometheus-stac"
 ALERTMANAGER = f"--server=http://{NAME}-alertmanager.monitoring:9093"
 MOCK = "http://10.90.0.1:8099"
-ALERT = {"alertname": "ShopDown", "namespace": "shop", "cluster": "eu", "prometheus": f"monitoring/{NAME}-prometheus"}
+EXTERNAL_LABELS = {"cluster": "eu", "prometheus": f"monitoring/{NAME}-prometheus"}
+ALERT = {"alertname": "ShopDown", "namespace": "shop", **EXTERNAL_LABELS}
 # The path, the sender and the body of each request to the mock.
 received: list[tuple[str, str, bytes]] = []
 
@@ -74,7 +75,11 @@ def install_stack() -> None:
     values: dict[str, Any] = {name: off for name in absent.split()} | {
         "global": {"imageRegistry": "registry.example.org"},
         "prometheusOperator": {"admissionWebhooks": off, "tls": off},
-        "alertmanager": {"config": routes(), "templateFiles": {"shop.tmpl": '{{ define "shop.title" }}Shop{{ end }}'}},
+        "alertmanager": {
+            "config": routes(),
+            "ingress": {"enabled": True, "hosts": ["alerts.example.org"]},
+            "templateFiles": {"shop.tmpl": '{{ define "shop.title" }}Shop{{ end }}'},
+        },
         "prometheus": {
             "additionalServiceMonitors": [monitor],
             "prometheusSpec": {
@@ -182,7 +187,8 @@ def install() -> None:
 
 def compare() -> None:
     eventually("the team's alert fires", lambda: query('ALERTS{alertname="ShopDown", alertstate="firing"}'))
-    assert "Compared 1 live alerts" in (report := step("3. Compare")), report
+    send_alert({"alertname": "Watchdog", "severity": "none", **EXTERNAL_LABELS})
+    assert "Compared 2 live alerts" in (report := step("3. Compare")), report
     assert "known" in kubectl("exec isobar-0 -- isobar alert silence query")
     assert not query('ALERTS{alertname="Unselected"}')
     time.sleep(10)
@@ -195,7 +201,7 @@ def cut_over() -> None:
     eventually("Isobar pages the team", lambda: notifications("ShopDown"))
     step("5. Turn off the old servers")
     step("6. Take over the Services")
-    assert not get("prometheuses,alertmanagers")["items"]
+    assert not get("prometheuses,alertmanagers")["items"] and get("ingresses")["items"]
     eventually(
         "the old Alertmanager is gone", lambda: not get("pods --selector app.kubernetes.io/name=alertmanager")["items"]
     )
@@ -228,5 +234,6 @@ def restart() -> None:
     wait_healthy(3)
     assert len(restarted(before)) == 3
     check_objects()
-    sh("kubectl --namespace shop delete prometheusrule shopdown")
-    eventually("the team's incident is resolved", lambda: notifications("ShopDown")[-1] == ("/team", "resolved"), 400)
+    patch = [{"op": "replace", "path": "/spec/groups/0/rules/0/expr", "value": "vector(1) < 0"}]
+    sh(f"kubectl --namespace shop patch prometheusrule shopdown --type json --patch '{json.dumps(patch)}'")
+    eventually("the team's incident is resolved", lambda: notifications("ShopDown")[-1] == ("/team", "resolved"))

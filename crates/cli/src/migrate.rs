@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser};
 use operator::{Migration, MigrationOptions};
 use promql::quote::escape_for_terminal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 #[derive(Parser, Debug)]
 #[command(
@@ -23,8 +23,8 @@ enum MigrateCommand {
 
 #[derive(Args, Debug)]
 struct OperatorArgs {
-    /// The output of `kubectl get prometheuses,alertmanagers,secrets,services,servicemonitors,podmonitors,deployments
-    /// --output json` in their namespace; - is standard input.
+    /// The JSON output of `kubectl get` for the Prometheus, the Alertmanager, and the Secrets, Services, Ingresses, service
+    /// accounts, monitors and Deployments of their namespace; - is standard input.
     objects: PathBuf,
     /// Directory for the generated files.
     #[arg(long, short, value_name = "DIR", default_value = ".")]
@@ -55,8 +55,45 @@ fn read_objects(file: &Path) -> Result<Vec<Value>, String> {
         .unwrap_or_else(|| vec![list]))
 }
 
-/// Writes the files, and returns the report.
-fn migrate(args: OperatorArgs) -> Result<String, String> {
+/// Returns the converted settings that Isobar would reject. Some are first used when the old servers
+/// are off, which is too late to find out.
+fn find_invalid_settings(migration: &Migration) -> Vec<String> {
+    let config = &migration.values["config"];
+    let jobs = &migration.secret["stringData"]["scrape-configs.yml"];
+    [
+        (
+            "values.yaml",
+            json!({"global": config["global"], "alerting": config["alerting"]}).to_string(),
+        ),
+        (
+            "takeover.yaml",
+            json!({"remote_write": migration.takeover_values["config"]["remote_write"]})
+                .to_string(),
+        ),
+        (
+            "secret.yaml",
+            format!(
+                "global: {}\n{}",
+                config["global"],
+                jobs.as_str().unwrap_or_default()
+            ),
+        ),
+    ]
+    .into_iter()
+    .filter_map(|(file, text)| {
+        config::load_config_from_str(&text, file, Path::new(""), &|_| None).err()
+    })
+    .flat_map(|error| {
+        error
+            .problems
+            .into_iter()
+            .map(move |it| format!("{}: {}", error.file, it.message))
+    })
+    .collect()
+}
+
+/// Writes the files. Returns the report, and whether Isobar accepts them.
+fn migrate(args: OperatorArgs) -> Result<(String, bool), String> {
     let objects = read_objects(&args.objects)
         .map_err(|error| format!("{}: {error}", args.objects.display()))?;
     let options = MigrationOptions {
@@ -106,6 +143,7 @@ fn migrate(args: OperatorArgs) -> Result<String, String> {
             .map_err(|error| format!("{}: {error}", path.display()))?;
         report += &format!("Wrote {}: {purpose}\n", path.display());
     }
+    let invalid = find_invalid_settings(&migration);
     for (title, fields) in [
         (
             "Not carried over, although they affect samples or alerts:",
@@ -114,6 +152,10 @@ fn migrate(args: OperatorArgs) -> Result<String, String> {
         (
             "Not carried over, because they describe the old pods; the chart has its own values:",
             &migration.pod_fields,
+        ),
+        (
+            "Isobar rejects these settings; correct them in the files:",
+            &invalid,
         ),
     ] {
         if !fields.is_empty() {
@@ -125,7 +167,7 @@ fn migrate(args: OperatorArgs) -> Result<String, String> {
             );
         }
     }
-    Ok(report)
+    Ok((report, invalid.is_empty()))
 }
 
 /// Runs `isobar migrate` with the arguments that follow the command name.
@@ -141,13 +183,41 @@ pub(crate) fn run_migrate_command(args: Vec<String>) -> ExitCode {
         Err(code) => return code,
     };
     match migrate(args) {
-        Ok(report) => {
+        Ok((report, is_valid)) => {
             print!("{report}");
-            ExitCode::SUCCESS
+            ExitCode::from(u8::from(!is_valid))
         }
         Err(message) => {
             eprintln!("isobar migrate: {}", escape_for_terminal(&message));
             ExitCode::FAILURE
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_converted_setting_that_isobar_rejects_is_named() {
+        let invalid = |endpoint: Value| {
+            let object = json!({"kind": "Prometheus", "metadata": {"name": "a"}, "spec": {"remoteWrite": [endpoint]}});
+            let options = MigrationOptions {
+                service: "isobar".into(),
+                ..MigrationOptions::default()
+            };
+            find_invalid_settings(&Migration::from_objects(&[object], &options).unwrap())
+        };
+        let identity = json!({"cloud": "AzurePublic", "managedIdentity": {"clientId": "00000000-0000-0000-0000-000000000000"}});
+        let queue = json!({"retryOnRateLimit": true, "maxRetries": 1});
+        assert_eq!(
+            invalid(json!({"url": "https://a", "azureAd": identity, "queueConfig": queue})),
+            [""; 0]
+        );
+        let found = invalid(json!({"url": "https://a", "fieldOfTomorrow": 1}));
+        assert!(
+            found[0].starts_with("takeover.yaml: ") && found[0].contains("field_of_tomorrow"),
+            "{found:?}"
+        );
     }
 }

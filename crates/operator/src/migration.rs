@@ -72,6 +72,16 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+/// Returns the annotations of `object`, except those that Helm and kubectl maintain.
+fn own_annotations(object: &Value) -> Map<String, Value> {
+    let mut annotations = object["metadata"]["annotations"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    annotations.retain(|name, _| !name.contains("helm.sh/") && !name.starts_with("kubectl."));
+    annotations
+}
+
 /// Appends `item` to `list`, which may still be null, unless it is there.
 fn push(list: &mut Value, item: Value) {
     match list {
@@ -207,6 +217,7 @@ impl Migration {
             }
         }
         migration.take_over_services(&prometheus, 9090);
+        migration.keep_ingresses(&prometheus);
         migration.remove_replaced_alertmanagers(&mut prometheus);
         migration.report_remaining_fields(&prometheus);
         migration.kept_objects.sort();
@@ -266,13 +277,7 @@ impl Migration {
             if let Some(kind @ ("NodePort" | "LoadBalancer")) = service["spec"]["type"].as_str() {
                 alias["type"] = kind.into();
                 // These decide who can reach a load balancer.
-                let mut annotations = service["metadata"]["annotations"]
-                    .as_object()
-                    .cloned()
-                    .unwrap_or_default();
-                annotations
-                    .retain(|name, _| !name.contains("helm.sh/") && !name.starts_with("kubectl."));
-                alias["annotations"] = annotations.into();
+                alias["annotations"] = own_annotations(service).into();
                 alias["loadBalancerSourceRanges"] =
                     items(&service["spec"]["loadBalancerSourceRanges"])
                         .cloned()
@@ -283,6 +288,22 @@ impl Migration {
             // A Service of the operator is deleted with its owner, whatever its annotations say.
             if service["metadata"]["ownerReferences"].is_null() {
                 self.kept_objects.push(format!("service/{name}"));
+            }
+        }
+    }
+
+    /// Keeps the Ingresses that lead to a Service which Isobar takes over.
+    fn keep_ingresses(&mut self, source: &Source<'_>) {
+        for ingress in source.neighbours_of_kind("Ingress") {
+            let paths = items(&ingress["spec"]["rules"]).flat_map(|it| items(&it["http"]["paths"]));
+            let backends = paths
+                .map(|it| &it["backend"])
+                .chain([&ingress["spec"]["defaultBackend"]]);
+            let mut services =
+                backends.map(|it| format!("service/{}", text(&it["service"]["name"])));
+            if services.any(|it| self.services.contains(&it)) {
+                self.kept_objects
+                    .push(format!("ingress/{}", text(&ingress["metadata"]["name"])));
             }
         }
     }
@@ -308,6 +329,16 @@ impl Migration {
     }
 
     fn report_remaining_fields(&mut self, source: &Source<'_>) {
+        let account = source.spec.get("serviceAccountName");
+        let accounts = source.neighbours_of_kind("ServiceAccount");
+        for account in accounts.filter(|it| Some(&it["metadata"]["name"]) == account) {
+            // They often give the pods a cloud identity.
+            for name in own_annotations(account).keys() {
+                self.lost_fields
+                    .push(source.describe(&format!("serviceAccountName: its annotation {name}")));
+            }
+        }
+
         let mut pod_fields = Vec::new();
         for (key, value) in &source.spec {
             if is_null_or_empty_json(value)

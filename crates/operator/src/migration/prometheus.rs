@@ -1,6 +1,6 @@
 //! The fields of a `Prometheus` object.
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{Migration, Source, items, push, text};
 use crate::relabel::convert_relabelings;
@@ -19,6 +19,12 @@ fn find_kubelet_service(objects: &[Value]) -> Option<&str> {
         .flat_map(|it| items(&it["spec"]["template"]["spec"]["containers"]));
     (containers.flat_map(|it| items(&it["args"])))
         .find_map(|it| text(it).strip_prefix("--kubelet-service="))
+}
+
+fn rename_field(fields: &mut Map<String, Value>, from: &str, to: &str) {
+    if let Some(value) = fields.remove(from) {
+        fields.insert(to.to_owned(), value);
+    }
 }
 
 impl Migration {
@@ -153,6 +159,17 @@ impl Migration {
             let mut fields = endpoint.as_object().cloned().unwrap_or_default();
             let [rules, headers, version] =
                 ["writeRelabelConfigs", "headers", "messageVersion"].map(|key| fields.remove(key));
+            rename_field(&mut fields, "azureAd", "azuread");
+            if let Some(Value::Object(queue)) = fields.get_mut("queueConfig") {
+                rename_field(queue, "retryOnRateLimit", "retry_on_http_429");
+                if queue.remove("maxRetries").is_some() {
+                    self.lost_fields
+                        .push(format!("{field}.queueConfig.maxRetries"));
+                }
+            }
+            if let Some(Value::Object(sigv4)) = fields.get_mut("sigv4") {
+                rename_field(sigv4, "useFIPSSTSEndpoint", "use_fips_sts_endpoint");
+            }
             match self.convert_with_files(source, &fields.into()) {
                 Ok(mut converted) => {
                     if let Some(rules) = rules {

@@ -30,7 +30,8 @@ fn every_field_of_a_prometheus_is_converted_or_named() {
         "additionalScrapeConfigs": reference("jobs"), "additionalAlertRelabelConfigs": reference("relabel"),
         "alerting": {"alertmanagers": [{"name": "elsewhere"}]},
         "remoteWrite": [
-            {"url": "https://cloud/push", "headers": {"X-Scope-OrgID": "a"}, "basicAuth": {"password": reference("login")}},
+            {"url": "https://cloud/push", "headers": {"X-Scope-OrgID": "a"}, "basicAuth": {"password": reference("login")},
+             "queueConfig": {"retryOnRateLimit": true, "maxRetries": 3}},
             {"url": "http://isobar.monitoring.svc:9090/api/v1/write"},
             {"url": "https://aws", "sigv4": {"accessKey": reference("aws")}},
         ],
@@ -72,6 +73,7 @@ fn every_field_of_a_prometheus_is_converted_or_named() {
         json!([{
             "url": "https://cloud/push", "headers": {"X-Scope-OrgID": "a"},
             "basic_auth": {"password_file": "/etc/prometheus/secrets/login/k"},
+            "queue_config": {"retry_on_http_429": true},
         }])
     );
     assert_eq!(
@@ -88,6 +90,7 @@ fn every_field_of_a_prometheus_is_converted_or_named() {
         Vec::from_iter(lost),
         [
             "externalLabels.pod",
+            "remoteWrite[0].queueConfig.maxRetries",
             "remoteWrite[1]: it leads to Isobar itself",
             "remoteWrite[2]: access_key cannot be read from a file",
             "alerting.alertmanagers[0]",
@@ -115,6 +118,14 @@ fn an_alertmanager_keeps_its_global_configuration_and_its_service() {
             &json!({"selector": selector, "ports": ports}),
         )
     };
+    let ingress = |name: &str| {
+        let path = json!({"backend": {"service": {"name": name}}});
+        object(
+            "Ingress",
+            name,
+            &json!({"rules": [{"http": {"paths": [path]}}]}),
+        )
+    };
     let migration = migrate(&[
         object(
             "Prometheus",
@@ -124,6 +135,8 @@ fn an_alertmanager_keeps_its_global_configuration_and_its_service() {
         object("Alertmanager", "main", &spec),
         service("alerts", "main"),
         service("foreign", "other"),
+        ingress("alerts"),
+        ingress("foreign"),
     ])
     .unwrap();
 
@@ -143,7 +156,12 @@ fn an_alertmanager_keeps_its_global_configuration_and_its_service() {
     );
     assert_eq!(
         migration.kept_objects,
-        ["configmap/texts", "secret/slack", "service/alerts"]
+        [
+            "configmap/texts",
+            "ingress/alerts",
+            "secret/slack",
+            "service/alerts"
+        ]
     );
     assert_eq!(
         migration.lost_fields,
