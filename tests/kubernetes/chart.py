@@ -57,7 +57,7 @@ def install() -> None:
 def install_released_chart() -> None:
     push_image()
     sh(f"mkdir released && git -C {ROOT} archive 26dc860b deploy/helm/isobar | tar --extract --directory released")
-    workloads = "frontends.enabled=true,scrapers.enabled=true,service.aliases={prometheus}"
+    workloads = "frontends.enabled=true,scrapers.enabled=true,service.aliases={prometheus},resources.requests.cpu=100m"
     sh(f"cd released && {INSTALL} {REGISTRY} --set '{workloads}' --wait")
 
 
