@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::fill::Gap;
 use super::outage::{LONGEST_HOLD, format_time};
+use super::unscraped::RecentHolds;
 use super::{Inputs, Outage, OutageCause};
 use crate::group::{RunningGroup, Shared};
 use crate::rule::Rule;
@@ -21,6 +22,7 @@ pub(crate) struct Recovery {
     /// The time before this node took the group over in which no node evaluated rules.
     pub(crate) time_without_rules: Option<Outage>,
     pub(super) gap: Option<Gap>,
+    pub(super) recent_holds: RecentHolds,
     /// The last time at which an evaluation had to wait.
     pub(super) waited_until: i64,
     /// Until it has caught up, the group waits for the groups that it reads, but not beyond this.

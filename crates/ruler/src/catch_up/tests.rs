@@ -436,6 +436,24 @@ async fn an_alert_that_resolves_first_after_a_long_stop_is_pending_when_it_retur
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backlog_that_arrives_before_the_scrapers_are_seen_changes_no_alert() {
+    let rules = "groups: [{name: g, interval: 15s, rules: [{alert: Few, expr: sum(up) < 2},
+        {alert: Busy, expr: 'sum(rate(requests[5m])) > 1.8'}]}]";
+    let mut it = Installation::start_with_rules(rules, "Busy").await;
+    let outage = it.begin_outage(OutageCause::Scraping, 60);
+    it.run(10, &[]).await;
+    it.deliver("a", it.now());
+    it.deliver("b", outage.start + MINUTE);
+    sleep(SECOND * 25).await;
+    it.assert_alerts("Busy", "");
+
+    // Senders whose samples have a gap are held no longer than that.
+    it.run(1, &["a"]).await;
+    assert_eq!(it.sent(false), "Busy");
+    assert!(it.sent(true).contains("Few"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_sender_that_returns_while_scrapers_are_out_is_no_longer_held() {
     let rules = "groups: [{name: g, interval: 30s, rules: [{alert: Down, expr: up == 0}]}]";
     let mut it = Installation::start_with_rules(rules, "").await;

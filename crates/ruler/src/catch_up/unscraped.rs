@@ -1,6 +1,6 @@
 //! Finds the jobs that have a gap, and holds the results that the gap could change. Times are in ms.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use model::scope::REGION_LABEL;
@@ -21,6 +21,31 @@ pub(super) const SHORTEST_GAP: i64 = 60_000;
 
 /// The jobs that each query has found. The rules of a group share many selectors.
 pub(super) type JobsByQuery = BTreeMap<String, Vec<Labels>>;
+
+/// The holds that the last evaluations in an outage of the scrapers have found, with their times.
+///
+/// The backlog of a scraper arrives in parts, and before its return is detected. Its job then looks
+/// like that of a sender. So a hold ends only [`DETECTION_TIME`] after it was no longer found.
+#[derive(Debug, Default)]
+pub(super) struct RecentHolds(VecDeque<(i64, Vec<Vec<Hold>>)>);
+
+impl RecentHolds {
+    /// Adds the holds of each rule that were found at `now`, and returns all that apply.
+    fn add(&mut self, now: i64, found: Vec<Vec<Hold>>) -> Vec<Vec<Hold>> {
+        let mut holds = vec![Vec::new(); found.len()];
+        self.0.push_back((now, found));
+        // The absolute difference allows for a clock that was set back.
+        while (self.0.get(1)).is_some_and(|(time, _)| (now - time).abs() >= DETECTION_TIME) {
+            self.0.pop_front();
+        }
+        for (_, found) in self.0.iter().rev() {
+            for (holds, found) in holds.iter_mut().zip(found) {
+                holds.extend_from_slice(found);
+            }
+        }
+        holds
+    }
+}
 
 pub(crate) fn format_selector(matchers: &[Matcher]) -> String {
     let matchers = matchers.iter().map(|matcher| {
@@ -115,9 +140,16 @@ impl RunningGroup {
                     (state.lock().0.alerts.values()).any(|it| it.state == AlertState::Firing);
                 found.extend(self.hold_resolutions(outage, time).filter(|_| is_firing));
             }
-            holds.push(Hold::combine(found));
+            holds.push(found);
         }
-        holds
+
+        let recent = &mut self.recovery.lock().recent_holds;
+        if (outages.iter()).any(|it| it.cause == OutageCause::Scraping && it.end.is_none()) {
+            holds = recent.add(self.shared.clock.now_ms(), holds);
+        } else {
+            *recent = RecentHolds::default();
+        }
+        holds.into_iter().map(Hold::combine).collect()
     }
 
     /// Holds the results of the jobs that nobody scrapes, while other samples are still stored.
