@@ -39,6 +39,7 @@ impl RunningGroup {
         let samples = match self.retry_until_deadline(due.retry_until, None, read).await {
             Ok(samples) => samples,
             Err(error) => {
+                self.shared.metrics.failed_adoptions.inc();
                 tracing::error!(alert = %rule.name, %error, "failed to read ALERTS_FOR_STATE; the alerts of the new rule start as pending");
                 return;
             }

@@ -42,6 +42,7 @@ pub(crate) struct Metrics {
     pub(crate) retries: Counter,
     pub(crate) renewed: Counter,
     pub(crate) withheld: Counter,
+    pub(crate) failed_adoptions: Counter,
     pub(crate) filled: Counter,
     pub(crate) unfilled: Counter,
     pub(crate) backfill_failures: Counter,
@@ -71,6 +72,7 @@ impl Metrics {
             retries: Counter::default(),
             renewed: Counter::default(),
             withheld: Counter::default(),
+            failed_adoptions: Counter::default(),
             filled: Counter::default(),
             unfilled: Counter::default(),
             backfill_failures: Counter::default(),
@@ -190,6 +192,11 @@ impl Metrics {
             "isobar_rule_alerts_withheld",
             "Updates of firing alerts that were not sent after an outage, because a later evaluation has to confirm them",
             metrics.withheld.clone(),
+        );
+        registry.register(
+            "isobar_rule_adoption_failures",
+            "Failed reads of ALERTS_FOR_STATE for new rules, whose alerts then start as pending",
+            metrics.failed_adoptions.clone(),
         );
         registry.register(
             "isobar_rule_held_rules",
