@@ -50,6 +50,7 @@ use http_client::{ClientError, HttpConfig, RequestClient};
 use model::seam::SystemClock;
 use scrape::JobConfig;
 
+pub use ::operator::ObjectsVersion;
 pub use built_in_alerts::BuiltInAlerts;
 pub use engine::{FileRetention, Storage};
 pub use federation::validate_query_frontend_config;
@@ -131,8 +132,8 @@ pub struct LoadedConfig {
     pub alerting_parts: Vec<String>,
     /// Whether Prometheus Operator objects belong to the configuration, but are not all known.
     pub lacks_operator_objects: bool,
-    /// When those objects were saved, in ms, as long as they come only from the node's disk.
-    pub operator_objects_saved_at: Option<i64>,
+    /// The version of those objects that the node has, if it has all.
+    pub operator_objects_version: Option<ObjectsVersion>,
     /// The settings of the configuration file's `alerting` section.
     pub alerting: AlertingSection,
     /// The endpoints in the configuration file's `remote_write` section.
@@ -456,7 +457,7 @@ fn parse_main_config_file(
         slo_objects: BTreeMap::new(),
         alerting_parts: Vec::new(),
         lacks_operator_objects: false,
-        operator_objects_saved_at: None,
+        operator_objects_version: None,
         alerting,
         remote_write,
         storage,

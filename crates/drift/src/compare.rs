@@ -39,8 +39,6 @@ pub(super) struct NodeSettings {
     /// the settings that its roles use.
     pub(super) values: BTreeMap<String, String>,
     pub(super) operator_objects: OperatorObjects,
-    /// When those objects were saved, in ms, as long as they come only from the node's disk.
-    pub(super) operator_objects_saved_at: Option<i64>,
 }
 
 /// Whether a node has the Prometheus Operator objects that its configuration selects.
@@ -49,9 +47,9 @@ pub(super) enum OperatorObjects {
     /// It has them, or selects none.
     #[default]
     Known,
-    /// It has only just begun to read them.
+    /// It lacks them, and waits for the API server or relies on other nodes.
     Awaited,
-    /// It has failed to read them in time.
+    /// It lacks them, and so have all nodes of one of its roles for too long.
     Missing,
 }
 
@@ -101,6 +99,10 @@ pub(super) struct ComparisonResult {
     pub(super) unassigned: Vec<&'static str>,
     /// Whether a role is unassigned because none of its nodes has the Prometheus Operator objects.
     pub(super) lacks_operator_objects: bool,
+    /// Whether no running node of one of this node's roles has the objects.
+    pub(super) awaits_operator_objects: bool,
+    /// Whether this node cannot leave the work of its objects to others, however old they are.
+    pub(super) is_last_resort: bool,
     /// Whether this node may hold the alerting lease.
     pub(super) may_alert: bool,
 }
@@ -232,37 +234,29 @@ pub(super) fn compare_node_settings_for_drift(
 /// Reports the roles in which no running node has the Prometheus Operator objects. A node without
 /// them would send alerts to the wrong receivers, so it takes the lease only as the last resort.
 fn check_operator_objects(me: &Member, members: &[Member], verdict: &mut ComparisonResult) {
-    let is_missing = |role: &str| {
+    let states_of = |role: &str| {
         let nodes = members
             .iter()
             .filter(|it| it.is_up && it.settings.roles.contains(role));
-        let states = BTreeSet::from_iter(nodes.map(|it| it.settings.operator_objects));
-        states.contains(&OperatorObjects::Missing) && !states.contains(&OperatorObjects::Known)
+        BTreeSet::from_iter(nodes.map(|it| it.settings.operator_objects))
     };
+    let is_awaited = |role: &str| !states_of(role).contains(&OperatorObjects::Known);
     let roles = Vec::from_iter(
-        WORK_ROLES
-            .into_iter()
-            .map(|it| it.0)
-            .filter(|it| is_missing(it)),
+        (WORK_ROLES.into_iter().map(|it| it.0))
+            .filter(|it| is_awaited(it) && states_of(it).contains(&OperatorObjects::Missing)),
     );
+    let own_roles = &me.settings.roles;
+    verdict.awaits_operator_objects = own_roles.iter().any(|it| is_awaited(it));
+    // A node without these roles needs the routes only for built-in alerts.
+    verdict.is_last_resort = own_roles.is_empty() || roles.iter().any(|it| own_roles.contains(*it));
     verdict.may_alert &=
         me.settings.operator_objects == OperatorObjects::Known || roles.contains(&"alert");
-
-    // A node may have missed changes while it was down.
-    let age = |it: &NodeSettings| Reverse(it.operator_objects_saved_at.unwrap_or(i64::MAX));
-    verdict.may_alert &= !members.iter().any(|it| {
-        it.is_up
-            && it.node != me.node
-            && it.settings.is_role_enabled_and_configured("alert")
-            && it.settings.operator_objects == OperatorObjects::Known
-            && age(&it.settings) < age(&me.settings)
-    });
     if roles.is_empty() {
         return;
     }
 
     let note = format!(
-        "No running node with the role {} has the Prometheus Operator objects, so their jobs, rules or routes are not in effect. \
+        "No running node with the role {} has the Prometheus Operator objects, so their jobs, rules or routes are missing or outdated. \
          The log has the errors.",
         roles.join(" or ")
     );
@@ -371,26 +365,9 @@ mod tests {
             let verdicts = extract_drift_result_for_each_node(&members, |verdict| verdict);
             assert_eq!([verdicts[0].may_alert, verdicts[1].may_alert], may_alert);
             assert_eq!(verdicts[0].lacks_operator_objects, is_reported);
+            assert_eq!(verdicts[1].is_last_resort, is_reported);
+            assert_eq!(verdicts[1].awaits_operator_objects, states[0] != Known);
             assert_eq!(verdicts[0].unassigned.len(), 3 * usize::from(is_reported));
-        }
-    }
-
-    #[test]
-    fn the_nodes_with_the_newest_operator_objects_alert() {
-        for (saved_at, may_alert) in [
-            ([None, None], [true, true]),
-            ([Some(9), None], [false, true]),
-            ([Some(9), Some(5)], [true, false]),
-            ([Some(5), Some(5)], [true, true]),
-        ] {
-            let mut members = test_cluster_members(3);
-            members[2].is_up = false;
-            for (member, time) in members.iter_mut().zip(saved_at.into_iter().chain([None])) {
-                member.settings.work.insert("alert".into());
-                member.settings.operator_objects_saved_at = time;
-            }
-            let verdicts = extract_drift_result_for_each_node(&members, |it| it.may_alert);
-            assert_eq!(verdicts[..2], may_alert, "{saved_at:?}");
         }
     }
 

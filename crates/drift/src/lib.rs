@@ -7,16 +7,18 @@
 //!
 //! [`ConfigComparison`] publishes the settings and applies the verdict. `compare` derives the
 //! verdict from the settings of all members, and `encoding` defines the bytes that are compared.
+//! `operator_objects` decides whether this node's Prometheus Operator objects are current.
 
 mod compare;
 mod encoding;
+mod operator_objects;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use api::{Notifications, Readiness};
-use config::LoadedConfig;
+use config::{LoadedConfig, ObjectsVersion};
 use futures::future::join_all;
 use model::seam::{BoxFuture, Clock};
 use model::{Failure, Labels, NodeId, TenantId};
@@ -31,9 +33,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::compare::{
-    ComparisonResult, Member, NodeSettings, OperatorObjects, WORK_ROLES,
-    compare_node_settings_for_drift,
+    ComparisonResult, Member, NodeSettings, WORK_ROLES, compare_node_settings_for_drift,
 };
+use self::operator_objects::ObjectsJudge;
+pub use self::operator_objects::ObjectsUse;
 
 /// The name of a lease whose holder does not matter: every node that compares its configuration
 /// with the others applies for it, so that the list of applicants shows which nodes are up.
@@ -44,9 +47,6 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a starting node waits for the quorum to commit its settings, and then for other nodes
 /// to acknowledge them.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node may take to read its Prometheus Operator objects before the cluster alerts
-/// without them.
-const OPERATOR_OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the published settings of the members say about their roles.
 #[derive(Clone, Debug, Default)]
@@ -100,8 +100,7 @@ pub struct ConfigComparison {
     /// The last comparison of the cluster members' configurations: its result, the members that
     /// were compared, and whether every member had published its settings.
     last_comparison: Mutex<(ComparisonResult, Vec<Member>, bool)>,
-    /// The monotonic time since which this node lacks its Prometheus Operator objects.
-    lacks_objects_since: Mutex<Option<Duration>>,
+    operator_objects: ObjectsJudge,
     may_alert: watch::Sender<bool>,
     suspended: watch::Sender<bool>,
     role_status: watch::Sender<RoleStatus>,
@@ -200,13 +199,13 @@ impl ConfigComparison {
             replication: Arc::downgrade(replication),
             node: replication.node_id(),
             participants: coordinator.watch_lease_participants(LEASE_NAME),
+            operator_objects: ObjectsJudge::new(replication.coordinator()),
             coordinator,
             roles,
             delta_mode: settings.delta_mode,
             external_url: external_url.trim_end_matches('/').to_owned(),
             local_settings: Mutex::new(local_settings),
             last_comparison: Mutex::default(),
-            lacks_objects_since: Mutex::default(),
             may_alert: watch::Sender::new(false),
             suspended: watch::Sender::new(false),
             role_status: watch::Sender::default(),
@@ -231,6 +230,16 @@ impl ConfigComparison {
     /// Subscribes to which work is not done, and which nodes can notify of that.
     pub fn watch_role_status(&self) -> watch::Receiver<RoleStatus> {
         self.role_status.subscribe()
+    }
+
+    /// Decides what this node does with that `version` of the Prometheus Operator objects.
+    pub fn decide_use_of_objects(&self, version: Option<ObjectsVersion>) -> ObjectsUse {
+        (self.operator_objects).decide_use(version, &self.last_comparison.lock().0)
+    }
+
+    /// Subscribes to that decision for the objects of the active configuration.
+    pub fn watch_use_of_objects(&self) -> watch::Receiver<ObjectsUse> {
+        self.operator_objects.watch_use()
     }
 
     /// Publishes this node's multi-tenancy settings to the cluster. On return, this node and the
@@ -419,8 +428,11 @@ impl ConfigComparison {
         let mut local = self.local_settings.lock();
         local.work =
             selected_role_names([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
-        local.operator_objects = self.state_of_operator_objects(loaded);
-        local.operator_objects_saved_at = loaded.operator_objects_saved_at;
+        local.operator_objects = (self.operator_objects).observe(
+            loaded,
+            &last_comparison.0,
+            self.clock.monotonic_time(),
+        );
         local.values = values
             .into_iter()
             .filter(|(_, used, _)| *used)
@@ -434,16 +446,6 @@ impl ConfigComparison {
         self.refresh_settings_comparison();
     }
 
-    fn state_of_operator_objects(&self, loaded: &LoadedConfig) -> OperatorObjects {
-        let (mut since, now) = (self.lacks_objects_since.lock(), self.clock.monotonic_time());
-        *since = loaded.lacks_operator_objects.then(|| since.unwrap_or(now));
-        match *since {
-            None => OperatorObjects::Known,
-            Some(since) if now < since + OPERATOR_OBJECTS_TIMEOUT => OperatorObjects::Awaited,
-            Some(_) => OperatorObjects::Missing,
-        }
-    }
-
     /// Keeps this node's published settings and the result of comparing them up to date, calling
     /// `update` to refresh the settings. Never returns.
     pub async fn publish_and_compare_settings_periodically(
@@ -453,8 +455,9 @@ impl ConfigComparison {
         let publishing = async {
             let mut was_failing = false;
             loop {
-                let outcome = self.publish_settings_if_changed().await;
-                if let Err(error) = outcome.as_ref().map(drop)
+                let published = self.publish_settings_if_changed().await;
+                let outcome = published.and(self.operator_objects.record_last_read().await);
+                if let Err(error) = &outcome
                     && !was_failing
                 {
                     tracing::warn!(%error, "this node's settings are not published yet; retrying");

@@ -26,7 +26,9 @@ use serde_json::{Value, json};
 use convert::Converter;
 pub use migration::{Migration, MigrationOptions};
 pub use secrets::{SecretKind, SecretRef, Secrets};
-pub use watcher::{KindSelection, MergedObjects, Operator, OperatorConfig, SCRAPE_KINDS};
+pub use watcher::{
+    KindSelection, MergedObjects, ObjectsVersion, Operator, OperatorConfig, SCRAPE_KINDS,
+};
 
 /// The supported kinds of Prometheus Operator objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

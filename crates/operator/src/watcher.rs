@@ -13,6 +13,7 @@ use std::time::Duration;
 use discovery::kubernetes::Access;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -82,8 +83,17 @@ pub struct MergedObjects {
     /// Whether objects may be missing, because they have not been read yet, or because there is no
     /// valid global `AlertmanagerConfig`.
     pub is_incomplete: bool,
-    /// When the objects were saved, in ms, as long as they come only from the node's disk.
-    pub saved_at: Option<i64>,
+}
+
+/// Identifies the objects and Secrets that a node has, so that nodes can compare theirs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ObjectsVersion {
+    /// A digest of what the node selects. Only equal selections are comparable.
+    pub selection: u64,
+    /// A digest of the objects and their Secrets.
+    pub contents: u64,
+    /// Whether the API server has not confirmed them since the node started.
+    pub is_from_disk: bool,
 }
 
 /// The Prometheus Operator objects that this node watches.
@@ -99,6 +109,7 @@ pub struct Operator {
     /// with the reasons.
     rejected: watch::Sender<Rejections>,
     object_counts: Family<State, Gauge>,
+    failed_saves: Counter,
 }
 
 impl Operator {
@@ -116,6 +127,12 @@ impl Operator {
             "Prometheus Operator objects that are part of the configuration, and those skipped as invalid",
             object_counts.clone(),
         );
+        let failed_saves = Counter::default();
+        registry.register(
+            "isobar_operator_objects_save_failures",
+            "Failed attempts to save the Prometheus Operator objects in the data directory",
+            failed_saves.clone(),
+        );
 
         let file = data_dir.join(FILE_NAME);
         Self {
@@ -126,11 +143,27 @@ impl Operator {
             file,
             rejected: watch::Sender::default(),
             object_counts,
+            failed_saves,
         }
     }
 
     fn known(&self) -> Arc<KnownObjects> {
         Arc::clone(&self.known.lock())
+    }
+
+    /// Returns the version of the objects, or `None` if some have never been read.
+    pub fn version(&self, config: &OperatorConfig) -> Option<ObjectsVersion> {
+        let known = self.known();
+        let selection = (
+            self.kinds,
+            (&config.namespaces, &config.selector, &config.kinds),
+            &config.conversion.global_alertmanager_config,
+        );
+        known.is_complete.then(|| ObjectsVersion {
+            selection: known::digest(&format!("{selection:?}")),
+            contents: known.digest(),
+            is_from_disk: known.is_from_disk,
+        })
     }
 
     /// Passes each converted Prometheus Operator object, with its display name, to `add_object`. An
@@ -198,7 +231,6 @@ impl Operator {
         MergedObjects {
             unused_fields,
             is_incomplete,
-            saved_at: known.saved_at,
         }
     }
 
@@ -286,6 +318,7 @@ impl Operator {
         let (known, file) = (self.known(), self.file.clone());
         let saved = tokio::task::spawn_blocking(move || known.save(&file)).await;
         if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
+            self.failed_saves.inc();
             tracing::error!(file = %self.file.display(), %error, "failed to save the Prometheus Operator objects");
         }
     }

@@ -81,7 +81,10 @@ impl Setup {
                 "prometheus.yml",
                 json!({
                     "global": {"evaluation_interval": "1s"}, "rule_files": ["rules.yml"],
-                    "isobar": {"alertmanager_file": "alertmanager.yml", "prometheus_operator": operator},
+                    "isobar": {
+                        "alertmanager_file": "alertmanager.yml", "prometheus_operator": operator,
+                        "built_in_alerts": {"for": "1s"},
+                    },
                 }),
             ),
         ] {
@@ -100,6 +103,20 @@ impl Setup {
             self.dir.path().join("prometheus.yml").display()
         );
         Node::start(&self.dir.path().join("data"), &[&config])
+    }
+
+    /// Starts a member of a cluster, and returns it with its peer address.
+    fn start_member(&self, name: &str, flags: &[&str]) -> Result<(Node, String)> {
+        let config = self.dir.path().join("prometheus.yml");
+        let (mut node, address) = Node::builder(&self.dir.path().join(name))
+            .flags(flags)
+            .flags(&[
+                format!("--config.file={}", config.display()),
+                format!("--node.name={name}"),
+            ])
+            .spawn_member()?;
+        node.wait_until_ready()?;
+        Ok((node, address))
     }
 
     /// Returns the status of each notification of the alert `name` at `path`.
@@ -197,6 +214,42 @@ fn without_any_objects_rule_files_page_and_the_watchdog_stops() -> Result<()> {
     setup.wait_for_page(&mut node, "/team", "Team")?;
     wait_until_shown(&mut node, "/api/v1/alerts", "Watchdog", true)?;
     ensure!(setup.notified("/all", "Team").is_empty());
+    Ok(())
+}
+
+#[test]
+fn objects_that_missed_a_change_count_as_none() -> Result<()> {
+    const OUTDATED: &str = "Operator objects are outdated";
+    const LACKING: &str = "has the Prometheus Operator objects";
+    let setup = Setup::new(json!({}))?;
+    let flags = ["--role=store,query,scrape", "--cluster.bootstrap-expect=1"];
+    let (mut store, address) = setup.start_member("store", &flags)?;
+    let flags = ["--role=rule,alert", &format!("--cluster.join={address}")];
+    let (mut outdated, _) = setup.start_member("outdated", &flags)?;
+    setup.wait_for_page(&mut outdated, "/team", "Team")?;
+    outdated.stop()?;
+
+    let rule = json!({"alert": "New", "expr": "vector(1)", "labels": {"namespace": "shop"}});
+    let groups = json!({"groups": [{"name": "g", "rules": [rule]}]});
+    setup.api.put_object(RULES, object("shop", "pay", &groups));
+    let (mut current, _) = setup.start_member("current", &flags)?;
+    setup.wait_for_page(&mut current, "/team", "New")?;
+    setup.api.fail_requests(Some(503));
+    let (mut outdated, _) = setup.start_member("outdated", &flags)?;
+    ensure!(outdated.wait_for_log(OUTDATED)?.contains("in_use=false"));
+
+    current.kill()?;
+    wait_until_shown(&mut store, "/api/v1/notifications", LACKING, true)?;
+    outdated.wait_for_log("in_use=true")?;
+    setup.wait_for_page(&mut store, "/all", "IsobarNoNodeForRole")?;
+    wait_until_shown(&mut outdated, "/api/v1/alerts", "FromFile", true)?;
+    wait_until_shown(&mut outdated, "/api/v1/alerts", "Watchdog", false)?;
+
+    let (mut current, _) = setup.start_member("current", &flags)?;
+    wait_until_shown(&mut store, "/api/v1/notifications", LACKING, false)?;
+    wait_until_shown(&mut current, "/api/v1/alerts", "Watchdog", true)?;
+    wait_until_shown(&mut outdated, "/api/v1/alerts", "Team", false)?;
+    ensure!(!current.read_log().iter().any(|it| it.contains(OUTDATED)));
     Ok(())
 }
 

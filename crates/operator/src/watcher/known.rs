@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::events::ObjectRef;
 use crate::{ConversionSettings, ConvertedObject, Object, SecretKind, SecretRef, Secrets};
@@ -27,9 +26,13 @@ pub(super) struct KnownObjects {
     pub(super) ignored_fields: Vec<String>,
     /// The name and the conversion of the global `AlertmanagerConfig` when it was last valid.
     pub(super) last_global_config: Option<((String, String), String)>,
-    /// When the file was written, in ms, if the API server has not answered since it was loaded.
+    /// Whether the API server has not answered for everything since the file was loaded.
     #[serde(skip)]
-    pub(super) saved_at: Option<i64>,
+    pub(super) is_from_disk: bool,
+}
+
+pub(super) fn digest(text: &str) -> u64 {
+    model::Labels::empty().with_label("text", text).hash128() as u64
 }
 
 impl ObjectRef {
@@ -47,9 +50,8 @@ impl KnownObjects {
     /// Reads what [`KnownObjects::save`] has written. Without a valid file, nothing is known.
     pub(super) fn load(file: &Path) -> Self {
         let read = || -> io::Result<Self> {
-            let written = file.metadata()?.modified()?.duration_since(UNIX_EPOCH);
             Ok(Self {
-                saved_at: Some(written.map_or(0, |it| it.as_millis() as i64)),
+                is_from_disk: true,
                 ..serde_json::from_slice(&std::fs::read(file)?)?
             })
         };
@@ -77,6 +79,13 @@ impl KnownObjects {
             return Ok(());
         }
         durable_file::replace(file, &bytes)
+    }
+
+    /// Returns a digest of the objects and Secrets. It omits errors, whose text differs by node.
+    pub(super) fn digest(&self) -> u64 {
+        let secrets =
+            (self.secrets.iter()).map(|(reference, data)| (reference, data.as_ref().ok()));
+        digest(&json!([self.objects, Vec::from_iter(secrets)]).to_string())
     }
 
     pub(super) fn secret(&self, wanted: &SecretRef) -> Option<&SecretData> {

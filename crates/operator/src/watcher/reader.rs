@@ -116,13 +116,14 @@ impl Reader {
             true => self.find_ignored_fields(config).await,
             false => Some(Vec::new()),
         };
+        let has_all = has_all_objects && has_all_secrets;
         KnownObjects {
-            is_complete: known.is_complete || has_all_objects && has_all_secrets,
+            is_complete: known.is_complete || has_all,
             objects,
             secrets,
             ignored_fields: ignored_fields.unwrap_or_else(|| known.ignored_fields.clone()),
             last_global_config: known.last_global_config.clone(),
-            saved_at: known.saved_at.filter(|_| !has_all_objects),
+            is_from_disk: known.is_from_disk && !has_all,
         }
     }
 

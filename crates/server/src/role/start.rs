@@ -264,6 +264,5 @@ pub(super) fn merge_prometheus_operator_objects(
             loaded.add_prometheus_operator_object(title, converted, access, options, &env)
         });
     loaded.lacks_operator_objects = merged.is_incomplete;
-    loaded.operator_objects_saved_at = merged.saved_at;
     loaded.inactive_keys.extend(merged.unused_fields);
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::{ConfigSources, LoadedConfig};
+use drift::ObjectsUse;
 
 use super::{RELOAD_FAILED, RunningNode, retention};
 use crate::role::start::{self, load_config};
@@ -60,6 +61,41 @@ impl RunningNode {
         loaded
     }
 
+    fn merge_objects_unless_withheld(&self, loaded: &mut LoadedConfig) {
+        let version = (loaded.isobar.operator.as_ref()).and_then(|it| self.operator.version(it));
+        let objects_use = self.config_comparison.decide_use_of_objects(version);
+        if objects_use != ObjectsUse::Withheld {
+            let options = &self.frontend.config().parser;
+            start::merge_prometheus_operator_objects(&self.operator, loaded, options);
+        }
+        if objects_use != ObjectsUse::Current {
+            tracing::warn!(
+                in_use = objects_use == ObjectsUse::LastResort,
+                "the saved Prometheus Operator objects are outdated; waiting for the API server"
+            );
+            loaded.lacks_operator_objects = true;
+        }
+        loaded.operator_objects_version = version;
+    }
+
+    /// Reloads whenever saved Prometheus Operator objects must be withheld or used. Never returns.
+    async fn follow_use_of_objects(&self) -> Infallible {
+        let mut objects_use = self.config_comparison.watch_use_of_objects();
+        // It may have changed while the configuration was first applied.
+        let loaded = self.current.load_full();
+        let was_outdated =
+            loaded.lacks_operator_objects && loaded.operator_objects_version.is_some();
+        drop(loaded);
+        if was_outdated || *objects_use.borrow() != ObjectsUse::Current {
+            objects_use.mark_changed();
+        }
+        while objects_use.changed().await.is_ok() {
+            // The reload logs and counts its failure.
+            let _ = self.reload_prometheus_operator_objects().await;
+        }
+        std::future::pending().await
+    }
+
     /// Reloads the configuration after Prometheus Operator objects have changed. If the
     /// configuration files on disk are invalid, combines the objects with the last successfully
     /// loaded files instead.
@@ -84,11 +120,7 @@ impl RunningNode {
         let _applying = self.apply_lock.lock().await;
         let mut loaded =
             load_config(&self.flags, &self.web, sources()).map_err(|e| e.to_string())?;
-        start::merge_prometheus_operator_objects(
-            &self.operator,
-            &mut loaded,
-            &self.frontend.config().parser,
-        );
+        self.merge_objects_unless_withheld(&mut loaded);
         self.restore_guard
             .restrict_config_for_restore_drill(&mut loaded);
         if let Some(name) = self.replication.node_name_if_clustered() {
@@ -144,7 +176,7 @@ impl RunningNode {
         );
         let will_fail = rules.has_missing_references() && self.roles.alert;
         (self.notifications).set_banner_active(MISSING_REFERENCES, will_fail, self.clock.now_ms());
-        if loaded.lacks_operator_objects || loaded.operator_objects_saved_at.is_some() {
+        if loaded.lacks_operator_objects {
             // Applying the rules makes this node a candidate for the alerting lease.
             self.update_settings_for_drift_detection(&loaded);
         }
@@ -296,6 +328,7 @@ impl RunningNode {
             never = self.restore_guard.monitor_restored_cluster(&self.replication, &self.notifications, self.roles.rule) => never,
             never = self.operator.watch_objects_and_report_rejections(|| self.reload_prometheus_operator_objects()) => never,
             never = self.suspend_scrapes_and_rules_on_tenant_mismatch() => never,
+            never = self.follow_use_of_objects() => never,
             never = self.follow_stored_slos() => never,
             never = self.statistics.save_metric_read_counts_periodically() => never,
             never = self.config_comparison.publish_and_compare_settings_periodically(|| self.update_settings_for_drift_detection(&self.current.load())) => never,
