@@ -15,6 +15,7 @@
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -134,6 +135,8 @@ struct Connection {
     callee: usize,
     /// Set to true to reset the connection.
     reset: watch::Sender<bool>,
+    /// Whether the connection stays open, but delivers nothing any more.
+    is_dropped: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -332,6 +335,15 @@ impl Proxy {
         count
     }
 
+    /// Makes all open connections deliver nothing any more, as after the failover of a NAT. New ones
+    /// work. Returns their number.
+    pub fn drop_connections_silently(&self) -> usize {
+        let state = self.shared.state.lock();
+        let open = state.connections.iter().filter_map(Weak::upgrade);
+        open.filter(|it| !it.is_dropped.swap(true, Ordering::Relaxed))
+            .count()
+    }
+
     /// Returns the traffic counters of the link from `from` to `to`.
     pub fn link_traffic_counters(&self, from: LinkEnd, to: LinkEnd) -> Counters {
         self.shared
@@ -455,7 +467,7 @@ impl Shared {
                 let mut state = self.state.lock();
                 let ends = Self::sender_and_receiver_of_connection(&state, connection, is_reverse);
                 let link = state.links.entry(ends).or_default();
-                if !link.condition.is_blocked {
+                if !link.condition.is_blocked && !connection.is_dropped.load(Ordering::Relaxed) {
                     return;
                 }
                 if !std::mem::replace(&mut counted, true) {
@@ -514,6 +526,7 @@ async fn proxy_connection(
         caller,
         callee,
         reset: sender,
+        is_dropped: AtomicBool::new(false),
     });
     {
         let mut state = shared.state.lock();

@@ -135,6 +135,7 @@ pub(crate) struct DeliveryContext {
     pub(crate) store: Arc<LeaseCheckedStore>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) external_url: String,
+    pub(crate) region: Arc<dyn crate::RegionName>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -301,6 +302,7 @@ impl DeliveryContext {
         let templates = Arc::clone(job.templates);
         let receiver = job.receiver.to_owned();
         let external_url = self.external_url.clone();
+        let region = self.region.for_links().unwrap_or_default();
 
         let render_message = move || {
             let mut data = TemplateData {
@@ -309,6 +311,7 @@ impl DeliveryContext {
                 route_labels: &notification.route_labels,
                 reason: notification.reason.as_str(),
                 external_url: &external_url,
+                region: &region,
                 alerts: &notification.alerts,
                 now: notification.now,
                 since: notification.since,
@@ -324,7 +327,10 @@ impl DeliveryContext {
             let mut message = build_notification_message(
                 &integration,
                 &data,
-                &notification.key.group,
+                &crate::region::key_for_receivers(
+                    &notification.key_region,
+                    &notification.key.group,
+                ),
                 &templates,
             )?;
             if let Message::Mail(mail) = &mut message {

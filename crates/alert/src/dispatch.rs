@@ -117,6 +117,7 @@ impl DispatcherShared {
             )),
             clock: Arc::clone(&dependencies.clock),
             external_url: dependencies.external_url.clone(),
+            region: Arc::clone(&dependencies.region),
             stop: CancellationToken::new(),
         };
         let loaded = Arc::new(ActiveConfig {
@@ -388,6 +389,7 @@ async fn dispatch_until_lease_lost(
             // A former holder gets no alerts, so they expire although their incidents last.
             let defers_ends = lease == Some(LeaseState::Unknown);
             let is_held = Arc::clone(&shared.hold_predicate.lock());
+            state.key_region = (shared.delivery.region.for_incident_keys()).unwrap_or_default();
             let notifications =
                 state.flush_groups_except_held_alerts(&loaded.config, now, &|alert| {
                     is_held(alert, now) || defers_ends && alert.is_resolved_and_needs_lease(now)

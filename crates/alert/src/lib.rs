@@ -46,6 +46,7 @@ mod notification;
 pub mod notify;
 mod order;
 mod redact;
+mod region;
 mod route;
 mod route_labels;
 mod schedule;
@@ -80,6 +81,7 @@ pub use matcher::{
     format_matcher, format_matchers, matches_label_value, parse_matcher, parse_matchers,
 };
 pub use notify::{MAX_RESPONSE_BYTES, Request, ServiceResponse};
+pub use region::RegionName;
 pub use route::{GroupTimers, Route};
 pub use schedule::Schedule;
 pub use silence::{

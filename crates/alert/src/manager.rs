@@ -68,6 +68,8 @@ pub struct AlertingDependencies {
     pub clock: Arc<dyn Clock>,
     /// The URL under which users reach this server.
     pub external_url: String,
+    /// The name of this cluster as a region.
+    pub region: Arc<dyn crate::RegionName>,
     /// A seeded bug, to prove that tests detect it: the outcomes of notifications are not
     /// persisted.
     #[cfg(feature = "seeded_bugs")]

@@ -136,6 +136,7 @@ async fn start_with_file(
         built_in_state_file: built_in_state_file.into(),
         clock: Arc::new(RuntimeClock(tokio::time::Instant::now())),
         external_url: "http://node".into(),
+        region: Arc::new(None),
         #[cfg(feature = "seeded_bugs")]
         unlogged: false,
     };

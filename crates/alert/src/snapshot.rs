@@ -117,6 +117,7 @@ impl FiringAlerts {
             route_labels: &route.labels,
             reason: "unknown",
             external_url,
+            region: "",
             alerts: &alerts.iter().copied().cloned().collect::<Vec<_>>(),
             now: self.now,
             since: self.now,

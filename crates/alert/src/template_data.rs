@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use golang::{Kind, Param, STRINGS, Time, Value};
 use model::Labels;
 use model::percent::query_escape;
+use model::scope::{REGION_LABEL, has_global_rule_scope_label};
 
 use crate::alert::Alert;
 
@@ -170,6 +171,8 @@ pub struct TemplateData<'a> {
     pub reason: &'a str,
     /// The URL under which this server is reachable from outside (`.ExternalURL` in templates).
     pub external_url: &'a str,
+    /// The name of this cluster as a region; empty if it has none.
+    pub region: &'a str,
     /// The alerts of the notification.
     pub alerts: &'a [Alert],
     /// The time at which the notification is rendered, in milliseconds.
@@ -216,6 +219,12 @@ impl TemplateData<'_> {
             (latest.owner.as_deref()).filter(|it| *it != model::TenantId::ANONYMOUS)
         {
             url += &format!("&tenant={}", query_escape(owner));
+        }
+        if !self.region.is_empty() && !has_global_rule_scope_label(&latest.labels) {
+            url += &format!(
+                "&label={}",
+                query_escape(&format!("{REGION_LABEL}={}", self.region))
+            );
         }
         if self.alerts.len() > 1 {
             url += &format!("&alerts={}", self.alerts.len());

@@ -424,6 +424,7 @@ mod tests {
             route_labels: &BTreeMap::from([("team".to_owned(), "x".to_owned())]),
             reason: "first notification",
             external_url: "http://am",
+            region: "",
             alerts: &alerts,
             now: 1_766_080_600_000,
             since: 1_766_080_600_000,

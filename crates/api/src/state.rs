@@ -310,7 +310,12 @@ pub enum ReadyState {
 
 /// The shared readiness state of this node, initially [`ReadyState::NotReady`].
 #[derive(Debug, Default)]
-pub struct Readiness(AtomicU8, ArcSwap<TenancyConflict>, AtomicBool);
+pub struct Readiness(
+    AtomicU8,
+    ArcSwap<TenancyConflict>,
+    AtomicBool,
+    ArcSwap<String>,
+);
 
 /// The requests that a node rejects because its tenancy settings differ from its cluster's, each
 /// with the reason.
@@ -352,6 +357,15 @@ impl Readiness {
     /// Sets whether the cluster fails to scrape or store samples, for the rules of other regions.
     pub fn set_has_outage(&self, has_outage: bool) {
         self.2.store(has_outage, Ordering::Relaxed);
+    }
+
+    /// Sets the digests of the settings that other regions compare with their own.
+    pub fn set_shared_settings(&self, digests: String) {
+        self.3.store(Arc::new(digests));
+    }
+
+    pub(crate) fn shared_settings(&self) -> String {
+        String::clone(&self.3.load())
     }
 
     pub(crate) fn has_outage(&self) -> bool {

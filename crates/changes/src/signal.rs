@@ -124,10 +124,10 @@ impl Evaluator<'_, '_> {
         let expr = self.reader.parse_allowed_query(text, &self.grid)?;
         let equalities = (self.request.filter.iter())
             .filter(|it| it.match_op() == MatchOp::Equal && !RULE_LABELS.contains(&it.name()));
-        let (region, others): (Vec<_>, Vec<_>) =
-            equalities.partition(|it| it.name() == REGION_LABEL);
+        let others = Vec::from_iter(equalities.filter(|it| it.name() != REGION_LABEL));
         let or_absent = |it: &Matcher| any_of(it.name(), [it.value(), ""]);
-        let mut origin = Vec::from_iter(region.into_iter().filter_map(or_absent));
+        let region = (self.request.filter.iter()).filter(|it| it.name() == REGION_LABEL);
+        let mut origin = Vec::from_iter(region.cloned());
         let mut expr = with_matchers(expr, &origin);
         if conditions_of(&expr).len() > MAX_CONDITIONS {
             self.warnings.push(format!(

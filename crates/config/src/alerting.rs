@@ -1,5 +1,5 @@
-//! Reads `isobar.alerting`: the fallbacks for unreachable receivers, and whether each receiver may
-//! get duplicate notifications.
+//! Reads `isobar.alerting`: the fallbacks for unreachable receivers, whether each receiver may get
+//! duplicate notifications, and the form of incident keys.
 
 use alert::Extras;
 
@@ -45,6 +45,9 @@ pub(crate) fn read_receiver_fallback_and_delivery_config(block: &mut Section<'_>
         let out = delivery.into_effective_config();
         section.record_effective_value("delivery", out);
     }
+
+    let keys = section.read_enum_string("incident_keys", &["region", "alertmanager"]);
+    extras.keeps_alertmanager_keys = keys.as_deref() == Some("alertmanager");
 
     let out = section.into_effective_config();
     block.record_effective_value("alerting", out);

@@ -8,6 +8,8 @@ use model::NodeId;
 use replication::ConfigMismatches;
 use serde::{Deserialize, Serialize};
 
+use crate::regions;
+
 /// The node roles that are idle unless the configuration gives them work, each with a description
 /// of that work, such as "scrape jobs".
 pub(super) const WORK_ROLES: [(&str, &str); 3] = [
@@ -39,6 +41,10 @@ pub(super) struct NodeSettings {
     /// the settings that its roles use.
     pub(super) values: BTreeMap<String, String>,
     pub(super) operator_objects: OperatorObjects,
+    /// The digests of the settings that other regions must share, by name.
+    pub(super) shared_with_regions: BTreeMap<String, String>,
+    /// The regions that the node lists, each with the digests that it last reported.
+    pub(super) region_reports: Vec<(String, String)>,
 }
 
 /// Whether a node has the Prometheus Operator objects that its configuration selects.
@@ -105,6 +111,8 @@ pub(super) struct ComparisonResult {
     pub(super) is_last_resort: bool,
     /// Whether this node may hold the alerting lease.
     pub(super) may_alert: bool,
+    /// The settings that this cluster reports to other regions.
+    pub(super) report_to_regions: String,
 }
 
 /// Compares the settings of the cluster's `members`, which include `me`. Unless the list
@@ -211,6 +219,7 @@ pub(super) fn compare_node_settings_for_drift(
         || me.settings.roles.contains("alert") && !has_alerting;
 
     check_operator_objects(me, members, &mut verdict);
+    check_regions(members, &mut verdict);
 
     let local = &me.settings;
     verdict.conflict = TenancyConflict {
@@ -268,6 +277,43 @@ fn check_operator_objects(me: &Member, members: &[Member], verdict: &mut Compari
             verdict.unassigned.push(role);
         }
     }
+}
+
+/// Reports the regions whose shared settings differ from this cluster's, as drift of the nodes that
+/// have the settings.
+fn check_regions(members: &[Member], verdict: &mut ComparisonResult) {
+    let up = || members.iter().filter(|member| member.is_up);
+    let common = [regions::GLOBAL_RULES, regions::ALERTMANAGER_FILE]
+        .into_iter()
+        .filter_map(|key| {
+            let values = up()
+                .filter_map(|it| Some((&**it.settings.shared_with_regions.get(key)?, &it.name)));
+            Some((key, most_common_value(values)?))
+        });
+    let own = regions::encode_report(&common.collect());
+
+    let reports = BTreeSet::from_iter(up().flat_map(|it| &it.settings.region_reports));
+    for (region, report) in reports {
+        for [key, own, other] in regions::find_differences(&own, report) {
+            verdict.banners.insert(format!(
+                "Configuration drift: {key} differs in region {region}, which evaluates global rules too."
+            ));
+            let drift = (
+                key.to_owned(),
+                own.to_owned(),
+                format!("of region {region} {other}"),
+            );
+            for member in up().filter(|it| it.settings.shared_with_regions.contains_key(key)) {
+                verdict
+                    .findings
+                    .drift
+                    .entry(member.node)
+                    .or_default()
+                    .push(drift.clone());
+            }
+        }
+    }
+    verdict.report_to_regions = own;
 }
 
 /// Returns the most common default tenant among the storage nodes, so that no number of stateless

@@ -36,10 +36,16 @@ pub(super) fn encode_alertmanager_config(
         fallback,
         fallback_after,
         no_duplicate,
+        keeps_alertmanager_keys,
     } = extras;
+    let keys = if *keeps_alertmanager_keys {
+        " alertmanager keys"
+    } else {
+        ""
+    };
     format!(
         "({files:?}, {parts:?}, Extras {{ fallback: {fallback:?}, fallback_after: {fallback_after}, \
-         no_duplicate: {no_duplicate:?} }})"
+         no_duplicate: {no_duplicate:?} }}){keys}"
     )
 }
 
@@ -130,6 +136,7 @@ mod tests {
     #[test]
     fn alertmanager_config_encoding_is_stable() {
         let extras = alert::Extras {
+            keeps_alertmanager_keys: false,
             fallback: [("a".to_owned(), vec!["b".to_owned(), "c".to_owned()])].into(),
             fallback_after: 5,
             no_duplicate: ["d".to_owned()].into(),

@@ -7,11 +7,13 @@
 //!
 //! [`ConfigComparison`] publishes the settings and applies the verdict. `compare` derives the
 //! verdict from the settings of all members, and `encoding` defines the bytes that are compared.
-//! `operator_objects` decides whether this node's Prometheus Operator objects are current.
+//! `operator_objects` decides whether this node's Prometheus Operator objects are current, and
+//! `regions` compares what regions with global rules must share.
 
 mod compare;
 mod encoding;
 mod operator_objects;
+mod regions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -85,6 +87,8 @@ pub struct ConfigSummary {
     pub rule_files: Option<String>,
     /// A digest of the Alertmanager configuration, if there is one.
     pub alertmanager: Option<String>,
+    /// A digest of the global rules, if there are any.
+    pub global_rules: Option<String>,
 }
 
 /// Publishes this node's settings and compares them with those of the other nodes.
@@ -133,6 +137,17 @@ pub fn rule_files_digest(groups: &[Group]) -> Option<String> {
             short_hash_of_config_text(&format!("{digests:?}"))
         )
     })
+}
+
+/// Returns a digest of the global rules among `groups`, or `None` if there are none. It ignores the
+/// names of their files, which may differ between regions.
+pub fn global_rules_digest(groups: &[Group]) -> Option<String> {
+    let global = groups
+        .iter()
+        .filter(|it| it.scope != ruler::RuleScope::Local);
+    let digest = |it: &Group| it.clone().with_rule_file_id(String::new()).content_digest();
+    let digests = BTreeSet::from_iter(global.map(digest));
+    (!digests.is_empty()).then(|| short_hash_of_config_text(&format!("{digests:?}")))
 }
 
 /// Returns a digest of the Alertmanager configuration in `loaded` and of the files that match
@@ -252,6 +267,7 @@ impl ConfigComparison {
             let mut local = self.local_settings.lock();
             (local.work, local.values) = (previous.work, previous.values);
             local.remembered_work = previous.remembered_work;
+            local.shared_with_regions = previous.shared_with_regions;
             if local.default_tenant == previous.default_tenant {
                 local.default_tenant_since = previous.default_tenant_since;
             }
@@ -300,12 +316,14 @@ impl ConfigComparison {
         join_all(acknowledgements).await;
     }
 
-    /// Updates this node's settings from the active configuration.
+    /// Updates this node's settings from the active configuration. `reports` has the name of each
+    /// region and the settings that it last reported.
     pub fn update_local_settings(
         &self,
         loaded: &LoadedConfig,
         summary: ConfigSummary,
         default_tenant: &TenantId,
+        reports: Vec<(String, String)>,
     ) {
         let Roles {
             store,
@@ -424,8 +442,26 @@ impl ConfigComparison {
         ];
 
         let has_jobs = loaded.scrape.jobs.iter().any(|job| !job.own);
+        let file = (loaded.isobar.alertmanager_file.as_ref()).filter(|_| alert);
+        let text = file.and_then(|it| {
+            loaded
+                .sources
+                .read_file_cached(it, config::read_text_file)
+                .ok()
+        });
+        let shared = [
+            (regions::GLOBAL_RULES, summary.global_rules.filter(|_| rule)),
+            (
+                regions::ALERTMANAGER_FILE,
+                text.map(|it| short_hash_of_config_text(&it)),
+            ),
+        ];
         let last_comparison = self.last_comparison.lock();
         let mut local = self.local_settings.lock();
+        local.region_reports = reports;
+        local.shared_with_regions = (shared.into_iter())
+            .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+            .collect();
         local.work =
             selected_role_names([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
         local.operator_objects = (self.operator_objects).observe(
@@ -595,6 +631,8 @@ impl ConfigComparison {
         }
         self.readiness
             .set_tenancy_conflict(verdict.conflict.clone());
+        self.readiness
+            .set_shared_settings(verdict.report_to_regions.clone());
         replication.set_config_mismatches(verdict.findings.clone());
 
         for (sender, value) in [

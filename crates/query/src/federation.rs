@@ -8,6 +8,7 @@
 pub(crate) mod config;
 pub(crate) mod digests;
 mod download;
+mod endpoint;
 mod external_labels;
 pub(crate) mod foreign;
 mod gate;
@@ -119,10 +120,11 @@ impl Region {
         self.label.as_ref().is_none_or(|label| {
             region_matchers.all(|matcher| matcher.matches(label))
                 || global_series::selects_only_global_rule_series(matchers)
-        }) && !self
-            .digests
-            .as_ref()
-            .is_some_and(|digests| digests.proves_no_series_match(tenant, matchers, range))
+        }) && self.link.may_have_data_of(tenant)
+            && !self
+                .digests
+                .as_ref()
+                .is_some_and(|digests| digests.proves_no_series_match(tenant, matchers, range))
     }
 }
 
@@ -168,6 +170,11 @@ impl Federation {
     /// Returns the ID of the local cluster, or `None` until one is assigned.
     pub fn cluster_id(&self) -> Option<u64> {
         (self.local.id)()
+    }
+
+    /// Returns the region name that the local cluster was started with.
+    pub fn local_name(&self) -> Option<&str> {
+        self.local.name.as_deref()
     }
 
     /// Returns the configured region that is the local cluster, if any.

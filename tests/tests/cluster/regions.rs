@@ -514,8 +514,7 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
         );
     }
 
-    // A region without multi-tenancy cannot be read by another tenant of the frontend, through any
-    // API endpoint.
+    // Another tenant of the frontend has no series in a store without tenants, at any API endpoint.
     let shared = Node::start(&dir.path().join("shared"), &[&config, "--tenancy.enabled"])?;
     let selector = percent_encode("mem{__region__='eu'}");
     for path in [
@@ -532,7 +531,7 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
             .fetch_status_and_body("GET", &path, &headers, &[])?;
         let body = String::from_utf8_lossy(&body);
         ensure!(
-            status == 503 && body.contains("has no tenants"),
+            status == 200 && !body.contains("mem"),
             "{path}: {status} {body}"
         );
     }

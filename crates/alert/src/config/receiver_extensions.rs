@@ -16,6 +16,8 @@ pub struct Extras {
     /// The receivers with at-most-once delivery: a notification whose outcome is unknown is not
     /// sent again.
     pub no_duplicate: BTreeSet<String>,
+    /// Whether the keys of new incidents lack the region, as Alertmanager's do.
+    pub keeps_alertmanager_keys: bool,
 }
 
 /// The minimum time allowed for each fallback receiver, in milliseconds.

@@ -94,6 +94,7 @@ impl Alerting {
                     receiver: name.to_owned(),
                     integration: integration.name.clone(),
                 },
+                key_region: String::new(),
                 group: (String::new(), group_labels.clone()),
                 route_labels: route_labels.clone(),
                 reason: NotifyReason::First,

@@ -187,6 +187,7 @@ impl World {
             built_in_state_file: dir.path().join("state"),
             clock: Arc::clone(&clock) as _,
             external_url: "http://node".into(),
+            region: Arc::new(None),
             #[cfg(feature = "seeded_bugs")]
             unlogged: false,
         };

@@ -409,6 +409,7 @@ mod tests {
                 route_labels: &route_labels,
                 reason: "",
                 external_url: "",
+                region: "",
                 alerts: &[alert_with_summary(summary, i64::MAX)],
                 now: 0,
                 since: 0,

@@ -68,6 +68,7 @@ fn build_message_with_previous_id(
         route_labels: &BTreeMap::new(),
         reason: "first notification",
         external_url: "http://isobar",
+        region: "",
         alerts,
         now: NOW,
         since: NOW,

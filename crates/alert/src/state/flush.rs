@@ -26,6 +26,8 @@ const PARTITION_REPEAT_INTERVAL_MS: i64 = 4 * 60_000;
 pub struct Notification {
     /// The notification's group key, receiver and integration.
     pub key: LogKey,
+    /// The region that precedes the group key for receivers, or empty for none.
+    pub key_region: String,
     /// The ID of the alert group.
     pub group: GroupId,
     /// The route's labels, as unrendered templates.
@@ -71,6 +73,7 @@ struct DueGroup<'a> {
     id: &'a GroupId,
     route: &'a Route,
     key: String,
+    key_region: String,
     alerts: Vec<Alert>,
     now: i64,
 }
@@ -126,14 +129,7 @@ impl State {
                     .insert_untracked(id, now + HOLD_CHECK_INTERVAL_MS);
                 continue;
             }
-            notifications.extend(self.flush_group(
-                config.config_for_route(&id.0),
-                route,
-                &id,
-                &muted,
-                &held,
-                now,
-            ));
+            notifications.extend(self.flush_group(config, route, &id, &muted, &held, now));
         }
         notifications
     }
@@ -226,13 +222,14 @@ impl State {
 
     fn flush_group(
         &mut self,
-        config: &Config,
+        root_config: &Config,
         route: &Route,
         id: &GroupId,
         muted: &BTreeSet<u64>,
         held: &BTreeSet<u64>,
         now: i64,
     ) -> Vec<Notification> {
+        let config = root_config.config_for_route(&id.0);
         let uses_standby =
             model::scope::has_global_rule_scope_label(&id.1) && self.groups.contains_key(id);
         let deferred = uses_standby
@@ -271,10 +268,12 @@ impl State {
             .filter(|(fingerprint, _)| !is_muted && !muted.contains(fingerprint));
         let mut alerts: Vec<Alert> = unmuted.map(|(_, alert)| alert.clone()).collect();
         alerts.sort_by(|a, b| crate::order::compare_alerts(&a.labels, &b.labels));
+        let key = self.group_key(route, &id.1);
         let due = DueGroup {
             id,
             route,
-            key: self.group_key(route, &id.1),
+            key_region: self.key_region_of_group(root_config, id, &key),
+            key,
             alerts,
             now,
         };
@@ -404,6 +403,7 @@ impl State {
             expires_at,
             message: message_id.clone(),
             deferred: Vec::new(),
+            key_region: due.key_region.clone(),
         });
         if !integration.send_resolved && entry.firing.is_empty() {
             // All alerts are resolved and `send_resolved` is off, so send nothing, but record the
@@ -419,6 +419,7 @@ impl State {
             .filter(|alert| integration.send_resolved || !alert.is_resolved(now));
         let notification = Notification {
             key,
+            key_region: due.key_region.clone(),
             group: due.id.clone(),
             route_labels: route.labels.clone(),
             reason,

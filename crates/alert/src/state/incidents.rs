@@ -13,6 +13,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::Labels;
+use model::scope::has_global_rule_scope_label;
 use serde::{Deserialize, Serialize};
 
 use super::flush::muting_time_intervals;
@@ -36,6 +37,9 @@ pub(super) struct Incident {
     #[serde(with = "labels")]
     labels: Labels,
     route_labels: BTreeMap<String, String>,
+    /// [`Notification::key_region`] of the notification that opened the incident.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    key_region: String,
     /// The alerts that the integration may consider firing.
     #[serde(with = "fingerprints")]
     pub(super) alerts: BTreeSet<u64>,
@@ -92,6 +96,7 @@ impl Incident {
             route: route.clone(),
             labels: labels.clone(),
             route_labels: route_labels.clone(),
+            key_region: String::new(),
             alerts: BTreeSet::new(),
             since,
             notified_at: since,
@@ -150,6 +155,22 @@ fn entries_of_group<'a, V>(
 }
 
 impl State {
+    /// Returns the region in the key of the group `id` for receivers. While any integration may
+    /// consider the group firing, that is the region that it got, whatever has changed since.
+    pub(super) fn key_region_of_group(&self, config: &Config, id: &GroupId, key: &str) -> String {
+        let incidents = entries_of_group(&self.incidents, key).map(|(_, it)| &it.key_region);
+        let intents = entries_of_group(&self.intents, key).map(|(_, it)| &it.entry.key_region);
+        let firing = entries_of_group(&self.log, key).filter(|(_, it)| !it.firing.is_empty());
+        let mut open = (incidents.chain(intents)).chain(firing.map(|(_, it)| &it.key_region));
+        match open.next() {
+            Some(region) => region.clone(),
+            // Any region must be able to end the incident of a global alert.
+            None if has_global_rule_scope_label(&id.1) => String::new(),
+            None if config.extras.keeps_alertmanager_keys => String::new(),
+            None => self.key_region.clone(),
+        }
+    }
+
     /// Records that `notification` is about to go to the integration `key`, which has
     /// `send_resolved`.
     pub(crate) fn open_incident(&mut self, key: &LogKey, notification: &Notification) {
@@ -174,6 +195,7 @@ impl State {
         let firing = alerts.iter().filter(|alert| !alert.is_resolved(*now));
         let incident = Incident {
             alerts: firing.map(Alert::fingerprint).collect(),
+            key_region: notification.key_region.clone(),
             notified_at: *now,
             is_tentative: !self.incidents.contains_key(key),
             ..Incident::new(group, route_labels, *since)
@@ -385,6 +407,7 @@ impl State {
         let message = self.log.get(key).map(|entry| entry.message.clone());
         Notification {
             key: key.clone(),
+            key_region: incident.key_region.clone(),
             group: incident.group_id(),
             route_labels: incident.route_labels.clone(),
             reason: NotifyReason::AllResolved,

@@ -115,6 +115,8 @@ pub struct State {
     notified_by_earlier_versions: BTreeMap<LogKey, i64>,
     /// Whether this is the state of a node's built-in alerts, and not that of the cluster's alerts.
     pub(crate) is_built_in: bool,
+    /// The region in the keys of new incidents, or empty for none. Not persisted.
+    pub(crate) key_region: String,
     /// The delivery history, by sequence number.
     pub journal: TrackedMap<u64, Arc<Delivery>>,
     /// How long this region defers notifications of global alerts so that another region can send

@@ -38,6 +38,9 @@ pub struct LogEntry {
     /// The email recipients that the relay has deferred. Each flush tries them again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deferred: Vec<String>,
+    /// The region in the key that the integration got, or empty for none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub key_region: String,
 }
 
 impl LogEntry {

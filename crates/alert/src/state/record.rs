@@ -275,6 +275,7 @@ impl State {
         }
 
         let state = Self {
+            key_region: String::new(),
             alerts: TrackedMap::from_persisted(alerts),
             groups: BTreeMap::new(),
             timers: TrackedMap::from_persisted(timers),

@@ -166,6 +166,7 @@ pub(crate) async fn probe_region(
             (
                 [(header::CONTENT_TYPE, "application/octet-stream")],
                 AppendHeaders(outage),
+                [(headers::SHARED_SETTINGS, state.readiness.shared_settings())],
                 "",
             )
                 .into_response()
@@ -174,7 +175,8 @@ pub(crate) async fn probe_region(
     }
 }
 
-/// Lists the valid values of the parameter `region[]`.
+/// Lists the valid values of the parameter `region[]`. The field `own` describes this node's cluster,
+/// if it has one.
 pub(crate) async fn list_region_names(
     State(state): SharedState,
     ReadParams(params): ReadParams,
@@ -183,7 +185,14 @@ pub(crate) async fn list_region_names(
         .into_iter()
         .map(|source| source.name)
         .collect();
-    Ok(success_response(|out| out.push_str(&names.to_string())))
+    let own = state.rules.as_ref().map(|_| {
+        let listed = state.federation.find_local_region();
+        let name = listed.as_ref().map(|it| it.name.as_str());
+        json!({"name": name.or(state.federation.local_name()), "isListed": listed.is_some()})
+    });
+    Ok(success_response(|out| {
+        out.push_str(&format!(r#"{names},"own":{}"#, json!(own)))
+    }))
 }
 
 /// Returns the notification log and silences of global alerts, for another region that evaluates

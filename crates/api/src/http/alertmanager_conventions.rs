@@ -76,6 +76,7 @@ impl ApiV2Request {
 fn strip_api_v2_prefix(path: &str) -> Option<&str> {
     path.strip_prefix("/alertmanager")
         .or_else(|| path.strip_prefix("/mimir/alertmanager"))
+        .or_else(|| path.strip_prefix("/federation"))
         .unwrap_or(path)
         .strip_prefix("/api/v2/")
 }

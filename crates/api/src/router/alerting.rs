@@ -53,19 +53,23 @@ const SILENCES_PARAMS: &[Parameter] = &[
 ];
 const SILENCE_ID_PARAMS: &[Parameter] = &[path_param("id", "00000000-0000-4000-8000-000000000000")];
 
+type Handler = MethodRouter<Arc<ApiState>>;
+
 const GET_OR_POST_FILTER: MethodFilter = MethodFilter::GET.or(MethodFilter::POST);
 
 /// Adds the Alertmanager API routes, both at the root and under `/alertmanager`, where Mimir's
-/// clients expect them.
+/// clients expect them, and those for all regions under `/federation`.
 pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
-    ["", "/alertmanager"]
+    let table = ["", "/alertmanager"]
         .into_iter()
-        .fold(table, add_alertmanager_routes_under)
+        .fold(table, add_alertmanager_routes_under);
+    let table = add_notification_log_route(table, "/federation", Reach::AllRegions);
+    add_alert_and_silence_routes(table, "/federation", Reach::AllRegions)
 }
 
 pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> RouteTable {
     let path = |path: &str| format!("{prefix}/api/v2/{path}");
-    table
+    let table = table
         .with_access_scope(AccessScope::TenantAdmin)
         .add_route(
             &path("status"),
@@ -84,7 +88,29 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             WorkBound::List,
             "Receivers",
             get(alertmanager::list_receivers),
-        )
+        );
+    add_alert_and_silence_routes(table, prefix, Reach::ThisClusterByDefault)
+}
+
+/// Which regions a row serves on a node that has regions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    /// This cluster, unless the request asks for several regions or the node is a frontend.
+    ThisClusterByDefault,
+    AllRegions,
+}
+
+/// The rows of both reaches come from here, so they require the same roles.
+fn add_alert_and_silence_routes(table: RouteTable, prefix: &str, reach: Reach) -> RouteTable {
+    const GET_OR_DELETE_FILTER: MethodFilter = MethodFilter::GET.or(MethodFilter::DELETE);
+    let path = |path: &str| format!("{prefix}/api/v2/{path}");
+    let list_alerts = reach.serve(
+        MethodFilter::GET,
+        get(alertmanager::list_alerts),
+        get(all_regions::list_alerts),
+    );
+    let post_alerts = post(post_alerts::handle_post_alerts_request);
+    let table = table
         .with_access_scope(AccessScope::Silences)
         .add_route(
             &path("silences"),
@@ -93,9 +119,13 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             ResponseMedia::Json,
             WorkBound::List,
             "Silences; POST creates or updates one",
-            serve_and_attribute_changes(
+            attribute_changes(
                 GET_OR_POST_FILTER,
-                get(silences::list_silences).post(silences::post_silence),
+                reach.serve(
+                    GET_OR_POST_FILTER,
+                    get(silences::list_silences).post(silences::post_silence),
+                    get(all_regions::list_silences).post(all_regions::post_silence),
+                ),
             ),
         )
         .add_route_with_status(
@@ -106,9 +136,13 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             ResponseMedia::Json,
             WorkBound::Input,
             "A silence; DELETE expires it. An unknown ID is not found",
-            serve_and_attribute_changes(
-                MethodFilter::GET.or(MethodFilter::DELETE),
-                get(silences::get_silence).delete(silences::expire_silence),
+            attribute_changes(
+                GET_OR_DELETE_FILTER,
+                reach.serve(
+                    GET_OR_DELETE_FILTER,
+                    get(silences::get_silence).delete(silences::expire_silence),
+                    get(all_regions::get_silence).delete(all_regions::expire_silence),
+                ),
             ),
         )
         .with_access_scope(AccessScope::TenantAdmin)
@@ -119,27 +153,55 @@ pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> 
             ResponseMedia::Json,
             WorkBound::List,
             "Alerts by group and receiver",
-            serve_on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
-        )
-        .with_access_scope(AccessScope::TenantWrite)
-        .add_route(
-            &path("alerts"),
-            GET_OR_POST,
-            ALERTS_PARAMS,
-            ResponseMedia::Json,
-            WorkBound::List,
-            "Firing alerts; POST accepts alerts, including those of Prometheus",
-            serve_and_attribute_changes(
-                GET_OR_POST_FILTER,
-                get(alertmanager::list_alerts).post(post_alerts::handle_post_alerts_request),
+            reach.serve(
+                MethodFilter::GET,
+                get(alertmanager::list_alert_groups),
+                get(all_regions::list_alert_groups),
             ),
         )
+        .with_access_scope(AccessScope::TenantWrite);
+    let (methods, summary, handler) = match reach {
+        Reach::AllRegions => (GET, "Firing alerts", list_alerts),
+        Reach::ThisClusterByDefault => (
+            GET_OR_POST,
+            "Firing alerts; POST accepts alerts, including those of Prometheus",
+            list_alerts.merge(attribute_changes(
+                MethodFilter::POST,
+                serve_on_lease_holder(MethodFilter::POST, post_alerts),
+            )),
+        ),
+    };
+    table.add_route(
+        &path("alerts"),
+        methods,
+        ALERTS_PARAMS,
+        ResponseMedia::Json,
+        WorkBound::List,
+        summary,
+        handler,
+    )
+}
+
+fn add_notification_log_route(table: RouteTable, prefix: &str, reach: Reach) -> RouteTable {
+    table.with_access_scope(AccessScope::TenantAdmin).add_route(
+        &format!("{prefix}/api/v1/notification_log"),
+        GET,
+        NOTIFICATION_LOG,
+        ResponseMedia::Json,
+        WorkBound::List,
+        "The notification log, latest first",
+        reach.serve(
+            MethodFilter::GET,
+            get(rules::get_notification_log),
+            get(all_regions::list_notifications),
+        ),
+    )
 }
 
 /// Adds Isobar's own alerting endpoints, which Alertmanager does not have.
 pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
     const RECEIVER: &[Parameter] = &[required_query_param("receiver", "team")];
-    table
+    let table = table
         .with_access_scope(AccessScope::Rules)
         .add_route(
             "/api/v1/receivers/test",
@@ -148,7 +210,10 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             ResponseMedia::Json,
             WorkBound::Operation,
             "Sends a test notification to a receiver",
-            serve_on_lease_holder(MethodFilter::POST, post(alertmanager::receiver_test::test_receiver)),
+            serve_on_lease_holder(
+                MethodFilter::POST,
+                post(alertmanager::receiver_test::test_receiver),
+            ),
         )
         .with_access_scope(AccessScope::TenantAdmin)
         .add_route(
@@ -158,17 +223,12 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             ResponseMedia::Json,
             WorkBound::List,
             "The routing tree, and the routes that match labels",
-            serve_on_lease_holder(MethodFilter::GET, get(alertmanager::routes::get_routing_tree)),
-        )
-        .add_route(
-            "/api/v1/notification_log",
-            GET,
-            NOTIFICATION_LOG,
-            ResponseMedia::Json,
-            WorkBound::List,
-            "The notification log, latest first",
-            serve_on_lease_holder(MethodFilter::GET, get(rules::get_notification_log)),
-        )
+            serve_on_lease_holder(
+                MethodFilter::GET,
+                get(alertmanager::routes::get_routing_tree),
+            ),
+        );
+    add_notification_log_route(table, "", Reach::ThisClusterByDefault)
         .add_route(
             "/api/v1/region/alerting",
             GET,
@@ -198,12 +258,8 @@ pub(super) fn lease_holder_routes() -> RouteTable {
     add_alertmanager_routes(add_alerting_routes(RouteTable::with_path_prefix("")))
 }
 
-/// Wraps `handler` like [`serve_on_lease_holder`], and first attributes changes to their user.
-fn serve_and_attribute_changes(
-    methods: MethodFilter,
-    handler: MethodRouter<Arc<ApiState>>,
-) -> MethodRouter<Arc<ApiState>> {
-    let handler = serve_on_lease_holder(methods, handler);
+/// Wraps `handler` so that changes are first attributed to their user.
+fn attribute_changes(methods: MethodFilter, handler: Handler) -> Handler {
     on(
         methods,
         move |State(state): State<Arc<ApiState>>, request: Request| {
@@ -213,23 +269,31 @@ fn serve_and_attribute_changes(
     )
 }
 
+impl Reach {
+    /// Serves a row with its handler for this cluster, or with the one for several regions.
+    fn serve(self, methods: MethodFilter, local: Handler, of_regions: Handler) -> Handler {
+        let local = serve_on_lease_holder(methods, local);
+        on(
+            methods,
+            move |State(state): State<Arc<ApiState>>, request: Request| {
+                let is_for_regions = request.extensions().get::<Forwarded>().is_none()
+                    && (self == Self::AllRegions
+                        || all_regions::is_multi_region_request(&state, &request))
+                    && !state.federation.regions().is_empty();
+                let handler = if is_for_regions { &of_regions } else { &local };
+                handler.clone().with_state(state).oneshot(request)
+            },
+        )
+    }
+}
+
 /// Wraps `handler` so that requests are served by the node that holds the alerting lease.
-fn serve_on_lease_holder(
-    methods: MethodFilter,
-    handler: MethodRouter<Arc<ApiState>>,
-) -> MethodRouter<Arc<ApiState>> {
+fn serve_on_lease_holder(methods: MethodFilter, handler: Handler) -> Handler {
     on(
         methods,
         move |State(state): State<Arc<ApiState>>, request: Request| {
             let handler = handler.clone();
             async move {
-                if request.extensions().get::<Forwarded>().is_none()
-                    && all_regions::is_multi_region_request(&state, &request)
-                {
-                    return all_regions::serve_multi_region_alertmanager_request(state, request)
-                        .await;
-                }
-
                 if can_serve_alerting_locally(&state, request.method()) {
                     let response = handler.with_state(state).oneshot(request).await;
                     return response.unwrap_or_else(|never| match never {});

@@ -131,6 +131,7 @@ fn render_template(
             .as_str()
             .unwrap_or("first notification"),
         external_url: &external_url,
+        region: "",
         alerts: &alerts,
         now,
         since: now,

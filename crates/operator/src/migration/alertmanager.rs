@@ -60,6 +60,8 @@ impl Migration {
             return Ok(());
         };
         self.values["config"]["isobar"]["alertmanager_file"] = file.into();
+        // Both sides notify for a while, and must reach the same incidents.
+        self.values["config"]["isobar"]["alerting"]["incident_keys"] = "alertmanager".into();
         Ok(())
     }
 

@@ -1,8 +1,10 @@
-//! Reads a store's response incrementally, and counts it against the query's memory as it arrives.
+//! Reads a region's response incrementally, and counts it against the query's memory as it arrives.
 
 use std::io::{self, Read};
 use std::sync::Arc;
 
+use formats::DecodeError;
+use formats::gzip::decompress_gzip_with_limit;
 use http::header::CONTENT_ENCODING;
 use http_client::{OutboundRequest, OutboundResponse, RequestClient};
 use model::seam::QueryBudget;
@@ -82,12 +84,14 @@ pub(super) fn is_gzipped(response: &OutboundResponse) -> bool {
         .is_some_and(|encoding| encoding == "gzip")
 }
 
-/// Sends `request`, charging the body to `budget` while it arrives. The body of a successful
+/// Sends `request`, and charges the body to `budget` while it arrives. The body of a successful
 /// response stays compressed, and the caller must charge it for as long as it keeps it.
-pub(super) async fn download_within_query_memory_budget(
+/// `on_progress` is called for each part of a successful response.
+pub(super) async fn download(
     client: &RequestClient,
     request: OutboundRequest<'_>,
-    budget: &Arc<QueryBudget>,
+    budget: Option<&Arc<QueryBudget>>,
+    on_progress: impl Fn(),
 ) -> Result<OutboundResponse, Failure> {
     let limit = request.response_limit;
     let mut stream = client
@@ -96,14 +100,19 @@ pub(super) async fn download_within_query_memory_budget(
         .map_err(|error| Failure::new(Code::Unavailable, error))?;
 
     let truncated = |error| Failure::new(Code::Unavailable, format!("{TRUNCATED}: {error}"));
-    let mut charge = MemoryCharge::new(budget);
+    let mut charge = budget.map(MemoryCharge::new);
     let mut body = Vec::new();
     while body.len() < limit {
+        if stream.status == 200 {
+            on_progress();
+        }
         let Some(chunk) = stream.next_chunk().await.map_err(truncated)? else {
             break;
         };
-        budget.count_received_bytes(chunk.len() as u64);
-        charge.charge_bytes_to_query_budget(chunk.len())?;
+        if let Some(charge) = &mut charge {
+            charge.budget.count_received_bytes(chunk.len() as u64);
+            charge.charge_bytes_to_query_budget(chunk.len())?;
+        }
         body.extend_from_slice(&chunk);
     }
 
@@ -113,8 +122,31 @@ pub(super) async fn download_within_query_memory_budget(
         body,
     };
     if response.status != 200 && is_gzipped(&response) {
-        response.body = formats::gzip::decompress_gzip_with_limit(&response.body, MAX_ERROR_BYTES)
+        response.body = decompress_gzip_with_limit(&response.body, MAX_ERROR_BYTES)
             .unwrap_or_else(|error| error.to_string().into_bytes());
+    }
+    Ok(response)
+}
+
+pub(super) fn response_too_large(limit: usize) -> Failure {
+    Failure::new(Code::TooMany, format!("the response exceeds {limit} bytes"))
+}
+
+/// Decompresses the body of `response` to at most `limit` bytes, if it is compressed.
+pub(super) async fn decompress(
+    mut response: OutboundResponse,
+    limit: usize,
+) -> Result<OutboundResponse, Failure> {
+    if is_gzipped(&response) {
+        let body = std::mem::take(&mut response.body);
+        let task = tokio::task::spawn_blocking(move || decompress_gzip_with_limit(&body, limit));
+        response.body = match task.await {
+            Ok(Ok(body)) => body,
+            Ok(Err(DecodeError::TooLarge { .. })) => return Err(response_too_large(limit)),
+            Ok(Err(error)) => return Err(Failure::new(Code::Unavailable, error.to_string())),
+            Err(error) => return Err(Failure::internal(error.to_string())),
+        };
+        response.headers.remove(CONTENT_ENCODING);
     }
     Ok(response)
 }

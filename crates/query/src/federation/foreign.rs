@@ -123,7 +123,7 @@ pub(crate) struct Store {
     /// Collects the warnings that the third-party store returns, for the query's response. If
     /// `None`, they are logged instead.
     warnings: Option<Warnings>,
-    /// Whether a tenant that may not query the region has no series, instead of failing the query.
+    /// Whether a tenant that the region itself does not know has no series, instead of failing the query.
     skips_absent_tenants: bool,
     last_logged: Arc<Mutex<Option<Instant>>>,
 }
@@ -206,7 +206,7 @@ impl Store {
         read: impl AsyncFn(&Session<'_>) -> Result<T, Failure>,
     ) -> Result<Vec<T>, Failure> {
         budget.check_cancellation_and_limits()?;
-        if self.skips_absent_tenants && !self.link.accepts_tenant(tenant) {
+        if !crate::RegionLink::accepts_tenant(&*self.link, tenant) {
             return Ok(Vec::new());
         }
         let received_before = budget.received_bytes();

@@ -2,7 +2,8 @@
 //! circuit breaker.
 //!
 //! A slow request may simply be large, so neither hedging nor the breaker relies on request
-//! latency. Both send the endpoint a cheap probe and act only if that gets no response either.
+//! latency. Both act only if neither a cheap probe nor any other request makes progress. Every request
+//! to a region may be repeated.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -19,7 +20,8 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::config::{RegionConfig, StoreKind};
-use super::download::download_within_query_memory_budget;
+use super::download::{decompress, download, response_too_large};
+use super::endpoint::{Endpoint, SendProbe};
 use super::identity::{Identities, RegionIdentity};
 use super::metrics::RegionCounters;
 use super::tenancy::{Tenancy, is_region_without_tenant_error};
@@ -31,7 +33,7 @@ const REGION_API_PATH: &str = "/api/v1/region";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between health probes while the circuit breaker is open.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// The initial and the maximum interval between checks of which cluster the endpoints belong to.
+/// The initial and the maximum interval between the probes of an idle endpoint.
 const IDENTIFY_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(500), Duration::from_secs(15));
 
@@ -49,7 +51,7 @@ pub(super) struct LinkContext {
 pub(super) struct Link {
     this: Weak<Self>,
     pub(super) config: RegionConfig,
-    client: RequestClient,
+    endpoints: Vec<Arc<Endpoint>>,
     pub(super) context: LinkContext,
     pub(super) redactor: Redactor,
     pub(super) identity: Arc<RegionIdentity>,
@@ -64,6 +66,7 @@ pub(super) struct Link {
     /// The error with which requests fail immediately while the circuit breaker is open; `None`
     /// while it is closed.
     breaker_error: Mutex<Option<Failure>>,
+    shared_settings: Mutex<Option<String>>,
 }
 
 /// An HTTP request to a region, which any of its endpoints may serve.
@@ -122,26 +125,24 @@ pub(super) fn format_no_response_timeout_message(duration: Duration) -> String {
 }
 
 impl Link {
-    /// Creates the connection to a region and, for an Isobar region, starts checking which cluster
-    /// its endpoints belong to. Must be called inside a Tokio runtime.
+    /// Creates the connection to a region, and starts probing its endpoints. Must be called inside a
+    /// Tokio runtime.
     pub(super) fn new(
         config: &RegionConfig,
         context: &LinkContext,
         counters: RegionCounters,
     ) -> Arc<Self> {
-        let client = RequestClient::new(
-            &config.http,
-            http_client::USER_AGENT,
-            Arc::clone(&context.clock),
-        );
-        if let Err(error) = client.check_config() {
+        let endpoints =
+            (config.endpoints.iter()).map(|_| Endpoint::new(&config.http, &context.clock));
+        let endpoints = Vec::from_iter(endpoints);
+        if let Some(Err(error)) = endpoints.first().map(|it| it.client().check_config()) {
             tracing::error!(region = %config.name, %error, "this region cannot be queried until this is fixed");
         }
 
         let link = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             config: config.clone(),
-            client,
+            endpoints,
             context: context.clone(),
             redactor: Redactor::new(config.endpoints.iter().map(Secret::expose), &config.http),
             identity: RegionIdentity::new(config, &context.identities),
@@ -150,24 +151,15 @@ impl Link {
             last_endpoint: AtomicUsize::new(0),
             is_probing: AtomicBool::new(false),
             breaker_error: Mutex::new(None),
+            shared_settings: Mutex::new(None),
         });
 
-        if config.kind.is_isobar() {
-            tokio::spawn(Self::probe_cluster_ids_periodically(Arc::downgrade(&link)));
-        }
+        tokio::spawn(Self::probe_periodically(Arc::downgrade(&link)));
         link
     }
 
     pub(super) fn region_name(&self) -> &str {
         &self.config.name
-    }
-
-    /// Whether the region's configuration lets `tenant` query it.
-    pub(super) fn accepts_tenant(&self, tenant: &TenantId) -> bool {
-        let tenancy = &self.context.tenancy;
-        tenancy
-            .check_tenant_may_query_region(&self.config, tenant)
-            .is_ok()
     }
 
     /// Converts an unsuccessful HTTP response into a failure.
@@ -195,21 +187,22 @@ impl Link {
         futures::future::join_all(
             endpoints
                 .into_iter()
-                .map(|endpoint| self.probe_endpoint(endpoint, &self.context.tenancy.default)),
+                .map(|endpoint| self.check_endpoint_alive(endpoint)),
         )
         .await;
     }
 
-    /// Periodically checks which cluster each endpoint belongs to. Requests do not reveal that,
-    /// because they go to only one endpoint until it fails.
-    async fn probe_cluster_ids_periodically(this: Weak<Self>) {
+    /// Keeps the connections of the probes open, and checks which cluster each endpoint belongs to.
+    /// Requests do not reveal that, because they go to only one endpoint until it fails.
+    async fn probe_periodically(this: Weak<Self>) {
         let mut interval = Backoff::new(IDENTIFY_INTERVAL.0, IDENTIFY_INTERVAL.1);
         let mut logged_error = None;
         while let Some(link) = this.upgrade() {
             link.probe_endpoint_cluster_ids(0..link.config.endpoints.len())
                 .await;
             let error = link.identity.ensure_region_maps_to_one_cluster().err();
-            if let Some(error) = error.as_ref().filter(|_| error != logged_error) {
+            let is_news = link.config.kind.is_isobar() && error != logged_error;
+            if let Some(error) = error.as_ref().filter(|_| is_news) {
                 tracing::error!(region = %link.config.name, %error, "a region is misconfigured; queries that need it fail");
             }
             logged_error = error;
@@ -338,12 +331,16 @@ impl Link {
         }
     }
 
-    async fn wait_until_unresponsive(&self, endpoint: usize) {
-        sleep(self.config.hedge_after).await;
-        while let Ok(Ok(())) =
-            timeout(self.config.hedge_after, self.check_endpoint_alive(endpoint)).await
-        {
-            sleep(self.config.hedge_after).await;
+    async fn wait_until_unresponsive(&self, index: usize) {
+        let (endpoint, hedge_after) = (&self.endpoints[index], self.config.hedge_after);
+        loop {
+            sleep(hedge_after).await;
+            let (started, patience) = (Instant::now(), hedge_after + endpoint.connection_time());
+            match timeout(patience, self.check_endpoint_alive(index)).await {
+                Ok(Ok(())) => {}
+                Err(_) if endpoint.has_progressed_since(started) => {}
+                _ => return,
+            }
         }
     }
 
@@ -384,14 +381,37 @@ impl Link {
     /// Checks that an endpoint responds at all. An endpoint that rejects the probe counts as alive,
     /// because the rejection may apply to only one tenant.
     async fn check_endpoint_alive(&self, endpoint: usize) -> Result<(), Failure> {
-        match self
-            .probe_endpoint(endpoint, &self.context.tenancy.default)
-            .await?
-        {
-            response @ OutboundResponse {
-                status: 502..=504, ..
-            } => Err(self.failure_from_response(&response)),
-            _ => Ok(()),
+        let this = Weak::clone(&self.this);
+        let send: SendProbe = Arc::new(move |client| {
+            let link = this.upgrade();
+            Box::pin(async move {
+                let link = link.ok_or_else(|| region_unavailable_error("it was removed"))?;
+                let (tenant, request) = (&link.context.tenancy.default, link.probe_request());
+                let response = link.send_http_request(&client, endpoint, tenant, &request);
+                let response = response.await?;
+                if response.status == 200 {
+                    let settings = response.headers.get(headers::SHARED_SETTINGS);
+                    let settings = settings.and_then(|it| it.to_str().ok());
+                    *link.shared_settings.lock() = (settings.filter(|it| !it.is_empty()))
+                        .map(|it| model::text::first_chars(it, 200).to_owned());
+                }
+                Ok(match response.status {
+                    502..=504 => Err(link.failure_from_response(&response)),
+                    _ => Ok(()),
+                })
+            })
+        });
+        let limit = self.config.timeout.min(PROBE_TIMEOUT);
+        self.endpoints[endpoint].check_alive(send, limit).await
+    }
+
+    fn probe_request(&self) -> RegionRequest<'static> {
+        RegionRequest {
+            path: match self.config.kind.is_isobar() {
+                true => REGION_API_PATH,
+                false => "/api/v1/status/buildinfo",
+            },
+            ..RegionRequest::default()
         }
     }
 
@@ -400,19 +420,44 @@ impl Link {
         endpoint: usize,
         tenant: &TenantId,
     ) -> Result<OutboundResponse, Failure> {
-        let path = if self.config.kind.is_isobar() {
-            REGION_API_PATH
-        } else {
-            "/api/v1/status/buildinfo"
-        };
-        let request = RegionRequest {
-            path,
-            ..RegionRequest::default()
-        };
-        let limit = self.config.timeout.min(PROBE_TIMEOUT);
-        timeout(limit, self.send_http_request(endpoint, tenant, &request))
+        let (request, limit) = (self.probe_request(), self.config.timeout.min(PROBE_TIMEOUT));
+        timeout(limit, self.send_to_endpoint(endpoint, tenant, &request))
             .await
             .map_err(|_| region_unavailable_error(format_no_response_timeout_message(limit)))?
+    }
+
+    /// Sends `request`, and again on a new connection if its own was lost while the endpoint works.
+    async fn send_to_endpoint(
+        &self,
+        index: usize,
+        tenant: &TenantId,
+        request: &RegionRequest<'_>,
+    ) -> Result<OutboundResponse, Failure> {
+        let endpoint = &self.endpoints[index];
+        let mut has_failed = false;
+        loop {
+            let (mut lost, client) = (endpoint.watch_lost_connections(), endpoint.client());
+            let keep_probing = async {
+                loop {
+                    sleep(self.config.hedge_after).await;
+                    // Only the effect on the connections matters. The caller has a deadline.
+                    let _ = self.check_endpoint_alive(index).await;
+                }
+            };
+            tokio::select! {
+                outcome = self.send_http_request(&client, index, tenant, request) => {
+                    let is_broken = outcome.as_ref().is_err_and(|it| it.code == Code::Unavailable);
+                    if !is_broken || has_failed || self.check_endpoint_alive(index).await.is_err() {
+                        return outcome;
+                    }
+                    has_failed = true;
+                    endpoint.replace_client(&client);
+                }
+                _ = lost.changed() => {}
+                () = keep_probing => {}
+            }
+            self.counters.repeats.inc();
+        }
     }
 
     async fn send_to_endpoint_and_check_status(
@@ -422,7 +467,7 @@ impl Link {
         request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
         self.counters.sent.inc_by(request.body.len() as u64);
-        let response = self.send_http_request(endpoint, tenant, request).await?;
+        let response = self.send_to_endpoint(endpoint, tenant, request).await?;
         let limit = self.context.max_response_bytes;
         self.counters.received.inc_by(response.body.len() as u64);
 
@@ -434,13 +479,14 @@ impl Link {
                         warnings.add_warning(&String::from_utf8_lossy(text.as_bytes()))
                     });
                 }
-                Ok(response)
+                // A caller with a budget decompresses while it parses.
+                match request.budget {
+                    Some(_) => Ok(response),
+                    None => decompress(response, limit).await,
+                }
             }
             400 | 404 | 422 if request.passes_rejections => Ok(response),
-            200 => Err(Failure::new(
-                Code::TooMany,
-                format!("the response exceeds {limit} bytes"),
-            )),
+            200 => Err(response_too_large(limit)),
             404 => {
                 let code = if request.is_path_optional {
                     Code::NotFound
@@ -459,12 +505,19 @@ impl Link {
 
     async fn send_http_request(
         &self,
+        client: &RequestClient,
         endpoint: usize,
         tenant: &TenantId,
         request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
         let mut headers = request.headers.clone();
         headers.extend(self.context.tenancy.tenant_headers(&self.config, tenant));
+        if request.budget.is_none() {
+            headers.push((
+                http::header::ACCEPT_ENCODING,
+                HeaderValue::from_static("gzip"),
+            ));
+        }
         if request.all_tenants {
             headers.retain(|(name, _)| name != "x-scope-orgid");
             headers.push((
@@ -511,19 +564,19 @@ impl Link {
             timeout: self.config.timeout + PROBE_TIMEOUT,
         };
 
-        let response = match request.budget {
-            Some(budget) => {
-                download_within_query_memory_budget(&self.client, outbound, budget).await
+        let on_progress = || self.endpoints[endpoint].record_progress();
+        let response = download(client, outbound, request.budget, on_progress).await;
+        let response = response.map_err(|failure| {
+            let message = match failure.code {
+                Code::Unavailable => {
+                    format!("{}: {}", http_client::redact_url(base), failure.message)
+                }
+                _ => failure.message,
+            };
+            Failure {
+                message: self.redactor.redact_secrets(&message),
+                ..failure
             }
-            None => self
-                .client
-                .send_request(outbound)
-                .await
-                .map_err(|error| region_unavailable_error(error.to_string())),
-        };
-        let response = response.map_err(|failure| Failure {
-            message: self.redactor.redact_secrets(&failure.message),
-            ..failure
         })?;
         if response.status == 200 && self.config.kind.is_isobar() {
             self.identity
@@ -564,12 +617,20 @@ impl RegionTransport for Link {
 }
 
 impl RegionLink for Link {
+    fn accepts_tenant(&self, tenant: &TenantId) -> bool {
+        let tenancy = &self.context.tenancy;
+        (tenancy.check_tenant_may_query_region(&self.config, tenant)).is_ok()
+    }
+
     fn get<'a>(
         &'a self,
         tenant: &'a TenantId,
         path: &'a str,
     ) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>> {
         Box::pin(async move {
+            if !self.may_have_data_of(tenant) {
+                return Ok(None);
+            }
             let optional = !self.config.kind.is_isobar();
             match self
                 .fetch_response_body_from_region(
@@ -630,6 +691,10 @@ impl RegionLink for Link {
             *response.headers_mut() = outbound.headers;
             Ok(response)
         })
+    }
+
+    fn shared_settings(&self) -> Option<String> {
+        self.shared_settings.lock().clone()
     }
 
     fn cluster_id(&self) -> Option<u64> {

@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 
 type Label = [(&'static str, String); 1];
 
-const COUNTERS: [(&str, &str); 7] = [
+const COUNTERS: [(&str, &str); 8] = [
     ("isobar_region_requests", "Requests to a region"),
     (
         "isobar_region_failures",
@@ -32,6 +32,10 @@ const COUNTERS: [(&str, &str); 7] = [
         "isobar_region_replica_failures",
         "Reads of a Prometheus pair that went on without one of its replicas",
     ),
+    (
+        "isobar_region_repeats",
+        "Requests that were sent to a region again because their connection was lost",
+    ),
 ];
 
 /// The request, failure and traffic counters of one region.
@@ -44,10 +48,11 @@ pub(super) struct RegionCounters {
     pub(super) received: Counter,
     pub(super) fallbacks: Counter,
     pub(super) replica_failures: Counter,
+    pub(super) repeats: Counter,
 }
 
 /// The counter families of all regions, in the order of [`COUNTERS`].
-pub(super) struct Metrics([Family<Label, Counter>; 7]);
+pub(super) struct Metrics([Family<Label, Counter>; 8]);
 
 fn region_label_set(region: &str) -> Label {
     [("region", region.to_owned())]
@@ -71,6 +76,7 @@ impl Metrics {
             received,
             fallbacks,
             replica_failures,
+            repeats,
         ] = self
             .0
             .each_ref()
@@ -83,6 +89,7 @@ impl Metrics {
             received,
             fallbacks,
             replica_failures,
+            repeats,
         }
     }
 

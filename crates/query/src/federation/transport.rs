@@ -31,6 +31,8 @@ pub mod headers {
     /// In the response to a probe without an outage: `gap` while recent scrapes are missing, and
     /// otherwise `complete`.
     pub const RECOVERY: &str = "x-isobar-recovery";
+    /// In the response to a probe: digests of the settings that regions with global rules must share.
+    pub const SHARED_SETTINGS: &str = "x-isobar-shared-settings";
 }
 
 /// Sends query fragments and label or metadata lookups to a region.
@@ -48,8 +50,16 @@ pub trait RegionTransport: Send + Sync {
 
 /// The HTTP interface of a region for requests other than queries.
 pub trait RegionLink: Send + Sync {
+    /// Whether the region's configuration lets `tenant` query it.
+    fn accepts_tenant(&self, tenant: &TenantId) -> bool;
+
+    /// Whether the region can have data of `tenant`, or of a member of that union.
+    fn may_have_data_of(&self, tenant: &TenantId) -> bool {
+        tenant.members().any(|member| self.accepts_tenant(&member))
+    }
+
     /// Returns the response body for a GET of `path`, which includes the query string, or `None` if
-    /// the store has no such path.
+    /// the store has no such path or tenant.
     fn get<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -65,6 +75,9 @@ pub trait RegionLink: Send + Sync {
         path: &'a str,
         body: Vec<u8>,
     ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>>;
+
+    /// Returns the [`headers::SHARED_SETTINGS`] that the region last reported, if any.
+    fn shared_settings(&self) -> Option<String>;
 
     /// Returns the id of the region's cluster, once an endpoint has reported it.
     fn cluster_id(&self) -> Option<u64>;

@@ -10,7 +10,7 @@ use model::{Code, Failure, TenantId};
 use super::foreign::ForeignRegion;
 use super::link::Link;
 use super::tenancy::is_region_without_tenant_error;
-use crate::{RegionTransport, Warnings};
+use crate::{RegionLink as _, RegionTransport, Warnings};
 
 /// A transport to an Isobar region that falls back to fetching raw series if the region cannot
 /// evaluate a request. Each request tries the region first, so an upgrade takes effect immediately

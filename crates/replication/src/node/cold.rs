@@ -155,6 +155,11 @@ pub(crate) fn mark_cluster_as_copy(context: &Context) -> Result<(), ReplicationE
 }
 
 impl Replication {
+    /// Returns whether this node and all other members accept the data format `format`.
+    pub fn all_members_accept_data_format(&self, format: u32) -> bool {
+        self.parts.context.all_members_accept_data_format(format)
+    }
+
     /// Returns the bucket and the cache from which this node reads cold day files.
     pub fn cold_access(&self) -> &Arc<ColdAccess> {
         self.parts.context.store.cold_access()

@@ -75,7 +75,7 @@ impl Alerting {
     /// runtime.
     pub(super) fn new(
         flags: &ServeFlags,
-        has_role: bool,
+        (has_role, region): (bool, Arc<dyn alert::RegionName>),
         may_alert: tokio::sync::watch::Receiver<bool>,
         coordinator: Coordinator,
         transport: Option<Arc<dyn alert::Transport>>,
@@ -93,6 +93,7 @@ impl Alerting {
             built_in_state_file: flags.data_dir.join("built-in-alerts.json"),
             clock: Arc::clone(clock),
             external_url: external_url(flags),
+            region,
             #[cfg(feature = "seeded_bugs")]
             unlogged: super::has_seeded_bug("unlogged-outcome"),
         };

@@ -13,6 +13,7 @@ mod peering;
 mod process;
 mod profiling;
 mod records;
+mod region_name;
 mod relabeling;
 mod remote_write;
 mod restore_guard;

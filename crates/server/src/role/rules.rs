@@ -53,6 +53,7 @@ pub(super) struct ClusterServices {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) outages: Arc<outages::Tracker>,
     pub(super) federation: Arc<query::Federation>,
+    pub(super) region: Arc<dyn alert::RegionName>,
     pub(super) restore_guard: Arc<RestoreGuard>,
     /// Replaces the HTTP clients that send notifications.
     pub(super) notification_transport: Option<Arc<dyn alert::Transport>>,
@@ -150,7 +151,9 @@ impl RunningGroups {
 
         {
             let rule_files = drift::rule_files_digest(&groups);
+            let global_rules = drift::global_rules_digest(&groups);
             let mut summary = self.summary.lock();
+            summary.global_rules = global_rules;
             summary.has_groups = !groups.is_empty() || !stored.is_empty();
             summary.rule_files = rule_files;
         }
@@ -286,6 +289,7 @@ impl Rules {
             clock,
             outages,
             federation,
+            region,
             restore_guard,
             notification_transport,
             may_alert,
@@ -317,7 +321,7 @@ impl Rules {
         let external_url = external_url(flags);
         let alerting = Alerting::new(
             flags,
-            roles.alert,
+            (roles.alert, Arc::clone(&region)),
             may_alert,
             coordinator.clone(),
             notification_transport,
@@ -345,6 +349,7 @@ impl Rules {
             external_alertmanagers: Arc::clone(&external_alertmanagers),
             alerting: alerting.clone(),
             external_url: external_url.clone(),
+            region,
         };
         let coordination = Arc::new(
             RuleCoordination::new(coordinator.clone(), Arc::clone(&outages))
@@ -598,18 +603,23 @@ struct AlertForwarder {
     external_alertmanagers: Arc<Alertmanagers>,
     alerting: Alerting,
     external_url: String,
+    region: Arc<dyn alert::RegionName>,
 }
 
 impl ruler::AlertSink for AlertForwarder {
     fn send_alerts(&self, outgoing: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
         let outgoing = self.external_alertmanagers.relabel_alerts(outgoing);
+        let region = self.region.for_links();
+        let region = region.map(|name| format!("&region={}", golang::query_escape(&name)));
         let link = |rule_alert: &OutgoingAlert| {
+            let is_local = !model::scope::has_global_rule_scope_label(&rule_alert.labels);
             let tenant = rule_alert.owner.as_ref().map(TenantId::to_link_parameter);
             format!(
-                "{}/graph?g0.expr={}&g0.tab=1{}",
+                "{}/graph?g0.expr={}&g0.tab=1{}{}",
                 self.external_url,
                 golang::query_escape(&rule_alert.expr),
-                tenant.unwrap_or_default()
+                tenant.unwrap_or_default(),
+                region.as_deref().filter(|_| is_local).unwrap_or_default()
             )
         };
         self.external_alertmanagers.enqueue_alerts(&outgoing, link);

@@ -1,5 +1,6 @@
 //! Regions behind network links with high latency, low bandwidth, or total packet loss.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,11 +11,12 @@ use testkit::http::percent_encode;
 use testkit::node::Node;
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::random_query::{QueryGenerator, random_series};
-use tests::remote_write::{encode_remote_write_v1, memory_source_to_remote_write_series};
+use tests::remote_write::{Series, encode_remote_write_v1, memory_source_to_remote_write_series};
 
 use super::{
     REGIONS, build_remote_write_body_for_region, instant_query_path, region_config_entry,
-    send_remote_write_to_node, start_frontend, start_single_node,
+    scrape_node_metric_value, send_remote_write_to_node, start_frontend, start_single_node,
+    start_standalone_frontend,
 };
 
 /// Makes the fault-injecting proxy forward its link number `link` to `node`, and returns the proxy
@@ -239,5 +241,96 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
     frontend.wait_for_some("the region is back", |node| {
         Ok(node.query_value("count(mem)", None)?.filter(|n| *n == 40.0))
     })?;
+    Ok(())
+}
+
+/// Starts a region with 1,000 series of an info metric behind three links of `proxy`.
+fn start_distant_region(dir: &Path, proxy: &Proxy) -> Result<(Node, Vec<String>)> {
+    let node = start_single_node(dir, "us")?;
+    let (mut random, now) = (Random::xorshift_star(1), SystemClock::new().now_ms());
+    let series = (0..1000).map(|pod| {
+        let (pod, uid) = (
+            format!("checkout-{pod}"),
+            format!("{:x}", random.next_u53()),
+        );
+        let labels = [
+            ("__name__", "kube_pod_info"),
+            ("namespace", "shop"),
+            ("created_by_kind", "ReplicaSet"),
+            ("pod", &pod),
+            ("uid", &uid),
+        ];
+        Series::from_labels(&labels).with_float(now, 1.0)
+    });
+    let body = encode_remote_write_v1(&Vec::from_iter(series));
+    send_remote_write_to_node(&node, &tests::wire::compress_snappy(&body))?;
+    let addresses = (0..3).map(|link| put_node_behind_proxy(proxy, link, &node));
+    let addresses = addresses.collect::<Result<_>>()?;
+    Ok((node, addresses))
+}
+
+/// Sends the queries of 20 panels at once, each of which needs all series of the region.
+fn load_dashboard(frontend: &Node) -> Result<()> {
+    let address = frontend.address.as_str();
+    let load_panel = |panel| {
+        let path = instant_query_path(&format!("kube_pod_info{{pod!='{panel}'}}"));
+        let mut client = testkit::http::Client::new(address);
+        let (status, body) = client.fetch_status_and_body("GET", &path, &[], &[])?;
+        let body = String::from_utf8(body)?;
+        ensure!(
+            status == 200 && body.matches("ReplicaSet").count() == 1000,
+            "{body}"
+        );
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let panels = Vec::from_iter((0..20).map(|it| scope.spawn(move || load_panel(it))));
+        (panels.into_iter()).try_for_each(|it| it.join().expect("a client panicked"))
+    })
+}
+
+#[test]
+fn a_panel_moves_at_most_twice_its_compressed_json() -> Result<()> {
+    let (dir, proxy) = (tempfile::tempdir()?, Proxy::new(3)?);
+    let (region, addresses) = start_distant_region(dir.path(), &proxy)?;
+    let entry = region_config_entry("us", &addresses[0], "timeout: 1h");
+    let frontend = start_standalone_frontend(dir.path(), &[entry], &[])?;
+    load_dashboard(&frontend)?;
+
+    let (path, gzip) = (
+        instant_query_path("kube_pod_info"),
+        [("Accept-Encoding", "gzip")],
+    );
+    let json = region.client().send_request("GET", &path, &gzip, &[])?;
+    ensure!(json.header("content-encoding") == Some("gzip"));
+    let moved = proxy.total_traffic_counters().relayed_bytes / 20;
+    ensure!(
+        moved <= 2 * json.body.len() as u64,
+        "{moved} and {}",
+        json.body.len()
+    );
+    Ok(())
+}
+
+#[test]
+fn queries_outlast_the_loss_of_all_connections() -> Result<()> {
+    let (dir, proxy) = (tempfile::tempdir()?, Proxy::new(4)?);
+    let (_region, addresses) = start_distant_region(dir.path(), &proxy)?;
+    // Without a repeat, a query would not end.
+    let entry = region_config_entry("us", &addresses[0], "timeout: 1h");
+    let frontend = start_standalone_frontend(dir.path(), &[entry], &[])?;
+    let repeats =
+        || scrape_node_metric_value(&frontend, r#"isobar_region_repeats_total{region="us"}"#);
+    load_dashboard(&frontend)?;
+
+    ensure!(proxy.drop_connections_silently() > 1);
+    load_dashboard(&frontend)?;
+    let after_drop = repeats()?;
+    ensure!(after_drop > 0.0);
+
+    // Probes are shorter than this.
+    proxy.reset_connection_after_bytes(LinkEnd::Node(0), LinkEnd::Client, 5_000);
+    ensure!(frontend.instant_query("kube_pod_info", None).is_ok());
+    ensure!(proxy.total_traffic_counters().cuts == 1 && repeats()? > after_drop);
     Ok(())
 }

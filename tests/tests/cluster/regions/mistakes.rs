@@ -258,3 +258,35 @@ fn an_isobar_frontend_configured_as_a_prometheus_region_is_an_error() -> Result<
     }
     Ok(())
 }
+
+#[test]
+fn regions_with_different_global_rules_report_drift() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let start = |name: &str, limit: u32, regions: &str| {
+        let rules =
+            format!("groups: [{{name: g, rules: [{{alert: A, expr: sum(errors) > {limit}}}]}}]");
+        std::fs::write(dir.path().join(format!("{name}-rules.yml")), rules)?;
+        let file = dir.path().join(format!("{name}.yml"));
+        let federation = format!("{{regions: [{regions}], rule_files: [{name}-rules.yml]}}");
+        std::fs::write(&file, format!("isobar: {{federation: {federation}}}"))?;
+        Node::start(
+            &dir.path().join(name),
+            &[&format!("--config.file={}", file.display())],
+        )
+    };
+    let unreachable = region_config_entry("ap", "127.0.0.1:1", "");
+    let (equal, other) = (start("eu", 5, &unreachable)?, start("us", 9, &unreachable)?);
+    let regions = [("eu", &equal), ("us", &other)];
+    let regions = regions.map(|(name, node)| region_config_entry(name, &node.address, ""));
+    let mut node = start("ap", 5, &regions.join(", "))?;
+    let notices = node.wait_for_some("drift", |node| {
+        let notices = node.get_api_data("/api/v1/notifications")?.to_string();
+        let drift = super::scrape_node_metric_value(node, "isobar_cluster_settings_drift")?;
+        Ok(
+            (drift > 0.0 && notices.contains("global-rules differs in region us"))
+                .then_some(notices),
+        )
+    })?;
+    ensure!(!notices.contains("region eu"), "{notices}");
+    Ok(())
+}

@@ -363,3 +363,112 @@ fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() ->
     }
     Ok(())
 }
+
+#[test]
+fn only_the_routes_of_silences_create_silences_in_regions() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let region = start_single_node(dir.path(), "eu")?;
+    let regions = [region_config_entry("eu", &region.address, "")];
+    let frontend = super::start_frontend(dir.path(), "frontend", &regions)?;
+    let silence = build_silence_json(&[("alertname", "Down")]);
+    let count = || -> Result<usize> {
+        let (_, listed) = request_json(&region, "", "GET", "/api/v2/silences", &Value::Null)?;
+        Ok(listed.as_array().context("no list")?.len())
+    };
+
+    for path in ["v1/receivers/test", "v2/alerts", "v1/region/silences"] {
+        let path = format!("/api/{path}?all_regions=true&receiver=r");
+        request_json(&frontend, "", "POST", &path, &silence)?;
+        ensure!(count()? == 0, "{path}");
+    }
+    for path in [
+        "/api/v2/silences?all_regions=true",
+        "/federation/api/v2/silences",
+    ] {
+        let before = count()?;
+        ensure!(request_json(&frontend, "", "POST", path, &silence)?.0 == 200);
+        ensure!(count()? == before + 1, "{path}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_without_tenants_has_no_series_of_a_team() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let flags = ["--config.file=/dev/null", "--tenancy.enabled"];
+    let region = Node::start(&dir.path().join("eu"), &flags)?;
+    let regions = [
+        region_config_entry("eu", &region.address, ""),
+        region_config_entry("old", "127.0.0.1:1", "kind: prometheus"),
+    ];
+    let frontend = start_standalone_frontend(dir.path(), &regions, &flags[1..])?;
+    for path in [
+        "v1/query?query=up",
+        "v1/labels",
+        "v1/metadata",
+        "v1/rules",
+        "v2/alerts",
+    ] {
+        let path = format!("/api/{path}");
+        for (tenant, needs_store) in [("shop", false), ("shop|pay", false), ("anonymous", true)] {
+            let headers = [("X-Scope-OrgID", tenant)];
+            let response = frontend
+                .client()
+                .send_request("GET", &path, &headers, &[])?;
+            let is_complete =
+                response.status == 200 && response.header("x-isobar-missing-regions").is_none();
+            ensure!(
+                is_complete != needs_store,
+                "{tenant} {path}: {}",
+                String::from_utf8_lossy(&response.body)
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn regions_that_share_a_pager_have_incidents_and_links_of_their_own() -> Result<()> {
+    let (dir, pager) = (tempfile::tempdir()?, tests::receivers::Receivers::start()?);
+    let start = |name: &str, keys: &str| {
+        let hook = json!({"url": format!("http://{}/{name}", pager.address)});
+        let routes = json!({
+            "route": {"receiver": "pager", "group_by": ["alertname"], "group_wait": "0s"},
+            "receivers": [{"name": "pager", "webhook_configs": [hook]}],
+        });
+        let rule = json!({"alert": "Down", "expr": "vector(1)"});
+        let rules = json!({"groups": [{"name": "g", "interval": "1s", "rules": [rule]}]});
+        let own = json!({"alertmanager_file": "am.yml", "alerting": {"incident_keys": keys}});
+        let config = json!({"rule_files": ["rules.yml"], "isobar": own});
+        let dir = dir.path().join(name);
+        std::fs::create_dir(&dir)?;
+        for (file, contents) in [("am.yml", routes), ("rules.yml", rules), ("p.yml", config)] {
+            std::fs::write(dir.join(file), contents.to_string())?;
+        }
+        let config = format!("--config.file={}", dir.join("p.yml").display());
+        Node::start(&dir.join("data"), &[&config, &format!("--region={name}")])
+    };
+    for (name, keys, prefix) in [("eu", "region", "region=eu/"), ("us", "alertmanager", "")] {
+        let page = start(name, keys)?
+            .wait_for_some("a page", |_| {
+                Ok(pager.notifications_at(&format!("/{name}")).pop())
+            })?
+            .body;
+        ensure!(
+            page["groupKey"] == format!(r#"{prefix}{{}}:{{alertname="Down"}}"#),
+            "{page}"
+        );
+        ensure!(page["alerts"][0]["labels"] == json!({"alertname": "Down"}));
+        ensure!(
+            page["incidentURL"]
+                .to_string()
+                .contains(&format!("label=__region__%3D{name}"))
+        );
+        ensure!(
+            page["alerts"][0]["generatorURL"]
+                .to_string()
+                .contains(&format!("&region={name}"))
+        );
+    }
+    Ok(())
+}

@@ -117,3 +117,51 @@ fn versions_without_incidents_can_read_their_records() {
         serde_json::json!({"firing": "", "resolved": "", "at": harness.in_flight[0].since, "expires_at": expires_at})
     );
 }
+
+#[test]
+fn an_incident_keeps_its_key_until_it_resolves() {
+    // The region and the setting before and after: an upgrade, a rename, a migration and its undoing.
+    let cases = [
+        (("", false), ("eu", false), ["", "eu"]),
+        (("eu", false), ("europe", false), ["eu", "europe"]),
+        (("eu", true), ("eu", false), ["", "eu"]),
+        (("eu", false), ("eu", true), ["eu", ""]),
+    ];
+    for (before, after, [old, new]) in cases {
+        let mut it = new_notification_test_harness();
+        let regions_at = |it: &mut Harness, (region, keeps): (&str, bool), minute| {
+            it.state.key_region = region.to_owned();
+            it.config.extras.keeps_alertmanager_keys = keeps;
+            let sent = (it.state).flush_due_alert_groups(&it.config, START + minute * MINUTE);
+            sent.iter()
+                .for_each(|sent| it.state.finish_notification(sent, true));
+            Vec::from_iter(sent.into_iter().map(|sent| sent.key_region))
+        };
+        let alerts = ["a", "b"].map(|pod| format!("alertname=A severity=critical pod={pod}"));
+        it.fire_alerts(0, &[&alerts[0]]);
+        assert_eq!(regions_at(&mut it, before, 1), [old]);
+
+        let records = it.state.take_changed_records().into_iter();
+        it.state = State::from_records(records.filter_map(|(key, value)| Some((key, value?)))).0;
+        it.state
+            .resume_alerting_after_lease_takeover(&it.config, START + 2 * MINUTE);
+        it.fire_alerts(2, &[&alerts[1], "alertname=B severity=critical"]);
+        assert_eq!(regions_at(&mut it, after, 3), [new]);
+        assert_eq!(regions_at(&mut it, after, 6), [old]);
+
+        it.resolve_alert(7, &alerts[0], 0);
+        it.resolve_alert(7, &alerts[1], 2);
+        assert_eq!(regions_at(&mut it, after, 11), [old]);
+        it.fire_alerts(12, &[&alerts[0]]);
+        assert_eq!(regions_at(&mut it, after, 13), [new]);
+    }
+}
+
+#[test]
+fn global_alerts_have_no_region_in_their_keys() {
+    let mut it = new_notification_test_harness();
+    it.state.key_region = "eu".into();
+    it.fire_alerts(0, &["alertname=A __scope__=global"]);
+    let sent = (it.state).flush_due_alert_groups(&it.config, START + MINUTE);
+    assert!(matches!(&sent[..], [only] if only.key_region.is_empty()));
+}

@@ -14,8 +14,10 @@ pub(crate) async fn test_receiver(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let alerting = super::tenant_alertmanager_if_enabled(&state, &params)
-        .ok_or_else(|| ApiError::not_implemented("alerting on this node"))?;
+    let alerting = super::tenant_alertmanager_if_enabled(&state, &params).ok_or_else(|| {
+        let text = "this process has no receivers; test them on a node of the cluster or region";
+        ApiError::new(crate::error::ErrorKind::NotImplemented, text)
+    })?;
     let outcomes = alerting
         .send_test_notification(params.get("receiver"))
         .await?;

@@ -1,5 +1,5 @@
-//! The Alertmanager API over all regions: the default on a standalone frontend, and elsewhere with
-//! `all_regions=true`.
+//! The Alertmanager API over all regions: at `/federation`, on a standalone frontend, and elsewhere
+//! with `all_regions=true`.
 
 mod other_stores;
 mod silences;
@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::Request;
-use axum::response::{IntoResponse as _, Response};
+use axum::extract::{FromRequestParts, Path, Request};
+use axum::response::Response;
 use futures::future::{join, join_all};
+use http::request::Parts;
 use http::{Method, StatusCode};
+use model::percent::query_escape;
 use model::scope::SOURCE_REGION_LABEL;
-use model::seam::BoxFuture;
 use model::text::first_chars;
 use model::{Labels, Matcher, TenantId};
 use query::{MissingRegions, REGION_LABEL};
@@ -30,7 +31,7 @@ use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
 use crate::handlers::region_matchers::{self, is_region_matcher};
 use crate::http::body::json_response;
-use crate::params::{Params, alerting_tenant};
+use crate::params::{Params, alerting_tenant, alerting_tenant_or_union};
 use crate::state::ApiState;
 
 /// The query parameters of the Alertmanager API that are forwarded to each region unchanged.
@@ -47,17 +48,7 @@ const FORWARDED_PARAMS: [&str; 10] = [
     "failed",
 ];
 
-/// Returns the part of the request path after the API version.
-fn path_after_api_version(request: &Request) -> &str {
-    request
-        .uri()
-        .path()
-        .rsplit_once("/api/v")
-        .and_then(|(_, rest)| rest.get(2..))
-        .unwrap_or_default()
-}
-
-/// Returns whether a request to the Alertmanager API addresses all regions.
+/// Returns whether a request to a path that serves this cluster by default addresses all regions.
 pub(crate) fn is_multi_region_request(state: &ApiState, request: &Request) -> bool {
     let Ok(params) = Params::from_url(request.uri()) else {
         return false;
@@ -67,71 +58,75 @@ pub(crate) fn is_multi_region_request(state: &ApiState, request: &Request) -> bo
         || is_set("all_regions")
         || is_set("nested")
         || !params.get("region[]").is_empty();
-    let is_local = is_set("own")
-        || matches!(
-            (request.method(), path_after_api_version(request)),
-            (&Method::POST, "alerts") | (_, "region/alerting" | "region/silences" | "routes")
-        );
-    is_requested && !is_local && !state.federation.regions().is_empty()
+    is_requested && !is_set("own")
 }
 
-/// Serves an Alertmanager request across all regions. The future is boxed so that it does not
-/// enlarge the future of every local request.
-pub(crate) fn serve_multi_region_alertmanager_request(
-    state: Arc<ApiState>,
-    request: Request,
-) -> BoxFuture<'static, Response> {
-    Box::pin(async move {
-        dispatch_multi_region_request(state, request)
-            .await
-            .into_response()
-    })
+type Outcome = Result<Response, RequestRejection>;
+
+pub(crate) async fn list_alerts(regions: MultiRegionRequest) -> Outcome {
+    Ok(regions.respond(&Box::pin(regions.merge_alerts("alerts")).await?))
 }
 
-async fn dispatch_multi_region_request(
-    state: Arc<ApiState>,
-    request: Request,
-) -> Result<Response, RequestRejection> {
-    let resource = path_after_api_version(&request).to_owned();
-    let (parts, body) = request.into_parts();
-    let params = Params::from_url(&parts.uri)?;
-    params.parse_bool_flag("all_regions")?;
-    select_query_frontend_for_federated_request(&state, &params)?;
+pub(crate) async fn list_alert_groups(regions: MultiRegionRequest) -> Outcome {
+    Ok(regions.respond(&Box::pin(regions.merge_alerts("alerts/groups")).await?))
+}
 
-    let sources = sources::list_regions_and_validate_region_param(&state, &params)?;
-    let tenant = alerting_tenant(&parts, &state)?;
-    let all_regions = MultiRegionRequest {
-        state,
-        params,
-        sources,
-        tenant,
-        missing: MissingRegions::default(),
-    };
-    let data = match (
-        &parts.method,
-        resource.as_str(),
-        resource.strip_prefix("silence/"),
-    ) {
-        (&Method::POST, ..) => {
-            all_regions
-                .create_or_update_silence(Request::from_parts(parts, body))
-                .await?
+pub(crate) async fn list_notifications(regions: MultiRegionRequest) -> Outcome {
+    Ok(regions.respond(&Box::pin(regions.merge_notification_logs()).await?))
+}
+
+pub(crate) async fn list_silences(regions: MultiRegionRequest) -> Outcome {
+    Ok(regions.respond(&Box::pin(regions.list_silences()).await?))
+}
+
+pub(crate) async fn post_silence(regions: MultiRegionRequest, request: Request) -> Outcome {
+    Ok(regions.respond(&Box::pin(regions.create_or_update_silence(request)).await?))
+}
+
+pub(crate) async fn get_silence(regions: MultiRegionRequest, Path(id): Path<String>) -> Outcome {
+    Ok(regions.respond(&Box::pin(regions.get_silence(&query_escape(&id))).await?))
+}
+
+pub(crate) async fn expire_silence(regions: MultiRegionRequest, Path(id): Path<String>) -> Outcome {
+    Ok(regions.respond(&Box::pin(regions.expire_silence(&query_escape(&id))).await?))
+}
+
+impl FromRequestParts<Arc<ApiState>> for MultiRegionRequest {
+    type Rejection = RequestRejection;
+
+    async fn from_request_parts(
+        parts: &mut Parts,
+        state: &Arc<ApiState>,
+    ) -> Result<Self, RequestRejection> {
+        let params = Params::from_url(&parts.uri)?;
+        params.parse_bool_flag("all_regions")?;
+        select_query_frontend_for_federated_request(state, &params)?;
+
+        // Each region rejects a union for the lists that cannot show one.
+        let tenant = match parts.method {
+            Method::GET | Method::HEAD => alerting_tenant_or_union(parts, state)?,
+            _ => alerting_tenant(parts, state)?,
+        };
+        let mut sources = sources::list_regions_and_validate_region_param(state, &params)?;
+        if let Some(tenant) = &tenant {
+            sources.retain(|it| {
+                it.link
+                    .as_ref()
+                    .is_none_or(|it| it.may_have_data_of(tenant))
+            });
         }
-        (&Method::DELETE, _, Some(id)) => all_regions.expire_silence(id).await?,
-        (.., Some(id)) => all_regions.get_silence(id).await?,
-        (_, "silences", _) => all_regions.list_silences().await?,
-        (_, "notification_log", _) => all_regions.merge_notification_logs().await?,
-        _ => all_regions.merge_alerts(&resource).await?,
-    };
-
-    Ok(with_missing_regions_header(
-        json_response(data.to_string()),
-        &all_regions.missing,
-    ))
+        Ok(Self {
+            state: Arc::clone(state),
+            params,
+            sources,
+            tenant,
+            missing: MissingRegions::default(),
+        })
+    }
 }
 
 /// The state of one Alertmanager request that fans out to all regions.
-struct MultiRegionRequest {
+pub(crate) struct MultiRegionRequest {
     state: Arc<ApiState>,
     params: Params,
     sources: Vec<RegionSource>,
@@ -160,6 +155,10 @@ fn matchers_select_global_alert(matchers: &[Matcher], alert: &Value) -> bool {
 }
 
 impl MultiRegionRequest {
+    fn respond(&self, data: &Value) -> Response {
+        with_missing_regions_header(json_response(data.to_string()), &self.missing)
+    }
+
     /// Sends each region the Alertmanager API call that `call_for` returns for it, if any. Fails if
     /// some region fails and none succeeds; 404 is not a failure.
     async fn send_alertmanager_call_to_regions(

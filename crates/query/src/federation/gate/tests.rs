@@ -87,6 +87,14 @@ impl RegionTransport for MockRegion {
 }
 
 impl RegionLink for MockRegion {
+    fn shared_settings(&self) -> Option<String> {
+        None
+    }
+
+    fn accepts_tenant(&self, _: &TenantId) -> bool {
+        true
+    }
+
     fn get<'a>(
         &'a self,
         _: &'a TenantId,

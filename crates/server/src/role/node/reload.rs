@@ -244,10 +244,15 @@ impl RunningNode {
 
     /// Updates the settings that this node compares with those of the other nodes.
     fn update_settings_for_drift_detection(&self, loaded: &LoadedConfig) {
+        let federation = self.regions.shard_reader();
+        let own = federation.find_local_region().map(|it| it.name);
+        let others = (federation.regions().into_iter()).filter(|it| Some(&it.name) != own.as_ref());
+        let reports = others.filter_map(|it| Some((it.name, it.link.shared_settings()?)));
         self.config_comparison.update_local_settings(
             loaded,
             self.rules.config_summary(),
             &self.rules.tenant,
+            reports.collect(),
         );
     }
 

@@ -227,6 +227,10 @@ impl PreparedNode {
             &mut registry,
         );
         let cluster = ClusterServices {
+            region: Arc::new(crate::role::region_name::OwnRegion {
+                federation: regions.shard_reader(),
+                replication: Arc::downgrade(&replication),
+            }),
             federation: regions.shard_reader(),
             coordinator: replication.coordinator(),
             clock: replication.cluster_wall_clock(),
