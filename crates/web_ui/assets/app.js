@@ -18,6 +18,7 @@ import { newAlertPage } from "./new_alert.js";
 import { notificationsPage } from "./notifications.js";
 import { configPage, flagsPage, statusPage, storagePage } from "./pages.js";
 import { loading, menu } from "./parts.js";
+import { ofOwnCluster, overAvailableRegions } from "./own_region.js";
 import { graphPage } from "./query.js";
 import { overRegions } from "./region_filter.js";
 import { regionsPage } from "./regions.js";
@@ -37,33 +38,33 @@ import { isRestricted, tenantToShow, user } from "./user.js";
 /** The pages by task: path, title, what draws it, and its documentation. The server has the same paths (ui.rs). */
 const PAGES = {
   Monitor: [
-    ["home", "Home", homePage, "operate/web-ui.md#home-page"],
+    ["home", "Home", overAvailableRegions(homePage), "operate/web-ui.md#home-page"],
     ["dashboards", "Dashboards", dashboardsPage, "operate/dashboards.md"],
-    ["services", "Services", servicesPage, "operate/services.md"],
-    ["slos", "SLOs", slosPage, "operate/slos.md"],
+    ["services", "Services", overAvailableRegions(servicesPage), "operate/services.md"],
+    ["slos", "SLOs", overAvailableRegions(slosPage), "operate/slos.md"],
   ],
   Explore: [
     ["graph", "Query", graphPage, "operate/web-ui.md#queries"],
     ["metrics-browser", "Metrics", metricsPage, "operate/services.md#metrics-browser"],
-    ["cardinality", "Cardinality", cardinalityPage, "operate/cardinality.md"],
-    ["tsdb-status", "Storage", storagePage, "operate/storage.md"],
+    ["cardinality", "Cardinality", ofOwnCluster(cardinalityPage), "operate/cardinality.md"],
+    ["tsdb-status", "Storage", ofOwnCluster(storagePage), "operate/storage.md"],
     ["top-queries", "Top queries", topQueriesPage, "operate/web-ui.md#slow-queries"],
   ],
   Alerting: [
     ["alerts", "Alerts", overRegions(alertsPage), "operate/web-ui.md#find-an-alert"],
-    ["alert-history", "History", overRegions(alertHistoryPage), "operate/web-ui.md#alert-history"],
-    ["incident", "What changed", incidentPage, "operate/incidents.md"],
+    ["alert-history", "History", overAvailableRegions(overRegions(alertHistoryPage)), "operate/web-ui.md#alert-history"],
+    ["incident", "What changed", overAvailableRegions(incidentPage), "operate/incidents.md"],
     ["silences", "Silences", overRegions(silencesPage), "operate/web-ui.md#silence-an-alert"],
     ["notifications", "Notifications", overRegions(notificationsPage), "reference/alerting.md"],
     ["rules", "Rules", overRegions(rulesPage), "reference/rules.md"],
     ["new-alert", "New alert", newAlertPage, "operate/new-alert.md"],
-    ["routing", "Routing", routingPage, "reference/alerting.md"],
+    ["routing", "Routing", ofOwnCluster(routingPage), "reference/alerting.md"],
   ],
   Ingestion: [
     ["targets", "Targets", overRegions(targetsPage), "operate/troubleshooting.md"],
     ["service-discovery", "Discovery", discoveryPage, "reference/configuration.md"],
-    ["rejections", "Rejections", rejectionsPage, "reference/remote-write.md#rejections"],
-    ["ha-pairs", "HA pairs", haPage, "operate/ha-pairs.md"],
+    ["rejections", "Rejections", ofOwnCluster(rejectionsPage), "reference/remote-write.md#rejections"],
+    ["ha-pairs", "HA pairs", ofOwnCluster(haPage), "operate/ha-pairs.md"],
   ],
   System: [
     ["cluster", "Cluster", clusterPage, "operate/high-availability.md"],

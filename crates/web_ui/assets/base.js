@@ -42,10 +42,13 @@ export const clock = { ahead: 0 };
 const lacking = new Map();
 
 /** The regions of this node, on pages that list all of them. */
-export const regions = { names: [], missing: () => [...new Set([...lacking.values()].flat())], changed() {} };
+export const regions = { names: /** @type {string[]} */ ([]), missing: () => [...new Set([...lacking.values()].flat())], changed() {} };
 
-/** With `isLocal`, the page's queries and label lookups read only this cluster, unless they pass their own `own`. */
-export const queryScope = { isLocal: false };
+/**
+ * With `isLocal`, the page's queries and label lookups read only this cluster, unless they pass their own `own`. With `region`, they read
+ * only that one. With `isPartial`, a region that is not available causes a warning instead of an error.
+ */
+export const queryScope = { isLocal: false, region: "", isPartial: false };
 
 /** Parameters as a form; lists give their name several times, what is empty is left out. */
 function formOf(params) {
@@ -78,8 +81,10 @@ async function request(url, how, again = !how.method) {
 const addressOf = (path, form) => path + (form.size ? "?" + form : "");
 
 function ask(path, params, { signal, post, method, headers }) {
-  const own = (queryScope.isLocal && /^(query|query_range|changes|rules|label\/.*)$/.test(path)) || undefined;
-  const form = formOf({ own, ...params });
+  const own = (queryScope.isLocal && /^(query(_\w+)?|changes|rules|label\/.*)$/.test(path)) || undefined;
+  const isPartial = queryScope.isPartial && /^(query|query_range|changes|series|labels|label\/.*)$/.test(path);
+  const restriction = queryScope.region && /^query(_\w+)?$/.test(path) ? `__region__=${queryScope.region}` : undefined;
+  const form = formOf({ own, partial_response: isPartial || undefined, extra_label: restriction, ...params });
   // `post` only reads, so it can be repeated.
   if (post || method === "POST") return request("api/v1/" + path, { signal, headers, method: "POST", body: form }, Boolean(post));
   return request(addressOf("api/v1/" + path, form), { signal, method });

@@ -1,14 +1,15 @@
 // @ts-check
 // The page at `incident`: what changed around an alert, or in a selected range of a chart. Its state is in the URL.
 
-import { api, el, errorNote, note, queryScope, regions, when } from "./base.js";
-import { findAlert, isLabelOfLocalAlert } from "./incident/alert.js";
+import { el, errorNote, note, queryScope, regions, when } from "./base.js";
+import { findAlert } from "./incident/alert.js";
 import { changeCards, signalCard } from "./incident/cards.js";
 import { alertCard, rangeCard } from "./incident/head.js";
 import { labelsIn } from "./incident/link.js";
 import { searchChanges } from "./incident/search.js";
 import { loadOtherAlerts, timelineCard } from "./incident/timeline.js";
 import { answerOf, scopeNodes } from "./incident/words.js";
+import { isOwnRegion, loadPlace, requireRegion } from "./own_region.js";
 import { withTenant } from "./tenant.js";
 
 /**
@@ -29,20 +30,19 @@ const selectRange = (start, end) =>
   location.assign(withTenant(addressWith({ start: Math.floor(start / 1000), end: Math.ceil(end / 1000) })));
 
 /**
- * The rule of a region reads only that region. Its notifications name it by an external label, or link to its nodes.
- * @param {Record<string, string>} labels Those of the alert. They get `__region__` if one names a region.
- * @param {number} time
+ * Chooses the regions that the page reads. An alert of this cluster needs none of the others.
+ * @param {Record<string, string>} labels Those of the alert. They lose `__region__` if it names this cluster.
  */
-async function selectRegions(labels, time) {
-  const { data: names } = await api("federation/regions");
-  const namesRegion = names.includes(labels.region) && !labels.__region__ && !labels.__scope__ && !labels.source_region;
-  if (namesRegion && !(await isLabelOfLocalAlert(labels, time))) labels.__region__ = labels.region;
-  const mayBeLocal = names.length > 0 && labels.alertname && !labels.__region__ && !labels.__scope__;
-  const params = { own: true, type: "alert", "rule_name[]": labels.alertname, exclude_alerts: true };
-  /** @type {{rules: {labels: Record<string, string>}[]}[]} */
-  const groups = mayBeLocal ? (await api("rules", params)).data.groups : [];
-  queryScope.isLocal = groups.some(({ rules }) => rules.some((rule) => !rule.labels.__scope__));
-  regions.names = queryScope.isLocal ? [] : names;
+async function selectRegions(labels) {
+  const [place, region] = [await loadPlace(), labels.__region__];
+  queryScope.isLocal = Boolean(labels.alertname || region) && !labels.__scope__ && isOwnRegion(place, region);
+  regions.names = queryScope.isLocal ? [] : place.names;
+  if (queryScope.isLocal) {
+    delete labels.__region__;
+  } else if (region) {
+    await requireRegion(place, region);
+    queryScope.region = region;
+  }
 }
 
 /** @param {HTMLElement} main */
@@ -51,7 +51,7 @@ export async function incidentPage(main) {
   const labels = labelsIn(address);
   const hasAlert = Object.keys(labels).length > 0;
   const time = Number(address.get("time")) * 1000;
-  await selectRegions(labels, time);
+  await selectRegions(labels);
   const incident = hasAlert ? await findAlert(labels, time) : undefined;
 
   // The alert can be silenced while the search runs, and if it fails.

@@ -2,6 +2,7 @@
 
 import { api, clock, el, note } from "./base.js";
 import { fromLink, newPanel, toLink } from "./link.js";
+import { queryOnlyRegion } from "./own_region.js";
 import { panel } from "./panel.js";
 import { saveQueriesControl } from "./saved_dashboards.js";
 import { withTenant } from "./tenant.js";
@@ -13,6 +14,12 @@ const AWAY_MS = 30e3;
 export async function graphPage(main) {
   const { panels: wanted, problems } = fromLink(location.search);
   const notes = el("div", {}, problems.map((text) => note("warn", text)));
+  // The link of a local alert names the region in which its rule was evaluated.
+  const region = new URLSearchParams(location.search).get("region");
+  if (region) {
+    await queryOnlyRegion(region);
+    notes.append(note("info", `These queries read only the region ${region}. `, el("a", { href: `graph${toLink(wanted)}` }, "All regions")));
+  }
   // Comes later than the panels, which stay where they are.
   const below = el("div", {});
   const box = el("div", {});
@@ -21,7 +28,7 @@ export async function graphPage(main) {
   const page = {
     /** Writes the panels into the address; what is only shown anew makes no step back. */
     changed(first) {
-      const next = withTenant(toLink(panels.map(({ options }) => options)));
+      const next = withTenant(toLink(panels.map(({ options }) => options)) + (region ? `&${new URLSearchParams({ region })}` : ""));
       if (next === location.search) return;
       if (first) history.replaceState(null, "", next);
       else history.pushState(null, "", next);

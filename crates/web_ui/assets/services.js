@@ -51,7 +51,9 @@ const selectedJobs = () =>
 function selectedRow(rows, warn) {
   const [jobs, params] = [selectedJobs(), new URLSearchParams(location.search)];
   if (!jobs.length) return rows.at(0);
-  const matchers = parseFilter(params.get("labels"));
+  // On a node without regions, the rows lack the region that a link may name.
+  const hasRegions = rows.some(({ labels }) => labels.__region__);
+  const matchers = parseFilter(params.get("labels")).filter(({ name }) => hasRegions || name !== "__region__");
   const selected = rows.filter(({ job, labels }) => jobs.includes(job) && acceptsAll(matchers, labels));
   if (!selected.length) warn(`No data for the job ${jobs.map(jobName).join(", ")} in this time range.`);
   const agreement = (/** @type {Row} */ { labels, subject, service }) =>
@@ -72,7 +74,8 @@ function initialMapping({ job, labels, subject, service, state, uncounted }, map
   const edited = mappings.find(({ name }) => name === params.get("edit"));
   if (edited || isPart) return edited;
   // Other applications of the job may use the same metric with other values.
-  const matchers = [...equalTo(pick(labels, SPLIT_LABELS)), ...parseFilter(subject?.product.filter)];
+  const stored = SPLIT_LABELS.filter((name) => name !== "__region__");
+  const matchers = [...equalTo(pick(labels, stored)), ...parseFilter(subject?.product.filter)];
   const filter = matchers.map(matcherText).join(", ");
   if (!subject) return state === "not recognised" ? { job, filter, requests: params.get("metric") } : undefined;
   if (!service || (service.errors && !uncounted) || service.product.errorsNote) return undefined;
@@ -231,8 +234,7 @@ export function servicesPage(main) {
     }
     const selected = selectedRow(overview.rows, overview.failures.length ? () => {} : view.warn);
     const row = selected && withFilteredTargets(selected, filter);
-    overview.warnings.forEach((text) => view.warn(text));
-    notes.replaceChildren(...overviewNotes(overview, filter));
+    notes.replaceChildren(...overview.warnings.map((text) => note("warn", text)), ...overviewNotes(overview, filter));
     card.show(overview, selected);
     showDetails(row, overview, view, filter, isCurrent);
     view.annotations = loadAnnotations(row ? rowAnnotations(row) : [], view);

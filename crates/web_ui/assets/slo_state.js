@@ -4,6 +4,7 @@
 
 import { alertmanager, api } from "./base.js";
 import { externalAlertmanagers } from "./external.js";
+import { isOwnRegion, loadPlace } from "./own_region.js";
 import { routeAlert } from "./routes.js";
 import { numberOf, quoted } from "./series.js";
 
@@ -129,15 +130,17 @@ function groupsOf(labels, ofSlo) {
 }
 
 /**
- * @typedef {{rules: Rule[], sent: SentAlert[], externalLabels: Labels, tenant: string, isExternal: boolean, error?: string}} Alerting
+ * @typedef {{rules: Rule[], sent: SentAlert[], externalLabels: Labels, tenant: string, isExternal: boolean, error?: string} & Routed} Alerting
+ * @typedef {{place?: import("./own_region.js").Place}} Routed
  */
 
 /** @returns {Promise<Alerting>} The budgets are shown even if this fails. */
 async function loadAlerting() {
   try {
+    const place = await loadPlace();
     const [rules, sent, settings, external, tenant] = await Promise.all([
       api("rules", { type: "alert", "match[]": '{sloth_severity!=""}', exclude_alerts: true }),
-      alertmanager("alerts", { params: { filter: 'sloth_id=~".+"' } }),
+      alertmanager("alerts", { params: { filter: 'sloth_id=~".+"', all_regions: place.names.length > 0 || undefined } }),
       api("status/ui"),
       externalAlertmanagers(),
       loadTenant(),
@@ -148,6 +151,7 @@ async function loadAlerting() {
       externalLabels: settings.data.externalLabels ?? {},
       tenant,
       isExternal: external.length > 0,
+      place,
     };
   } catch (error) {
     const { message } = /** @type {Error} */ (error);
@@ -165,7 +169,12 @@ async function loadAlerting() {
  * @returns {Promise<Alert[]>}
  */
 function alertsOf(labels, group, rules, firing, alerting) {
-  const { sent, isExternal } = alerting;
+  const { sent, place } = alerting;
+  // The routes of other regions are unknown here.
+  const isOwn = Boolean(
+    place && (labels.__region__ ? isOwnRegion(place, labels.__region__) : place.own || !place.names.length),
+  );
+  const isExternal = isOwn && alerting.isExternal;
   const keyOf = (/** @type {Labels} */ alert) => `${alert.alertname} ${alert.sloth_severity}`;
   const defined = rules.map((rule) => predictLabels(rule, { ...labels, ...group }, alerting));
   const all = new Map([...firing.map(({ metric }) => metric), ...defined].map((alert) => [keyOf(alert), alert]));
@@ -177,7 +186,7 @@ function alertsOf(labels, group, rules, firing, alerting) {
       );
       let receivers = actual?.receivers.map(({ name }) => name).filter(Boolean);
       // A sent alert has no receivers for a tenant from which they are hidden.
-      if (!receivers?.length && defined.includes(alert)) receivers = await routeAlert(alert);
+      if (!receivers?.length && defined.includes(alert)) receivers = isOwn ? await routeAlert(alert) : undefined;
       return {
         name: alert.alertname,
         severity: alert.sloth_severity,

@@ -1,4 +1,4 @@
-//! Tests the web UI of a standalone query frontend that federates two regions.
+//! Tests the web UI of nodes and frontends that query several regions.
 
 use anyhow::{Result, ensure};
 use testkit::node::Node;
@@ -129,4 +129,50 @@ fn own_restricts_queries_to_the_series_that_local_rules_read() -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+#[test]
+fn the_page_of_an_alert_reads_only_its_region() -> Result<()> {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+        return Ok(());
+    }
+    let browser = &mut Browser::start()?;
+    let dir = tempfile::tempdir()?;
+    let rules = "groups: [{name: g, interval: 1s, rules: [{alert: Down, expr: vector(1)}]}]";
+    std::fs::write(dir.path().join("rules.yml"), rules)?;
+    let start = |name: &str, settings: &str| {
+        let config = dir.path().join(format!("{name}.yml"));
+        std::fs::write(&config, settings)?;
+        let flags = [
+            format!("--config.file={}", config.display()),
+            format!("--region={name}"),
+        ];
+        Node::start(&dir.path().join(name), &[&flags[0], &flags[1]])
+    };
+    let mut us = start("us", "rule_files: [rules.yml]")?;
+    us.wait_for_some("the alert fires", |node| {
+        Ok(node
+            .http_get("/api/v2/alerts")?
+            .1
+            .contains("Down")
+            .then_some(()))
+    })?;
+    let regions = format!(
+        "[{{name: us, endpoints: ['http://{}']}}, {{name: ap, endpoints: ['http://127.0.0.1:1']}}]",
+        us.address
+    );
+    let eu = start(
+        "eu",
+        &format!("isobar: {{federation: {{regions: {regions}}}}}"),
+    )?;
+
+    let link =
+        |region: &str| format!("incident?label=__region__%3D{region}&label=alertname%3DDown");
+    for node in [&us, &eu] {
+        open_and_check_page(browser, node, &link("us"), &["Silence", "Timeline"])?;
+    }
+    open_and_check_page(browser, &eu, &link("eu"), &["not firing", "Timeline"])?;
+    open_and_check_page(browser, &eu, "services", &["region ap is not available"])?;
+    browser.open_url(&format!("http://{}/{}", us.address, link("eu")))?;
+    browser.wait_for_text("which this node does not reach")
 }

@@ -1,7 +1,7 @@
 // @ts-check
 // Finds the alert that a link names, and its expression, also after it has resolved.
 
-import { alertmanager, api } from "../base.js";
+import { alertmanager, api, regions } from "../base.js";
 import { filterOf, matchersOf } from "../matchers.js";
 import { inRegions } from "../region_filter.js";
 import { quoted, selectorOf } from "../series.js";
@@ -105,22 +105,6 @@ async function loadStoredLabels({ alertname, ...others }, time) {
 }
 
 /**
- * Whether an alert of this region has the label `region` from its series or its rule, and not as an external label.
- * @param {Labels} labels
- * @param {number} time
- */
-export async function isLabelOfLocalAlert({ alertname, region }, time) {
-  const selector = selectorOf("ALERTS", ...equalTo({ alertname, region }).map(matcherText));
-  const query = `last_over_time(${selector}[${(2 * TOLERANCE_MS) / 1000}s])`;
-  const params = { query, own: true, time: ((time || Date.now()) + TOLERANCE_MS) / 1000 };
-  // A frontend has no samples of its own, and `findAlert` reports a region that fails.
-  return api("query", params, { post: true }).then(
-    ({ data }) => data.result.length > 0,
-    () => false,
-  );
-}
-
-/**
  * Those labels of an alert that its series had before its rule set others.
  * @param {Labels} labels
  * @param {Rule | undefined} rule
@@ -148,9 +132,10 @@ export async function findAlert(wanted, time) {
   const report = (/** @type {string} */ what) => (/** @type {Error} */ error) =>
     void problems.push(`Failed to load ${what}: ${error.message}`);
   const filter = matchersOf(wanted).map(filterOf);
+  const scope = { ...inRegions(), ...(regions.names.includes(wanted.__region__) && { "region[]": wanted.__region__ }) };
   const [sent = [], listed] = await Promise.all([
-    alertmanager("alerts", { params: { ...inRegions(), filter } }).catch(report("the alerts")),
-    api("rules", { ...inRegions(), type: "alert", "rule_name[]": wanted.alertname }).catch(report("the rules")),
+    alertmanager("alerts", { params: { ...scope, filter } }).catch(report("the alerts")),
+    api("rules", { ...scope, type: "alert", "rule_name[]": wanted.alertname }).catch(report("the rules")),
   ]);
   // Without a quorum this query takes long, and the built-in alerts do not need it.
   const isCurrent = sent.some((/** @type {SentAlert} */ { startsAt }) => Date.parse(startsAt) <= time + TOLERANCE_MS);

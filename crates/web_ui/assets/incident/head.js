@@ -12,7 +12,7 @@ import { pick } from "../services/selectors.js";
 import { openSilence, saySilenced } from "../silence.js";
 import { withTenant } from "../tenant.js";
 import { disabledWithout } from "../user.js";
-import { incidentLink } from "./link.js";
+import { incidentLink, labelsIn } from "./link.js";
 
 /**
  * @typedef {import("./alert.js").Incident} Incident
@@ -34,7 +34,8 @@ function serviceLink(labels) {
     const job = own.job ?? search?.signal?.labels.job ?? /^\{job="([^"\\]+)"/.exec(search?.searched.match[0] ?? "")?.[1];
     const params = new URLSearchParams({ "var-job": job ?? "" });
     // An alert's `cluster` may be an external label, which the service's series lack.
-    const part = matchersOf(pick(labels.job ? (search?.signal?.labels ?? {}) : own, SPLIT_LABELS));
+    const region = pick({ ...labels, ...labelsIn(new URLSearchParams(location.search)) }, ["__region__"]);
+    const part = matchersOf({ ...region, ...pick(labels.job ? (search?.signal?.labels ?? {}) : own, SPLIT_LABELS) });
     if (part.length) params.set("labels", part.map(filterOf).join(","));
     if (search) Object.entries({ from: search.view.start, to: search.view.end }).forEach(([k, v]) => params.set(k, `${v}`));
     node.href = withTenant(`services?${params}`);

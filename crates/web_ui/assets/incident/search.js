@@ -92,10 +92,17 @@ export async function searchChanges(address, incident) {
   const query = incident ? (incident.expr ?? []) : address.getAll("expr");
   const labels = incident?.labels ?? {};
   // An alert without an expression has only its labels to show what it is about.
-  const [own, place] = [pick(labels, labels.job ? ["job"] : ["namespace"]), pick(labels, ["__region__", "cluster"])];
+  const [own, place] = [pick(labels, labels.job ? ["job"] : ["namespace"]), pick(labels, ["cluster"])];
+  const region = equalTo(pick(labels, ["__region__"]));
   const related =
-    query.length || !Object.keys(own).length ? "" : selectorOf([...equalTo(own), ...equalTo(place).map(orAbsent)]);
-  const filter = incident ? selectorOf(equalTo(incident.seriesLabels)) : (address.get("filter") ?? "");
+    query.length || !Object.keys(own).length
+      ? ""
+      : selectorOf([...equalTo(own), ...region, ...equalTo(place).map(orAbsent)]);
+  // A global rule also reads the series of other global rules, which have no region.
+  const series = equalTo(incident?.seriesLabels ?? {}).map((one) =>
+    labels.__scope__ && one.name === "__region__" ? orAbsent(one) : one,
+  );
+  const filter = incident ? selectorOf(series) : (address.get("filter") ?? "");
   const match = address.has("all") ? EVERYTHING : related;
   const request = (/** @type {Range} */ { start, end }) => {
     const times = { start: Math.floor(start / 1000), end: Math.floor(end / 1000) };

@@ -28,7 +28,7 @@ export async function loadOtherAlerts(view) {
   const step = Math.ceil((end - start) / STEPS);
   // An alert may begin and end between two steps.
   const firing = 'ALERTS{alertstate="firing"}';
-  const query = `group by (alertname, job) (${firing} or present_over_time(${firing}[${step}s]))`;
+  const query = `group by (alertname, job, __region__) (${firing} or present_over_time(${firing}[${step}s]))`;
   try {
     const { data } = await api("query_range", { query, start: end - STEPS * step, end, step }, { post: true });
     return data.result.flatMap((/** @type {{metric: Firing["labels"], values: [number][]}} */ { metric, values }) =>

@@ -182,7 +182,8 @@ export const TEMPLATES = {
     signal(topic) {
       const { check, interval } = topic;
       if (!check) throw new Error("No host, probe, queue or database is recognised. Use another template.");
-      const query = fillQuery(check.query, matchersOf(topic), currentWindow(interval));
+      // The rule reads one cluster.
+      const query = fillQuery(check.query.replaceAll("__region__, ", ""), matchersOf(topic), currentWindow(interval));
       return check.unit === "percentunit" ? `100 * (${query})` : query;
     },
     inputs(topic) {

@@ -36,8 +36,9 @@
  * @property {Check[]} [checks]
  */
 
-/** The labels that divide a job into clusters, namespaces, applications and environments. */
+/** The labels that divide a job into regions, clusters, namespaces, applications and environments. */
 export const SPLIT_LABELS = [
+  "__region__",
   ...["cluster", "k8s_cluster_name"],
   ...["namespace", "kubernetes_namespace", "k8s_namespace_name"],
   ...["app_kubernetes_io_name", "app", "application"],

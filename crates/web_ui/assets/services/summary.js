@@ -25,9 +25,10 @@ function alertLinks({ job, subject, service, hadTargets }, isOnlyRow) {
     (service?.errors || duration?.kind === "classic") && ["slo", "SLO"],
   ].filter((template) => Array.isArray(template));
   const filter = new URLSearchParams(location.search).get("var-filter");
+  // A new alert reads one cluster, whose series have no region.
   const about = {
     job,
-    ...(!isOnlyRow && subject && { part: subject.id }),
+    ...(!isOnlyRow && subject && { part: subject.id.replace(` __region__=${subject.labels.__region__}`, "") }),
     ...(filter && { filter }),
   };
   const links = templates.map(([template, title]) =>
