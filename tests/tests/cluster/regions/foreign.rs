@@ -105,7 +105,10 @@ fn stale_markers_warnings_and_tenant_headers_of_other_stores_are_handled() -> Re
     let last_request = Arc::new(Mutex::new(String::new()));
     let recorded_request = Arc::clone(&last_request);
     let store = start_mock_server(move |head, body| {
-        *recorded_request.lock() = format!("{head}{}", String::from_utf8_lossy(body));
+        // Probes arrive at any time.
+        if !head.contains("/status/buildinfo") {
+            *recorded_request.lock() = format!("{head}{}", String::from_utf8_lossy(body));
+        }
         let series = |pod, last_value| json!({"metric": {"__name__": "m", "pod": pod}, "values": [[now - 20, "1"], [now - 10, last_value]]});
         let matrix = json!({"result": [series("runs", "2"), series("ended", "NaN")]});
         let data = if head.contains("/api/v1/query") {
