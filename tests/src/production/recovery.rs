@@ -37,10 +37,8 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
     let report = api.post_without_body(&format!(
         "/api/v1/cluster/recover?lost={lost}&accept_data_loss=true"
     ))?;
-    let step = format!(
-        "continues from node {} ",
-        production.cluster.node_name(survivor)
-    );
+    // The survivor may already have copied its log to a new replica, which is then as good.
+    let step = format!("shard {} continues from node ", shard["shard"]);
     ensure!(
         report.to_string().contains(&step),
         "no shard had lost its quorum: {report}"
