@@ -191,7 +191,11 @@ impl Browser {
     pub(crate) fn open_url(&mut self, url: &str) -> Result<()> {
         self.call_devtools_method("Page.navigate", json!({"url": url}))?;
         while self.receive_message()?["method"] != "Page.loadEventFired" {}
-        Ok(())
+        // The event may be that of the blank page with which the browser starts.
+        self.wait_for_js(
+            "location.protocol.startsWith('http') && document.readyState === 'complete'",
+        )
+        .map(drop)
     }
 
     /// Evaluates a JavaScript expression in the page and returns its value. Promises are awaited.
