@@ -117,7 +117,7 @@ demo-scrape: quick ## scrape-only nodes share 500 targets while they join, leave
 	@scripts/deps.sh demo
 	@scripts/demo-scrape.sh
 
-demo-federation: quick ## a global alert over three regions survives the loss of one; ends by itself
+demo-federation: quick ## a shared and a global alert survive the loss of one of three regions; ends by itself
 	@scripts/deps.sh demo
 	@cargo build --profile quick --locked --quiet -p example-services --bin example-receivers
 	@scripts/demo-federation.sh

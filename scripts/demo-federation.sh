@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Three regions and a standalone frontend on loopback. eu and us evaluate a global alert; eu, which notifies, is killed (-9), us takes
-# over, and the alert is silenced from the frontend. Ends by itself; the exit code is 1 when a step fails.
+# Three regions and a standalone frontend on loopback. An alert is stored once and pages in two regions, and eu and us evaluate a
+# global alert. eu, which is the home and notifies, is killed (-9): the stored alert keeps paging, and us takes over both jobs.
+# Ends by itself; the exit code is 1 when a step fails.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -22,60 +23,84 @@ show() { # show TITLE COMMAND...
     "${@:2}" 2>&1 | sed 's/^/    /'
 }
 query() { show "$1" "$isobar" query instant --server="$frontend" "$1"; }
-notifications() { grep 'sent by' "$folder/slack.log"; }
-await_notification() { # await_notification REGION
+notifications() { grep -o '[A-Za-z]* sent by [a-z]*' "$folder/slack.log" | sort | uniq -c; }
+count() { grep -c "$1 sent by ${2:-}" "$folder/slack.log" || true; } # count ALERT [REGION]
+await_notification() { # await_notification ALERT REGION: a further one
+    local before
+    before=$(count "$@")
     for _ in $(seq 1 60); do
-        grep -q "sent by $1" "$folder/slack.log" && break
+        [ "$(count "$@")" = "$before" ] || return 0
         sleep 1
     done
-    grep -q "sent by $1" "$folder/slack.log" || { echo "no notification from $1 within a minute"; exit 1; }
-    show "notifications so far" notifications
+    echo "no notification of $1 from $2 within a minute"
+    exit 1
 }
+store_alert() { # store_alert THRESHOLD
+    curl --silent --show-error --fail-with-body --write-out '\n' "$frontend/config/v1/rules/shop?regions=all" \
+        --data-binary "{name: shop, rules: [{alert: OrdersFailHere, expr: failed_orders > $1}]}"
+}
+definitions() { show "isobar federation definitions, or $frontend/definitions" "$isobar" federation definitions --server="$frontend"; }
 
 "${RECEIVERS_BIN:-$(dirname "$isobar")/example-receivers}" 9394 0 >"$folder/slack.log" &
 pids[slack]=$!
-echo "groups: [{name: shop, rules: [{record: failed_orders, expr: vector(4)}]}]" >"$folder/local.yml"
+declare -A failed_orders=([ap]=5 [eu]=1 [us]=6)
 echo "groups: [{name: global, rules: [{alert: OrdersFail, expr: sum(failed_orders) > 10}]}]" >"$folder/global.yml"
 regions=$(for name in ap eu us; do printf "{name: %s, endpoints: ['http://127.0.0.1:%s']}, " "$name" "${web[$name]}"; done)
-echo "isobar: {federation: {regions: [$regions]}}" >"$folder/frontend.yml"
+federation="regions: [$regions], definitions: {homes: [eu, us], accept_forwarded_edits: true}"
+echo "isobar: {federation: {$federation}}" >"$folder/frontend.yml"
 for name in ap eu us; do
+    echo "groups: [{name: orders, rules: [{record: failed_orders, expr: vector(${failed_orders[$name]})}]}]" >"$folder/$name-local.yml"
     cat >"$folder/$name-alertmanager.yml" <<EOF
 route: {receiver: on-call, group_by: [alertname], group_wait: 1s, group_interval: 2s, repeat_interval: 10s}
 receivers:
 - name: on-call
-  slack_configs: [{api_url: 'http://127.0.0.1:9394/services/a/b/c', channel: '#on-call', text: sent by $name}]
+  slack_configs: [{api_url: 'http://127.0.0.1:9394/services/a/b/c', channel: '#on-call', text: '{{ .GroupLabels.alertname }} sent by $name'}]
 EOF
     cat >"$folder/$name.yml" <<EOF
 global: {evaluation_interval: 1s, scrape_interval: 1s}
 scrape_configs: [{job_name: isobar, static_configs: [{targets: ['127.0.0.1:${web[$name]}']}]}]
-rule_files: [local.yml]
+rule_files: [$name-local.yml]
 isobar:
   alertmanager_file: $name-alertmanager.yml
+  federation: {$federation, rule_files: [$([ "$name" = ap ] || echo global.yml)]}
 EOF
-    [ "$name" = ap ] || echo "  federation: {regions: [$regions], rule_files: [global.yml]}" >>"$folder/$name.yml"
     region "$name"
 done
 start frontend --role=query
 
 show "the global rule, in eu and us" cat "$folder/global.yml"
-await_notification eu
+await_notification OrdersFail eu
 query 'failed_orders'
 query 'sum(failed_orders)'
-sleep 3
-if grep -q "sent by us" "$folder/slack.log"; then echo "both regions notified"; exit 1; fi
+
+show "storing the alert 'failed_orders > 3' for all regions, once, on the frontend" store_alert 3
+definitions
+await_notification OrdersFailHere ap
+await_notification OrdersFailHere us
+show "notifications so far" notifications
+[ "$(count OrdersFail us)" = 0 ] || { echo "both regions notified of the global alert"; exit 1; }
 
 printf '\nkill -9 of region eu\n'
 kill -9 "${pids[eu]}"
 wait "${pids[eu]}" 2>/dev/null || true
 if query 'sum(failed_orders)'; then exit 1; fi
 show "isobar federation status, or $frontend/regions" "$isobar" federation status --server="$frontend"
-await_notification us
+await_notification OrdersFail us
+await_notification OrdersFailHere ap
+await_notification OrdersFailHere us
+show "ap and us still page, and us has taken over the global alert" notifications
 
-show "a silence from the frontend" "$isobar" alert silence add --server="$frontend" --author=demo --comment=demo alertname=OrdersFail
+if show "an edit without the home" store_alert 2; then exit 1; fi
+show "isobar federation appoint, in us" "$isobar" federation appoint --server="http://127.0.0.1:${web[us]}" \
+    --token-file="$folder/us/operator.token" --accept-loss
+show "the same edit" store_alert 2
+
+show "a silence from the frontend" "$isobar" alert silence add --server="$frontend" --author=demo --comment=demo 'alertname=~OrdersFail.*'
 before=$(notifications)
 echo
 region eu
 sleep 20
 [ "$(notifications)" = "$before" ] || { echo "the silence had no effect"; exit 1; }
-echo "no notification in two repeat intervals, from us or from the restarted eu"
+echo "no notification in two repeat intervals, from ap, us or the restarted eu"
+definitions
 query 'sum(failed_orders)'

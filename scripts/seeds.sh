@@ -17,8 +17,8 @@ for seed in $(seq "$first" $((first + count - 1))); do
         failures+=("PROPTEST_RNG_SEED=$seed")
 done
 # Without nextest, whose timeout is meant for the usual number of seeds.
-ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$((count * 10)) cargo test --locked --no-fail-fast -p replication -p ruler --lib -- \
-    simulated_clusters global::simulation:: || failures+=("the simulations")
+ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$((count * 10)) cargo test --locked --no-fail-fast -p replication -p ruler -p definitions --lib -- \
+    simulated_clusters global::simulation:: regions_converge || failures+=("the simulations")
 # The optimized build takes less time than it saves.
 ISOBAR_SIM_FIRST=$((first * 100)) ISOBAR_SIM_SEEDS=$count cargo test --locked --release -p isobar --lib -- \
     no_page_is_lost_or_false || failures+=("the simulation of pages")

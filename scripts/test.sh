@@ -14,7 +14,7 @@ quick)
 slow)
     # What the quick tier leaves out, and the simulations again with all their seeds.
     selection=(--profile slow --ignore-default-filter --filterset
-        'not default() | test(simulated_clusters_keep_their_promises) | package(ruler) & test(global::simulation::)')
+        'not default() | test(simulated_clusters_keep_their_promises) | test(regions_converge_on_) | package(ruler) & test(global::simulation::)')
     ;;
 any) selection=(--profile any) ;;
 *) sed -n '2,4p' "$0" >&2; exit 2 ;;

@@ -60,8 +60,10 @@ pub use formats::otlp::{
 pub use handlers::alertmanager::forward::{
     decode_forwarded_alertmanager_response, encode_forwarded_alertmanager_request,
 };
+pub use handlers::definitions::{RegionPeers, check_shared_definition};
 pub use handlers::ha::encode_ha_pair_statuses_as_json;
 pub use handlers::management::encode_own_metrics;
+pub use handlers::source_tenants::check_allowed_source_tenants;
 pub use metrics::ApiMetrics;
 pub use peer_lists::{HaPeers, NodeResponse, PeerLists};
 pub use probes::build_probe_router;

@@ -181,6 +181,7 @@ fn readiness_gated_routes() -> RouteTable {
     let table = import::add_import_routes(add_write_routes(table));
     let table = ui::add_ui_routes(add_status_routes(table));
     let table = add_rule_and_alert_routes(table);
+    let table = crate::handlers::definitions::add_definition_routes(table);
     backup::add_backup_routes(add_admin_routes(table))
 }
 

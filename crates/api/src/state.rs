@@ -157,6 +157,8 @@ pub struct ApiState {
     pub saved_dashboards: Option<Arc<dyn SavedRecords>>,
     /// The mappings of services that users have saved; `None` outside a cluster.
     pub saved_mappings: Option<Arc<dyn SavedRecords>>,
+    /// The definitions that regions share; `None` serves only local ones.
+    pub definitions: Option<Arc<definitions::Sharing>>,
     /// The HA pairs of the cluster; `None` in a process that belongs to none.
     pub ha: Option<Arc<dyn HaPeers>>,
     /// Returns the current settings for translating OTLP metrics.

@@ -54,6 +54,7 @@ isobar cluster status              show nodes, shards, leaders and lag (also: ta
                                    drain, undrain, rebalance, maintenance, replace, remove, recover, create-secret,
                                    release-snapshot)
 isobar federation status           show the regions that a node queries, and their availability
+isobar federation definitions      show where each shared definition is in force (also: appoint)
 isobar check config FILE...        check configuration files (also: web-config, rules, slos, metrics, healthy, ready)
 isobar test rules FILE...          run unit tests of rules
 isobar backfill rules FILE...      backfill recording rules over a past time range

@@ -107,9 +107,33 @@ let timeout = duration_from_ms(region.read_positive_duration_or("timeout", DEFAU
         patterns.extend(files);
     }
 
+    isobar.definitions = read_definitions(&mut federation, &regions);
+
     let effective = federation.into_effective_config();
     block.record_effective_value("federation", effective);
     isobar.regions = regions;
+}
+
+fn read_definitions(federation: &mut Section<'_>, regions: &[RegionConfig]) -> definitions::Config {
+    let Some(mut section) = federation.subsection("definitions") else {
+        return definitions::Config::default();
+    };
+    let config = definitions::Config {
+        homes: section.read_text_list("homes"),
+        accept_forwarded_edits: section.read_bool_or("accept_forwarded_edits", false),
+        alertmanager_configs: section.read_bool_or("alertmanager_configs", false),
+    };
+    if config.homes.is_empty() {
+        section.report_validation_error("homes", "homes must name at least one region");
+    }
+    for home in &config.homes {
+        if !(regions.iter()).any(|it| it.name == *home && it.kind == StoreKind::Isobar) {
+            let message = format!("isobar.federation.regions has no Isobar region {home:?}");
+            section.report_validation_error("homes", message);
+        }
+    }
+    federation.record_effective_value("definitions", section.into_effective_config());
+    config
 }
 
 fn read_pushdown_mode(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {

@@ -38,6 +38,8 @@ pub struct Isobar {
     pub built_in_alerts: crate::BuiltInAlerts,
     /// The regions that this node sends federated queries to.
     pub regions: Vec<RegionConfig>,
+    /// How this cluster or frontend shares what tenants store with those regions.
+    pub definitions: definitions::Config,
     /// The patterns of the rule files that are evaluated across regions.
     pub global_rule_files: Vec<(String, ruler::RuleScope)>,
     /// The patterns of local and global SLO files.

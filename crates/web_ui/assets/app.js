@@ -9,6 +9,7 @@ import { $, api, changed, el, errorNote, isDark, store, theme } from "./base.js"
 import { cardinalityPage } from "./cardinality.js";
 import { clusterPage } from "./cluster.js";
 import { dashboardsPage } from "./dashboards.js";
+import { definitionsPage } from "./definitions.js";
 import { haPage } from "./ha.js";
 import { homePage } from "./home.js";
 import { incidentPage } from "./incident.js";
@@ -20,6 +21,7 @@ import { configPage, flagsPage, statusPage, storagePage } from "./pages.js";
 import { loading, menu } from "./parts.js";
 import { ofOwnCluster, overAvailableRegions } from "./own_region.js";
 import { graphPage } from "./query.js";
+import { sharing } from "./region_choice.js";
 import { overRegions } from "./region_filter.js";
 import { regionsPage } from "./regions.js";
 import { rejectionsPage } from "./rejections.js";
@@ -58,6 +60,7 @@ const PAGES = {
     ["notifications", "Notifications", overRegions(notificationsPage), "reference/alerting.md"],
     ["rules", "Rules", overRegions(rulesPage), "reference/rules.md"],
     ["new-alert", "New alert", newAlertPage, "operate/new-alert.md"],
+    ["definitions", "Shared definitions", definitionsPage, "operate/shared-definitions.md"],
     ["routing", "Routing", ofOwnCluster(routingPage), "reference/alerting.md"],
   ],
   Ingestion: [
@@ -84,7 +87,7 @@ const FOR_UNIONS = ["graph", "rules", "incident"];
 /** Whether a page has anything to show to this user, with these `settings` of the node. */
 function isOffered(path, { hasHaPairs = true, hasRegions = true }) {
   if (["cluster", "regions", "config", "flags"].includes(path) && isRestricted()) return false;
-  return { "ha-pairs": hasHaPairs, regions: hasRegions }[path] ?? true;
+  return { "ha-pairs": hasHaPairs, regions: hasRegions, definitions: sharing.regions.length > 0 }[path] ?? true;
 }
 
 const links = (pages, current) => pages.map(([path, title]) => el("a", { href: path, "aria-current": path === current && "page" }, title));
@@ -110,6 +113,7 @@ async function loadSession(here) {
   // The page itself reports a node that fails. Until the user is known, the server decides what is allowed.
   const [session, settings] = await Promise.all(["status/user", "status/ui"].map((path) => api(path).catch(() => null)));
   Object.assign(user, session?.data);
+  Object.assign(sharing, settings?.data?.sharing);
   const params = new URLSearchParams(location.search);
   const requested = params.get("tenant") ?? (await { alerts: tenantOfAlerts, silences: tenantOfAlerts, incident: tenantOfIncident }[here]?.(params)) ?? null;
   tenant.name = session ? tenantToShow(requested, FOR_UNIONS.includes(here)) : (params.get("tenant") ?? "");

@@ -10,6 +10,7 @@ import { evaluatesRules, otherRegionProblem } from "./new_alert/locality.js";
 import { alertList, loadPreview, verdictOf } from "./new_alert/preview.js";
 import { saveCard } from "./new_alert/save.js";
 import { TEMPLATES } from "./new_alert/templates.js";
+import { sharing } from "./region_choice.js";
 import { quoted, selectorOf } from "./series.js";
 import { findSubjects, isService, loadMappings } from "./services/discovery.js";
 import { findShared } from "./services/history.js";
@@ -122,9 +123,10 @@ async function loadResult(draft, chosen, period, signal) {
 
 /** @param {HTMLElement} main */
 export async function newAlertPage(main) {
-  if (!(await evaluatesRules())) {
+  if (!sharing.hasCluster || !(await evaluatesRules())) {
     const text = "This process evaluates no rules. Open this page on a node of the cluster that stores the job's samples.";
-    return main.replaceChildren(note("info", text));
+    const link = el("a", { href: "definitions" }, "write a shared rule group");
+    return main.replaceChildren(note("info", text, sharing.regions.length ? [" Or ", link, " here."] : ""));
   }
   const hasRegions = (await api("federation/regions")).data.length > 0;
   queryScope.isLocal = hasRegions;

@@ -3,6 +3,7 @@
 
 import { api, el, errorNote, note } from "./base.js";
 import { exported } from "./dashboard/build.js";
+import { editWarnings, regionChoice } from "./region_choice.js";
 import { fetchAsTenant, withTenant } from "./tenant.js";
 import { disabledWithout } from "./user.js";
 
@@ -27,23 +28,29 @@ export async function describeConflict(error) {
  * @param {string} name The UID and title of a dashboard that has none.
  * @param {BodyInit} body
  * @param {HTMLElement} status
+ * @param {string} regions
  */
-async function saveAndOpen(name, body, status, overwrite = false) {
+async function saveAndOpen(name, body, status, regions, overwrite = false) {
   try {
     const response = await fetchAsTenant(
-      `api/v1/dashboards?${new URLSearchParams({ name, overwrite: String(overwrite) })}`,
+      `api/v1/dashboards?${new URLSearchParams({ name, overwrite: String(overwrite), ...(regions && { regions }) })}`,
       {
         method: "POST",
         body,
       },
     );
     const text = await response.text();
-    const { data, error = `${response.status}: ${text}` } = text.startsWith("{") ? JSON.parse(text) : { data: null };
+    const {
+      data,
+      warnings,
+      error = `${response.status}: ${text}`,
+    } = text.startsWith("{") ? JSON.parse(text) : { data: null };
+    if (warnings) return status.replaceChildren(note("info", `${name} is saved.`), ...editWarnings(warnings));
     if (response.ok) return location.assign(withTenant(`dashboards?${new URLSearchParams({ uid: data.uid })}`));
     if (!error.includes("overwrite=true")) throw new Error(`${name}: ${error}`);
     const replace = el(
       "button",
-      { type: "button", class: "small", onclick: () => saveAndOpen(name, body, status, true) },
+      { type: "button", class: "small", onclick: () => saveAndOpen(name, body, status, regions, true) },
       "Replace",
     );
     status.replaceChildren(note("warn", `${await describeConflict(error)} Replace it with “${name}”? `, replace));
@@ -65,9 +72,10 @@ function changeButton(text, onclick, style = "") {
 
 export function uploadControl() {
   const status = el("div", { role: "status" });
+  const regions = regionChoice();
   async function upload() {
     const [file] = input.files;
-    await saveAndOpen(file.name, file, status);
+    await saveAndOpen(file.name, file, status, regions.value());
     // Choosing the same file again, after correcting it, must count as a change.
     input.value = "";
   }
@@ -78,6 +86,8 @@ export function uploadControl() {
       {},
       input,
       changeButton("Upload a dashboard", () => input.click()),
+      " ",
+      regions.node,
     ),
     status,
   };
@@ -118,6 +128,7 @@ function download(fileName, dashboard) {
  */
 export function saveQueriesControl(currentQueries) {
   const status = el("div", { role: "status" });
+  const regions = regionChoice();
   const title = el("input", { placeholder: "Title of the dashboard", "aria-label": "Title of the dashboard" });
 
   /** @param {string} name */
@@ -134,7 +145,7 @@ export function saveQueriesControl(currentQueries) {
     if (!name) return status.replaceChildren(note("info", "Enter a title for the dashboard."));
     const dashboard = dashboardOf(name);
     // Grafana accepts few characters in a UID, and assigns one to a file that has none.
-    if (dashboard) saveAndOpen(name.replaceAll("/", " "), JSON.stringify(dashboard), status);
+    if (dashboard) saveAndOpen(name.replaceAll("/", " "), JSON.stringify(dashboard), status, regions.value());
   }
   function exportFile() {
     const dashboard = dashboardOf(title.value.trim() || "Exported queries");
@@ -142,5 +153,5 @@ export function saveQueriesControl(currentQueries) {
   }
 
   const exportButton = el("button", { type: "button", onclick: exportFile }, "Export as dashboard");
-  return { controls: [title, changeButton("Save as dashboard", save), exportButton], status };
+  return { controls: [title, changeButton("Save as dashboard", save), exportButton, regions.node], status };
 }

@@ -2,6 +2,7 @@
 // The buttons that edit and delete what users have stored: rule groups, SLOs and mappings.
 
 import { api, el, errorNote } from "./base.js";
+import { editWarnings, regionChoice, sharing } from "./region_choice.js";
 import { fetchAsTenant } from "./tenant.js";
 import { disabledWithout } from "./user.js";
 
@@ -10,21 +11,28 @@ import { disabledWithout } from "./user.js";
  * @property {string} name
  * @property {string} role That which changes it.
  * @property {string} [formUrl] The page with the form that made it.
- * @property {{load: () => Promise<string>, store: (text: string) => Promise<unknown>}} [yaml]
+ * @property {{load: () => Promise<string>, store: (text: string, regions: string) => Promise<any>}} [yaml]
+ * @property {string[]} [checked] Its regions, if it is known to be shared.
  * @property {() => Promise<unknown>} remove
  */
 
 /**
- * Sends a request to the rule group API. Throws the server's message if it fails.
+ * Sends a request to the rule group API. Returns the text that GET has read, or else the decoded response. Throws the
+ * server's message if it fails.
  * @param {string} method
  * @param {string[]} path The namespace, and the group unless the body has it.
  * @param {string} [body]
+ * @param {string} [regions]
  */
-export async function requestRuleGroup(method, path, body) {
-  const response = await fetchAsTenant(`config/v1/rules/${path.map(encodeURIComponent).join("/")}`, { method, body });
+export async function requestRuleGroup(method, path, body, regions) {
+  const query = regions ? `?${new URLSearchParams({ regions })}` : "";
+  const response = await fetchAsTenant(`config/v1/rules/${path.map(encodeURIComponent).join("/")}${query}`, {
+    method,
+    body,
+  });
   const text = await response.text();
   if (!response.ok) throw new Error(text.startsWith("{") ? JSON.parse(text).error : text.trim());
-  return text;
+  return method === "GET" ? text : JSON.parse(text);
 }
 
 /** @returns {Promise<{groups: {namespace: string, name: string}[], slos: Record<string, string>}>} */
@@ -64,7 +72,7 @@ export const storedGroup = (namespace, { name, rules }) => ({
     namespace === EDITOR_NAMESPACE && rules.length === 1 ? formUrlOf(name, rules[0].annotations?.rule_url ?? "") : undefined,
   yaml: {
     load: () => requestRuleGroup("GET", [namespace, name]),
-    store: (text) => requestRuleGroup("POST", [namespace], text),
+    store: (text, regions) => requestRuleGroup("POST", [namespace], text, regions),
   },
   remove: () => requestRuleGroup("DELETE", [namespace, name]),
 });
@@ -78,13 +86,13 @@ export const storedSlo = (id, text) => ({
   name: id,
   role: "rules",
   formUrl: formUrlOf(id, text),
-  yaml: { load: async () => text, store: (slo) => api("slos", { slo }, { method: "POST" }) },
+  yaml: { load: async () => text, store: (slo, regions) => api("slos", { slo, regions }, { method: "POST" }) },
   remove: () => api("slos", { id }, { method: "DELETE" }),
 });
 
 /**
- * Opens a dialog that stays open, with the error, if its action fails.
- * @param {{title: string, content: unknown, confirm: string, action: () => Promise<unknown>}} dialog
+ * Opens a dialog that stays open, if its action fails or returns warnings, and shows them.
+ * @param {{title: string, content: unknown, confirm: string, action: () => Promise<any>}} dialog
  * @param {() => unknown} changed
  */
 function openDialog({ title, content, confirm, action }, changed) {
@@ -92,8 +100,10 @@ function openDialog({ title, content, confirm, action }, changed) {
   async function run() {
     button.disabled = true;
     try {
-      await action();
-      dialog.close();
+      const warnings = editWarnings((await action())?.warnings);
+      failure.replaceChildren(...warnings);
+      cancel.textContent = "Close";
+      if (!warnings.length) dialog.close();
       changed();
     } catch (error) {
       failure.replaceChildren(errorNote(error));
@@ -119,12 +129,14 @@ function openDialog({ title, content, confirm, action }, changed) {
  * @param {string} name
  * @param {NonNullable<Stored["yaml"]>} yaml
  * @param {() => unknown} changed
+ * @param {string[]} [checked]
  */
-async function editYaml(name, { load, store }, changed) {
+export async function editYaml(name, { load, store }, changed, checked) {
+  const regions = regionChoice(checked);
   const text = el("textarea", { class: "yaml-editor mono", spellcheck: "false", "aria-label": "YAML" });
-  const content = [text, el("p", { class: "hint" }, "Under another name, it is stored as a copy.")];
+  const content = [text, el("p", { class: "hint" }, "Under another name, it is stored as a copy."), regions.node];
   const { failure, button } = openDialog(
-    { title: `Edit ${name}`, content, confirm: "Store", action: () => store(text.value) },
+    { title: `Edit ${name}`, content, confirm: "Store", action: () => store(text.value, regions.value()) },
     changed,
   );
   button.disabled = true;
@@ -140,13 +152,13 @@ async function editYaml(name, { load, store }, changed) {
  * @param {Stored} stored
  * @param {() => unknown} changed
  */
-export function storedButtons({ name, role, formUrl, yaml, remove }, changed) {
+export function storedButtons({ name, role, formUrl, yaml, remove, checked }, changed) {
   /** @type {(text: string, onclick: () => unknown) => HTMLElement} */
   const button = (text, onclick) =>
     el("button", { type: "button", class: "small", "data-key": `${text} ${name}`, onclick, ...disabledWithout(role) }, text);
   const deletion = {
     title: `Delete ${name}?`,
-    content: el("p", {}, "This cannot be undone."),
+    content: el("p", {}, "This cannot be undone.", sharing.regions.length ? " If it is shared, all regions delete it." : ""),
     confirm: "Delete",
     action: remove,
   };
@@ -154,7 +166,7 @@ export function storedButtons({ name, role, formUrl, yaml, remove }, changed) {
     "span",
     { class: "stored-buttons" },
     formUrl && el("a", { class: "button-link", href: formUrl }, "Edit"),
-    yaml && button(formUrl ? "Edit YAML" : "Edit", () => editYaml(name, yaml, changed)),
+    yaml && button(formUrl ? "Edit YAML" : "Edit", () => editYaml(name, yaml, changed, checked)),
     button("Delete", () => openDialog(deletion, changed)),
   );
 }

@@ -31,7 +31,7 @@ alerting:
 # The name of this cluster's region.
 region: ""
 # The regions to query, including this one. Sets `isobar.federation.regions` on the frontends, or on all pods if there are none
-# or `config` has global rules.
+# or `config` has global rules or `isobar.federation.definitions`.
 regions: []
 # Installs only `frontends`, which query `regions`: no storage nodes, volumes or cluster.
 standaloneFrontend: false

@@ -15,7 +15,7 @@ pub(super) struct Config {
 impl Config {
     pub(super) fn new() -> Result<Self> {
         Ok(Self {
-            document: json!({"global": {"evaluation_interval": "20s"}}),
+            document: json!({"global": {"evaluation_interval": "20s"}, "isobar": {"region": "eu"}}),
             directory: tempfile::tempdir()?,
         })
     }

@@ -1,6 +1,6 @@
 //! A second region, `us`, joins the cluster, which is the region `eu`. Both evaluate a global rule.
 //! The link between them becomes slow, is partitioned and recovers, while incidents begin and end
-//! in both.
+//! in both, and a user of `eu` edits a rule group that they share.
 
 mod incidents;
 
@@ -87,7 +87,7 @@ fn regions_config(local_region: usize, address: &str, links: &[RegionLink; 2]) -
         let endpoint = format!("http://{}", links[region].address);
         json!({"name": name, "endpoints": [endpoint], "required": false, "timeout": "3s"})
     });
-    json!({"isobar": {"federation": {"regions": regions}}})
+    json!({"isobar": {"federation": {"regions": regions, "definitions": {"homes": ["eu"]}}}})
 }
 
 impl TwoRegions {
@@ -97,7 +97,12 @@ impl TwoRegions {
         let config_flag = format!("--config.file={}", us_file.display());
         let us = Node::start(
             &directory.path().join("data"),
-            &[&config_flag, "--cluster.shards=1", "--web.enable-lifecycle"],
+            &[
+                &config_flag,
+                "--cluster.shards=1",
+                "--web.enable-lifecycle",
+                "--region=us",
+            ],
         )?;
         let apis = [production.random_node_api(), Api::new(&us.address)];
         let links = [
@@ -139,6 +144,8 @@ impl TwoRegions {
             self.incidents.begin_incident(name, region);
         }
         self.wait_until_regions_agree()?;
+        self.store_shared_group("before_partition")?;
+        self.wait_until_us_evaluates("before_partition")?;
 
         production.print_progress("us is slow");
         self.set_link_states(LinkState::Slow)?;
@@ -149,6 +156,9 @@ impl TwoRegions {
         self.set_link_states(LinkState::Partitioned)?;
         self.incidents.begin_incident("us-while-partitioned", US);
         let silence = self.create_silence()?;
+        let response = self.store_shared_group("while_partitioned")?;
+        ensure!(response.contains("not in force in region us"), "{response}");
+        self.wait_until_us_evaluates("before_partition")?;
         production.await_progress_and_verify_workloads()?;
         self.incidents.wait_for_firing_notifications()?;
         self.check_each_region_reports_the_other_missing(production)?;
@@ -167,10 +177,29 @@ impl TwoRegions {
             self.apis[US].send_expecting_success(&Request::get(&silence))
         })?;
 
+        self.wait_until_us_evaluates("while_partitioned")?;
+
         production.print_progress("all incidents end");
         self.incidents.end_all_incidents()?;
         self.wait_until_regions_agree()?;
         self.wait_and_verify_received_notifications()
+    }
+
+    /// Stores a rule group for `us` in `eu`, and returns the response.
+    fn store_shared_group(&self, record: &str) -> Result<String> {
+        let group = json!({"name": "shared", "rules": [{"record": record, "expr": "vector(1)"}]});
+        let path = "/config/v1/rules/regions?regions=us";
+        let request = Request::post(path, "application/yaml", group.to_string().into_bytes());
+        self.apis[EU].send_expecting_success(&request)
+    }
+
+    fn wait_until_us_evaluates(&self, record: &str) -> Result<()> {
+        eventually("us has the shared rule group", || {
+            let request = Request::get("/api/v1/rules?own=true");
+            let rules = self.apis[US].send_expecting_success(&request)?;
+            ensure!(rules.contains(record), "{rules}");
+            Ok(())
+        })
     }
 
     /// Sets the state of the links in both directions. For a fault, waits until it has affected

@@ -2,6 +2,7 @@
 //! store with all data, and the response must name any unreachable region (invariants I9 to I11 of
 //! `docs/internals/faults.md`).
 
+mod definitions;
 mod foreign;
 mod global_rules;
 mod links;

@@ -1,7 +1,7 @@
 //! Tests the web UI of nodes and frontends that query several regions.
 
 use anyhow::{Result, ensure};
-use testkit::node::Node;
+use testkit::node::{LaunchOptions, Node, free_loopback_address};
 
 use super::browser::{self, Browser};
 use super::{js_for_element_with_text, open_and_check_page, write_config_file_and_build_flag};
@@ -175,4 +175,61 @@ fn the_page_of_an_alert_reads_only_its_region() -> Result<()> {
     open_and_check_page(browser, &eu, "services", &["region ap is not available"])?;
     browser.open_url(&format!("http://{}/{}", us.address, link("eu")))?;
     browser.wait_for_text("which this node does not reach")
+}
+
+#[test]
+fn a_rule_group_is_shared_from_a_frontend_and_its_page_shows_where_it_is_in_force() -> Result<()> {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let (eu, us) = (free_loopback_address()?, free_loopback_address()?);
+    let config = write_config_file_and_build_flag(
+        dir.path(),
+        &format!(
+            "isobar: {{federation: {{definitions: {{homes: [eu], accept_forwarded_edits: true}}, regions: [
+               {{name: eu, endpoints: ['http://{eu}']}}, {{name: us, endpoints: ['http://{us}']}}]}}}}"
+        ),
+    )?;
+    let start = |name: &str, address: &str| {
+        let launch = LaunchOptions {
+            listen: Some((address.to_owned(), "127.0.0.1:0".to_owned())),
+            ..LaunchOptions::default()
+        };
+        let node = Node::builder(&dir.path().join(name)).launch(&launch);
+        node.flag(&config).flag(format!("--region={name}")).start()
+    };
+    let (_eu, us) = (start("eu", &eu)?, start("us", &us)?);
+    let frontend = Node::start(&dir.path().join("unused"), &[&config, "--role=query"])?;
+    let local = b"{name: example, rules: [{record: own, expr: up}]}";
+    let (status, _) =
+        (us.client()).fetch_status_and_body("POST", "/config/v1/rules/shared", &[], local)?;
+    ensure!(status == 202);
+
+    let browser = &mut Browser::start()?;
+    open_and_check_page(
+        browser,
+        &frontend,
+        "definitions",
+        &["Nothing is shared yet"],
+    )?;
+    browser.click_element(
+        &js_for_element_with_text("main button", "New rule group"),
+        0,
+    )?;
+    browser.wait_for_js("document.querySelector('dialog textarea')?.value")?;
+    browser.click_element(&js_for_element_with_text("dialog button", "Store"), 0)?;
+    browser.wait_for_text("Not in force in region us")?;
+    let states = [
+        "eu: in force",
+        "us: clash",
+        "a local definition has the same name",
+    ];
+    open_and_check_page(browser, &frontend, "definitions", &states)?;
+    open_and_check_page(
+        browser,
+        &us,
+        "dashboards",
+        &["all regions", "stays in this cluster"],
+    )
 }

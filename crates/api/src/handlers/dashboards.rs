@@ -1,14 +1,16 @@
 //! Serves Grafana dashboard files and the settings of the web UI. The browser interprets them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
+use definitions::{Key, Kind, Peers as _};
 use model::Failure;
 use serde_json::json;
 
-use super::saved_dashboards::{decode_summary, decode_text};
+use super::definitions::{RegionPeers, read_shared, shares};
+use super::saved_dashboards::{decode_summary, decode_text, find_record};
 use crate::error::ApiError;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::params::Params;
@@ -76,7 +78,16 @@ pub(crate) async fn list_dashboards_or_get_by_uid(
         let mut list: BTreeMap<_, _> = files
             .map(|(uid, (summary, _))| (uid, json!(summary)))
             .collect();
-        for (uid, record) in store.map_or(Ok(Vec::new()), |store| store.list_records(&tenant))? {
+        let records = match store {
+            Some(store) => store.list_records(&tenant)?,
+            None => {
+                let pattern = Key::new(tenant.as_str(), Kind::Dashboard, "");
+                let shared = read_shared(&state, &pattern, true).await;
+                let shared = shared.inspect_err(|error| warnings.push(error.to_string()));
+                Vec::from_iter(shared.into_iter().flatten().map(|(key, it)| (key.name, it)))
+            }
+        };
+        for (uid, record) in records {
             match decode_summary(&record) {
                 Ok(summary) => drop(list.insert(uid, summary)),
                 Err(error) => warnings.push(format!("the saved dashboard {uid}: {error}")),
@@ -87,7 +98,7 @@ pub(crate) async fn list_dashboards_or_get_by_uid(
         }));
     }
 
-    let mut record = store.map_or(Ok(None), |store| store.get_record(&tenant, uid))?;
+    let mut record = find_record(&state, &tenant, uid).await?;
     // Another node may just have saved it. Known dashboards are served without a quorum.
     if let Some(store) = store.filter(|_| record.is_none() && !catalog.contains_key(uid)) {
         store.catch_up(&tenant).await?;
@@ -121,5 +132,11 @@ pub(crate) async fn get_ui_settings(State(state): SharedState) -> Response {
         .is_some_and(|it| it.ha_config(&state.settings.default_tenant).enabled)
         .into();
     settings["hasRegions"] = (!state.federation.regions().is_empty()).into();
+    if shares(&state, Kind::RuleGroup) {
+        let others = RegionPeers(Arc::clone(&state.federation)).names();
+        let own = state.federation.local_name().map(str::to_owned);
+        let regions = BTreeSet::from_iter(others.into_iter().chain(own));
+        settings["sharing"] = json!({"regions": regions, "hasCluster": state.rules.is_some()});
+    }
     success_response(|out| out.push_str(&settings.to_string()))
 }

@@ -5,22 +5,25 @@ use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use definitions::{Key, Kind};
+use http::request::Parts;
 use http::{StatusCode, header};
-use model::TenantId;
 
+use super::definitions::{Editor, REGIONS_PARAMETER, no_store_error, read_shared, shares};
+use super::source_tenants::{check_caller_reads_source_tenants, check_source_tenants_are_readable};
 use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, path_param};
 use crate::error::ApiError;
 use crate::http::audit::AuditedParams;
 use crate::http::body::read_body_limited;
 use crate::http::work_bounds::WorkBound;
-use crate::params::resolve_request_tenant;
+use crate::params::{Params, resolve_request_tenant};
 use crate::state::{ApiState, Namespaces, RuleStore, SharedState};
 
 /// The maximum length in bytes of the name of a rule namespace or rule group, which becomes part of
 /// a storage key.
 const MAX_NAME_BYTES: usize = 1024;
 
-const NAMESPACE: &[Parameter] = &[path_param("namespace", "team")];
+const NAMESPACE: &[Parameter] = &[path_param("namespace", "team"), REGIONS_PARAMETER];
 const GROUP: &[Parameter] = &[path_param("namespace", "team"), path_param("group", "g")];
 
 /// Adds the rule group API routes, both at the root and under `/prometheus`, where `mimirtool`
@@ -72,8 +75,12 @@ fn plain_text_http_response(status: StatusCode, text: &str) -> Response {
         .into_response()
 }
 
-fn http_202_success_response() -> Response {
-    let body = r#"{"status":"success","data":null,"errorType":"","error":""}"#;
+fn http_202_success_response(warnings: &[String]) -> Response {
+    let warnings = match warnings {
+        [] => String::new(),
+        _ => format!(r#","warnings":{}"#, serde_json::json!(warnings)),
+    };
+    let body = format!(r#"{{"status":"success","data":null,"errorType":"","error":""{warnings}}}"#);
     (
         StatusCode::ACCEPTED,
         [(header::CONTENT_TYPE, "application/json")],
@@ -87,7 +94,7 @@ fn yaml_response(text: String) -> Response {
 }
 
 /// Fails if `name` is empty, too long, or could be used for path traversal.
-fn validate_namespace_or_group_name(kind: &str, name: &str) -> Result<(), ApiError> {
+pub(super) fn validate_namespace_or_group_name(kind: &str, name: &str) -> Result<(), ApiError> {
     let is_traversal = name.split('/').any(|part| part == "..") || name.starts_with('/');
     if name.is_empty() || is_traversal {
         return Err(ApiError::bad_data(format!(
@@ -102,25 +109,41 @@ fn validate_namespace_or_group_name(kind: &str, name: &str) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Returns the rule store and the tenant of the request.
-fn rule_store_and_tenant<'s>(
-    state: &'s ApiState,
-    request: &http::request::Parts,
-) -> Result<(&'s dyn RuleStore, TenantId), ApiError> {
-    let rules = state
-        .rules
-        .as_ref()
-        .ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))?;
-    Ok((&*rules.store, resolve_request_tenant(request, state)?))
+fn rule_store(state: &ApiState) -> Result<&dyn RuleStore, ApiError> {
+    let store = state.rules.as_ref().map(|rules| &*rules.store);
+    store.ok_or_else(|| no_store_error("rules"))
 }
 
-/// Returns the rule groups of the request's tenant, or `None` if this node evaluates no rules.
-fn tenant_rule_groups(state: &ApiState, request: Request) -> Result<Option<Namespaces>, ApiError> {
-    if state.rules.is_none() {
-        return Ok(None);
+/// Returns the rule groups of the request's tenant: this cluster's, and the shared ones that it
+/// lacks, which an edit here changes too. An empty `namespace` or `name` stands for all.
+async fn tenant_rule_groups(
+    state: &ApiState,
+    request: &Parts,
+    (namespace, name): (&str, &str),
+) -> Result<Namespaces, ApiError> {
+    let tenant = resolve_request_tenant(request, state)?;
+    let mut namespaces = match &state.rules {
+        Some(rules) => rules.store.list_rule_groups(&tenant)?,
+        None => Namespaces::new(),
+    };
+    namespaces.retain(|it, _| namespace.is_empty() || it == namespace);
+
+    let pattern = Key::of_rule_group(tenant.as_str(), namespace, name);
+    for (key, text) in read_shared(state, &pattern, false).await? {
+        let mut groups = namespaces.get(&key.namespace).into_iter().flatten();
+        if groups.any(|group| group.name == key.name) {
+            continue;
+        }
+        let text = String::from_utf8_lossy(&text);
+        match ruler::parse_rule_group(&text, &state.frontend.config().parser) {
+            Ok(group) => namespaces.entry(key.namespace).or_default().push(group),
+            Err(errors) => {
+                let error = errors.join("; ");
+                tracing::error!(definition = %key, error, "failed to list a shared rule group");
+            }
+        }
     }
-    let (store, tenant) = rule_store_and_tenant(state, &request.into_parts().0)?;
-    Ok(Some(store.list_rule_groups(&tenant)?))
+    Ok(namespaces)
 }
 
 fn rule_namespaces_response(namespaces: &Namespaces) -> Response {
@@ -141,31 +164,30 @@ fn rule_namespaces_response(namespaces: &Namespaces) -> Response {
 
 pub(crate) async fn list_rule_groups(
     State(state): SharedState,
-    request: Request,
+    request: Parts,
 ) -> Result<Response, ApiError> {
-    Ok(rule_namespaces_response(
-        &tenant_rule_groups(&state, request)?.unwrap_or_default(),
-    ))
+    let namespaces = tenant_rule_groups(&state, &request, ("", "")).await?;
+    Ok(rule_namespaces_response(&namespaces))
 }
 
 pub(crate) async fn get_rule_namespace(
     State(state): SharedState,
     Path(namespace): Path<String>,
-    request: Request,
+    request: Parts,
 ) -> Result<Response, ApiError> {
-    let mut namespaces = tenant_rule_groups(&state, request)?.unwrap_or_default();
-    namespaces.retain(|name, _| *name == namespace);
+    let namespaces = tenant_rule_groups(&state, &request, (&namespace, "")).await?;
     Ok(rule_namespaces_response(&namespaces))
 }
 
 pub(crate) async fn get_rule_group(
     State(state): SharedState,
     Path((namespace, name)): Path<(String, String)>,
-    request: Request,
+    request: Parts,
 ) -> Result<Response, ApiError> {
-    let Some(mut namespaces) = tenant_rule_groups(&state, request)? else {
+    if state.rules.is_none() && !shares(&state, Kind::RuleGroup) {
         return Ok(rule_namespaces_response(&Namespaces::new()));
-    };
+    }
+    let mut namespaces = tenant_rule_groups(&state, &request, (&namespace, &name)).await?;
     let groups = namespaces.remove(&namespace).unwrap_or_default();
     Ok(match groups.iter().find(|group| group.name == name) {
         Some(group) => yaml_response(group.to_yaml_document()),
@@ -180,7 +202,8 @@ pub(crate) async fn set_rule_group(
 ) -> Result<Response, ApiError> {
     validate_namespace_or_group_name("namespace", &namespace)?;
     let (parts, body) = request.into_parts();
-    let (store, tenant) = rule_store_and_tenant(&state, &parts)?;
+    let tenant = resolve_request_tenant(&parts, &state)?;
+    let editor = Editor::of_request(&state, &parts, &Params::from_url(&parts.uri)?)?;
 
     let settings = &state.settings;
     let body = read_body_limited(body, settings.max_form_bytes, settings.body_timeout).await?;
@@ -206,14 +229,22 @@ pub(crate) async fn set_rule_group(
     audited.record("rules", group.rules.len());
 
     validate_namespace_or_group_name("groupname", &group.name)?;
+    let key = Key::of_rule_group(tenant.as_str(), &namespace, &group.name);
+    let is_shared = editor.is_shared(&key)?;
     if let Some(sources) = group.source_tenant_union().map_err(ApiError::bad_data)? {
         audited.record("source_tenants", &sources);
-        super::source_tenants::check_source_tenants_are_readable(
-            &state, &parts, &tenant, &sources,
-        )?;
+        match is_shared {
+            // Each region applies its own `allowed_source_tenants`.
+            true => check_caller_reads_source_tenants(&state, &parts, &tenant, &sources)?,
+            false => check_source_tenants_are_readable(&state, &parts, &tenant, &sources)?,
+        }
     }
-    store.store_rule_group(&tenant, &namespace, group).await?;
-    Ok(http_202_success_response())
+    if is_shared {
+        let text = group.to_yaml_document().into_bytes();
+        return Ok(http_202_success_response(&editor.store(key, text).await?));
+    }
+    (rule_store(&state)?.store_rule_group(&tenant, &namespace, group)).await?;
+    Ok(http_202_success_response(&[]))
 }
 
 async fn remove_rule_groups(
@@ -223,9 +254,36 @@ async fn remove_rule_groups(
     group: Option<&str>,
 ) -> Result<Response, ApiError> {
     validate_namespace_or_group_name("namespace", namespace)?;
-    let (store, tenant) = rule_store_and_tenant(state, &request.into_parts().0)?;
-    if store.remove_rule_groups(&tenant, namespace, group).await? {
-        return Ok(http_202_success_response());
+    let parts = request.into_parts().0;
+    let tenant = resolve_request_tenant(&parts, state)?;
+    let editor = Editor::of_request(state, &parts, &Params::from_url(&parts.uri)?)?;
+
+    let pattern = Key::of_rule_group(tenant.as_str(), namespace, group.unwrap_or_default());
+    let keys = match group {
+        Some(_) => vec![pattern],
+        None => Vec::from_iter(
+            read_shared(state, &pattern, true)
+                .await?
+                .into_iter()
+                .map(|it| it.0),
+        ),
+    };
+    let (mut is_found, mut has_shared, mut warnings) = (false, false, Vec::new());
+    for key in keys {
+        if editor.is_shared(&key)? {
+            let outcome = editor.delete(key).await?;
+            (is_found, has_shared) = (is_found || outcome.is_some(), true);
+            warnings.extend(outcome.into_iter().flatten());
+        }
+    }
+    let is_frontend = state.rules.is_none() && shares(state, Kind::RuleGroup);
+    if !(is_frontend || has_shared && group.is_some()) {
+        is_found |= (rule_store(state)?.remove_rule_groups(&tenant, namespace, group)).await?;
+    }
+    if is_found {
+        warnings.sort();
+        warnings.dedup();
+        return Ok(http_202_success_response(&warnings));
     }
     let message = if group.is_some() {
         "group does not exist"

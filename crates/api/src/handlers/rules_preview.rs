@@ -86,10 +86,9 @@ pub(crate) async fn preview_rules(
         let reason = "the range must begin after 1970, and must not end before it begins";
         return Err(ApiError::invalid_parameter("end", reason));
     }
-    let rules = state
-        .rules
-        .as_ref()
-        .ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))?;
+    let message = "this process evaluates no rules: send the request to a node of a region";
+    let no_rules = || ApiError::new(crate::error::ErrorKind::NotImplemented, message);
+    let rules = state.rules.as_ref().ok_or_else(no_rules)?;
     let preview = match (params.get("group"), params.get("slo")) {
         (group, "") if !group.is_empty() => prepare_group(&state, &*rules.store, &params)?,
         ("", slo) if !slo.is_empty() => prepare_slo(&state, &*rules.store, &params)?,

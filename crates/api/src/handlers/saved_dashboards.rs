@@ -5,16 +5,19 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
+use definitions::{Key, Kind};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use model::Failure;
+use http::request::Parts;
+use model::{Failure, TenantId};
 use serde_json::{Value, json};
 
 use super::dashboards::load_dashboard_catalog;
+use super::definitions::{Editor, no_store_error, read_shared};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::audit::AuditedParams;
-use crate::http::body::{read_body_limited, success_response};
+use crate::http::body::{read_body_limited, success_with_warnings};
 use crate::params::{Params, resolve_request_tenant};
 use crate::state::{ApiState, DashboardFile, SavedRecords, SharedState};
 
@@ -23,6 +26,8 @@ const SAVED_SOURCE: &str = "saved";
 const MAX_UID_BYTES: usize = 200;
 /// A record is one entry of the meta group's log. Large public dashboards take a tenth of this.
 const MAX_RECORD_KIB: usize = 512;
+/// More than a request can have. Only a record from another region can exceed it.
+const MAX_TEXT_BYTES: u64 = 16 << 20;
 
 /// Returns the UID and the record of a dashboard. Without a UID or a title, it has its file's `name`.
 fn encode_record(name: String, body: &[u8]) -> Result<(String, Vec<u8>), String> {
@@ -69,13 +74,49 @@ pub(super) fn decode_summary(record: &[u8]) -> serde_json::Result<Value> {
 /// Returns the text of a saved dashboard.
 pub(super) fn decode_text(record: &[u8]) -> io::Result<String> {
     let mut text = String::new();
-    GzDecoder::new(split_record(record).1).read_to_string(&mut text)?;
-    Ok(text)
+    let mut decoder = GzDecoder::new(split_record(record).1).take(MAX_TEXT_BYTES);
+    decoder.read_to_string(&mut text)?;
+    match decoder.limit() {
+        0 => Err(io::Error::other("it is too large")),
+        _ => Ok(text),
+    }
+}
+
+/// Fails unless `record` is that of a valid dashboard with `uid`.
+pub(super) fn check_record(uid: &str, record: &[u8]) -> Result<(), String> {
+    let text = decode_text(record).map_err(|error| format!("invalid dashboard: {error}"))?;
+    let summary = decode_summary(record).map_err(|error| format!("invalid dashboard: {error}"))?;
+    let (own_uid, _) = encode_record(uid.to_owned(), text.as_bytes())?;
+    if own_uid != uid || summary["uid"] != uid || record.len() > MAX_RECORD_KIB << 10 {
+        return Err("invalid dashboard: it has another uid, or is too large".to_owned());
+    }
+    Ok(())
+}
+
+/// Returns the record of a dashboard of this cluster, or on a frontend that of a shared one.
+pub(super) async fn find_record(
+    state: &ApiState,
+    tenant: &TenantId,
+    uid: &str,
+) -> Result<Option<Vec<u8>>, ApiError> {
+    match &state.saved_dashboards {
+        Some(store) => Ok(store.get_record(tenant, uid)?),
+        None => find_shared_record(state, tenant, uid).await,
+    }
+}
+
+async fn find_shared_record(
+    state: &ApiState,
+    tenant: &TenantId,
+    uid: &str,
+) -> Result<Option<Vec<u8>>, ApiError> {
+    let key = Key::new(tenant.as_str(), Kind::Dashboard, uid);
+    Ok(read_shared(state, &key, false).await?.pop().map(|it| it.1))
 }
 
 fn dashboard_store(state: &ApiState) -> Result<&dyn SavedRecords, ApiError> {
     let store = state.saved_dashboards.as_deref();
-    store.ok_or_else(|| ApiError::not_implemented("saving dashboards outside a cluster"))
+    store.ok_or_else(|| no_store_error("dashboards"))
 }
 
 fn concurrent_change_error() -> ApiError {
@@ -88,10 +129,10 @@ pub(crate) async fn save_dashboard(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let store = dashboard_store(&state)?;
     let (parts, body) = request.into_parts();
     let tenant = resolve_request_tenant(&parts, &state)?;
     let params = Params::from_url(&parts.uri)?;
+    let editor = Editor::of_request(&state, &parts, &params)?;
     let may_overwrite = params.parse_bool_flag("overwrite")?;
 
     let settings = &state.settings;
@@ -103,8 +144,16 @@ pub(crate) async fn save_dashboard(
         .map_err(|error| ApiError::bad_data(format!("invalid dashboard: {error}")))?;
     AuditedParams::of_request(&parts.extensions).record("uid", format_args!("{uid:?}"));
 
-    store.catch_up(&tenant).await?;
-    let current = store.get_record(&tenant, &uid)?;
+    let key = Key::new(tenant.as_str(), Kind::Dashboard, &uid);
+    let is_shared = editor.is_shared(&key)?;
+    let mut current = None;
+    if let Some(store) = &state.saved_dashboards {
+        store.catch_up(&tenant).await?;
+        current = store.get_record(&tenant, &uid)?;
+    }
+    if is_shared && current.as_ref().is_none_or(|it| *it == record) {
+        current = find_shared_record(&state, &tenant, &uid).await?.or(current);
+    }
     // A repeated request is no conflict.
     if !may_overwrite && current.as_ref() != Some(&record) {
         let (files, _) = load_dashboard_catalog(&state).await?;
@@ -114,11 +163,17 @@ pub(crate) async fn save_dashboard(
             )));
         }
     }
-    let change = store.compare_and_set_record(&tenant, &uid, current, Some(record));
-    if !change.await? {
-        return Err(concurrent_change_error());
+    let mut warnings = Vec::new();
+    if is_shared {
+        warnings = editor.store(key, record).await?;
+    } else {
+        let store = dashboard_store(&state)?;
+        let change = store.compare_and_set_record(&tenant, &uid, current, Some(record));
+        if !change.await? {
+            return Err(concurrent_change_error());
+        }
     }
-    Ok(success_response(|out| {
+    Ok(success_with_warnings(&warnings, |out| {
         out.push_str(&json!({"uid": uid}).to_string())
     }))
 }
@@ -126,18 +181,27 @@ pub(crate) async fn save_dashboard(
 /// Deletes the saved dashboard `uid`.
 pub(crate) async fn delete_dashboard(
     State(state): SharedState,
+    request: Parts,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let store = dashboard_store(&state)?;
     let (tenant, uid) = (params.tenant(), params.get("uid"));
-    store.catch_up(&tenant).await?;
-    let Some(current) = store.get_record(&tenant, uid)? else {
+    let not_found = || {
         let message = format!("there is no saved dashboard with the uid {uid:?}");
-        return Err(ApiError::new(ErrorKind::NotFound, message));
+        ApiError::new(ErrorKind::NotFound, message)
     };
-    let change = store.compare_and_set_record(&tenant, uid, Some(current), None);
-    if !change.await? {
-        return Err(concurrent_change_error());
+    let editor = Editor::of_request(&state, &request, &params)?;
+    let key = Key::new(tenant.as_str(), Kind::Dashboard, uid);
+    let mut warnings = Vec::new();
+    if editor.is_shared(&key)? {
+        warnings = editor.delete(key).await?.ok_or_else(not_found)?;
+    } else {
+        let store = dashboard_store(&state)?;
+        store.catch_up(&tenant).await?;
+        let current = store.get_record(&tenant, uid)?.ok_or_else(not_found)?;
+        let change = store.compare_and_set_record(&tenant, uid, Some(current), None);
+        if !change.await? {
+            return Err(concurrent_change_error());
+        }
     }
-    Ok(success_response(|out| out.push_str("null")))
+    Ok(success_with_warnings(&warnings, |out| out.push_str("null")))
 }

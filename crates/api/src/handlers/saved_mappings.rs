@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
-use model::TenantId;
+use definitions::{Key, Kind};
+use http::request::Parts;
 use serde_json::{Map, json};
 
+use super::definitions::{Editor, no_store_error, read_shared};
 use crate::error::{ApiError, ErrorKind};
-use crate::http::body::{success_response, success_with_warnings};
+use crate::http::body::success_with_warnings;
 use crate::params::{Params, ReadParams};
 use crate::state::{ApiState, SavedRecords, ServiceMapping, SharedState, normalize_selector};
 
@@ -17,7 +19,7 @@ const MAX_MAPPING_BYTES: usize = 16 << 10;
 
 fn mapping_store(state: &ApiState) -> Result<&dyn SavedRecords, ApiError> {
     let store = state.saved_mappings.as_deref();
-    store.ok_or_else(|| ApiError::not_implemented("saving mappings outside a cluster"))
+    store.ok_or_else(|| no_store_error("mappings"))
 }
 
 /// Returns the mappings by name. A union of tenants has those of all its members.
@@ -27,8 +29,15 @@ pub(crate) async fn list_mappings(
 ) -> Result<Response, ApiError> {
     let (mut mappings, mut warnings) = (Map::new(), Vec::new());
     for tenant in params.tenant().members() {
-        let store = state.saved_mappings.as_deref();
-        for (name, record) in store.map_or(Ok(Vec::new()), |it| it.list_records(&tenant))? {
+        let records = match &state.saved_mappings {
+            Some(store) => store.list_records(&tenant)?,
+            None => {
+                let pattern = Key::new(tenant.as_str(), Kind::Mapping, "");
+                let shared = read_shared(&state, &pattern, false).await?.into_iter();
+                shared.map(|(key, record)| (key.name, record)).collect()
+            }
+        };
+        for (name, record) in records {
             match serde_json::from_slice(&record) {
                 Ok(mapping) => drop(mappings.insert(name, mapping)),
                 Err(error) => warnings.push(format!("the saved mapping {name}: {error}")),
@@ -40,7 +49,7 @@ pub(crate) async fn list_mappings(
     }))
 }
 
-fn parse_mapping(state: &ApiState, text: &str) -> Result<ServiceMapping, String> {
+fn parse_mapping(frontend: &query::Frontend, text: &str) -> Result<ServiceMapping, String> {
     if text.len() > MAX_MAPPING_BYTES {
         return Err(format!("longer than {MAX_MAPPING_BYTES} bytes"));
     }
@@ -50,7 +59,7 @@ fn parse_mapping(state: &ApiState, text: &str) -> Result<ServiceMapping, String>
         ("filter", &mut mapping.filter),
     ] {
         let Some(selector) = selector else { continue };
-        let matchers = state.frontend.parse_selector(selector);
+        let matchers = frontend.parse_selector(selector);
         let matchers = matchers.map_err(|error| format!("{key}: {error}"))?;
         *selector = normalize_selector(&matchers, key == "errors")
             .map_err(|problem| format!("{key} must {problem}"))?;
@@ -61,53 +70,75 @@ fn parse_mapping(state: &ApiState, text: &str) -> Result<ServiceMapping, String>
     }
 }
 
+fn check_name(name: &str) -> Result<(), String> {
+    match (1..=MAX_NAME_BYTES).contains(&name.len()) {
+        true => Ok(()),
+        false => Err(format!("must have 1 to {MAX_NAME_BYTES} bytes")),
+    }
+}
+
+/// Fails unless `record` is a valid mapping.
+pub(super) fn check_record(
+    frontend: &query::Frontend,
+    name: &str,
+    record: &[u8],
+) -> Result<(), String> {
+    check_name(name).map_err(|problem| format!("its name {problem}"))?;
+    let text = str::from_utf8(record).map_err(|error| error.to_string())?;
+    parse_mapping(frontend, text).map(drop)
+}
+
 /// Saves `mapping` as `name`, in place of any other with that name.
 pub(crate) async fn save_mapping(
     State(state): SharedState,
+    request: Parts,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let name = params.get("name");
-    if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
-        let reason = format!("must have 1 to {MAX_NAME_BYTES} bytes");
-        return Err(ApiError::invalid_parameter("name", reason));
-    }
-    let mapping = parse_mapping(&state, params.get("mapping"))
+    check_name(params.get("name")).map_err(|it| ApiError::invalid_parameter("name", it))?;
+    let mapping = parse_mapping(&state.frontend, params.get("mapping"))
         .map_err(|problem| ApiError::invalid_parameter("mapping", problem))?;
     let record = json!(mapping).to_string().into_bytes();
-    replace_record(mapping_store(&state)?, &params.tenant(), name, Some(record)).await
+    replace_record(&state, &request, &params, Some(record)).await
 }
 
 pub(crate) async fn delete_mapping(
     State(state): SharedState,
+    request: Parts,
     params: Params,
 ) -> Result<Response, ApiError> {
-    replace_record(
-        mapping_store(&state)?,
-        &params.tenant(),
-        params.get("name"),
-        None,
-    )
-    .await
+    replace_record(&state, &request, &params, None).await
 }
 
 async fn replace_record(
-    store: &dyn SavedRecords,
-    tenant: &TenantId,
-    name: &str,
+    state: &ApiState,
+    request: &Parts,
+    params: &Params,
     record: Option<Vec<u8>>,
 ) -> Result<Response, ApiError> {
-    store.catch_up(tenant).await?;
-    let current = store.get_record(tenant, name)?;
-    if current.is_none() && record.is_none() {
+    let (tenant, name) = (params.tenant(), params.get("name"));
+    let not_found = || {
         let message = format!("there is no saved mapping {name:?}");
-        return Err(ApiError::new(ErrorKind::NotFound, message));
+        ApiError::new(ErrorKind::NotFound, message)
+    };
+    let respond = |warnings: &[String]| success_with_warnings(warnings, |out| out.push_str("null"));
+    let editor = Editor::of_request(state, request, params)?;
+    let key = Key::new(tenant.as_str(), Kind::Mapping, name);
+    if editor.is_shared(&key)? {
+        return Ok(respond(&match record {
+            Some(record) => editor.store(key, record).await?,
+            None => editor.delete(key).await?.ok_or_else(not_found)?,
+        }));
     }
-    if !store
-        .compare_and_set_record(tenant, name, current, record)
-        .await?
-    {
+
+    let store = mapping_store(state)?;
+    store.catch_up(&tenant).await?;
+    let current = store.get_record(&tenant, name)?;
+    if current.is_none() && record.is_none() {
+        return Err(not_found());
+    }
+    if !(store.compare_and_set_record(&tenant, name, current, record)).await? {
         let message = "the mapping was changed concurrently; try again";
         return Err(ApiError::unavailable(message, Duration::from_secs(1)));
     }
-    Ok(success_response(|out| out.push_str("null")))
+    Ok(respond(&[]))
 }

@@ -21,20 +21,40 @@ pub(super) fn check_source_tenants_are_readable(
     owner: &TenantId,
     sources: &TenantId,
 ) -> Result<(), ApiError> {
-    if !state.settings.tenancy_enabled {
-        return Err(ApiError::bad_data("source_tenants requires multi-tenancy"));
-    }
-
-    if let Some(caller) = request.extensions.get::<Caller>() {
-        let reader = caller.restrict_to_roles(&[Role::Read])?;
-        reader.resolve_tenant(Some(sources.clone()), owner)?;
-    }
+    check_caller_reads_source_tenants(state, request, owner, sources)?;
     let is_operator = alerting_tenant(request, state)?.is_none();
     if is_operator {
         return Ok(());
     }
 
     let table = state.frontend.tenant_limit_table();
+    check_allowed_source_tenants(&table, owner, sources)
+        .map_err(|message| ApiError::new(ErrorKind::Forbidden, message))
+}
+
+/// Fails unless the caller may read `sources`.
+pub(super) fn check_caller_reads_source_tenants(
+    state: &ApiState,
+    request: &http::request::Parts,
+    owner: &TenantId,
+    sources: &TenantId,
+) -> Result<(), ApiError> {
+    if !state.settings.tenancy_enabled {
+        return Err(ApiError::bad_data("source_tenants requires multi-tenancy"));
+    }
+    if let Some(caller) = request.extensions.get::<Caller>() {
+        let reader = caller.restrict_to_roles(&[Role::Read])?;
+        reader.resolve_tenant(Some(sources.clone()), owner)?;
+    }
+    Ok(())
+}
+
+/// Fails unless the `allowed_source_tenants` of `owner` name all `sources`.
+pub fn check_allowed_source_tenants(
+    table: &model::LimitTable,
+    owner: &TenantId,
+    sources: &TenantId,
+) -> Result<(), String> {
     let allowed = &table.for_tenant(owner.as_str()).allowed_source_tenants;
     let is_allowed = |source: &TenantId| {
         let matches = |name: &String| name == ALL_TENANTS || name == source.as_str();
@@ -42,12 +62,9 @@ pub(super) fn check_source_tenants_are_readable(
     };
     match sources.members().find(|source| !is_allowed(source)) {
         None => Ok(()),
-        Some(source) => Err(ApiError::new(
-            ErrorKind::Forbidden,
-            format!(
-                "rules of tenant {owner} may not read tenant {source}: add it to \
-                 isobar.tenancy.overrides.{owner}.allowed_source_tenants"
-            ),
+        Some(source) => Err(format!(
+            "rules of tenant {owner} may not read tenant {source}: add it to \
+             isobar.tenancy.overrides.{owner}.allowed_source_tenants"
         )),
     }
 }

@@ -57,8 +57,10 @@ pub(crate) async fn get_build_info(State(state): SharedState) -> Response {
 /// the rule group API, and creates a first Alertmanager configuration only for this `application`.
 pub(crate) async fn get_mimir_build_info(State(state): SharedState) -> Response {
     let build = &state.build;
-    let stores_rules = state.rules.is_some();
-    let stores_alertmanager_configs = stores_rules && state.settings.tenancy_enabled;
+    let stores = |kind| state.rules.is_some() || super::definitions::shares(&state, kind);
+    let stores_rules = stores(definitions::Kind::RuleGroup);
+    let stores_alertmanager_configs =
+        stores(definitions::Kind::AlertmanagerConfig) && state.settings.tenancy_enabled;
     let info = json!({
         "application": "Grafana Mimir",
         "version": build.prometheus_version,

@@ -26,7 +26,7 @@ use crate::state::{ApiState, SharedState};
 
 /// The path and description of each page of the web UI. `app.js` maps the same paths to their
 /// views.
-pub(crate) const PAGES: [(&str, &str); 27] = [
+pub(crate) const PAGES: [(&str, &str); 28] = [
     ("/home", "Web UI: overall state"),
     ("/new-alert", "Web UI: alert editor with a preview"),
     ("/dashboards", "Web UI: dashboards"),
@@ -44,6 +44,7 @@ pub(crate) const PAGES: [(&str, &str); 27] = [
     ("/silences", "Web UI: silences"),
     ("/notifications", "Web UI: notification log"),
     ("/rules", "Web UI: rules"),
+    ("/definitions", "Web UI: shared definitions"),
     ("/targets", "Web UI: targets"),
     ("/service-discovery", "Web UI: service discovery"),
     ("/tsdb-status", "Web UI: TSDB status"),
@@ -67,6 +68,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
         optional_query_param("uid", "isobar-overview"),
         optional_query_param("name", "shop.json"),
         optional_query_param("overwrite", "false"),
+        super::definitions::REGIONS_PARAMETER,
     ];
     const MANUAL: &[Parameter] = &[optional_query_param("page", "README.md")];
     const TENANTS: &[Parameter] = &[optional_query_param("all_tenants", "true")];
@@ -80,10 +82,12 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
     const MAPPING: &[Parameter] = &[
         optional_query_param("name", "worker"),
         optional_query_param("mapping", r#"{"requests": "jobs_total"}"#),
+        super::definitions::REGIONS_PARAMETER,
     ];
     const SLO: &[Parameter] = &[
         optional_query_param("slo", ""),
         optional_query_param("id", "shop-availability"),
+        super::definitions::REGIONS_PARAMETER,
     ];
     const MARKDOWN: &[Parameter] = &[
         required_query_param("text", "# Shop"),

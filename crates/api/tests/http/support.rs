@@ -674,6 +674,7 @@ pub(crate) fn build_test_server_with_settings(settings: Settings, config: query:
         ui: Some(Arc::new(Ui)),
         saved_dashboards: None,
         saved_mappings: None,
+        definitions: None,
         otlp_settings: Arc::new(Arc::default),
         runtime_info: Arc::new(|| RuntimeInfo {
             start_ms: NOW,

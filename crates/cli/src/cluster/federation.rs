@@ -1,5 +1,6 @@
-//! `isobar federation status`: the regions that a node queries, and whether each of their endpoints
-//! responds.
+//! `isobar federation`: the regions that a node queries, and the definitions that they share.
+
+mod definitions;
 
 use std::process::ExitCode;
 
@@ -8,12 +9,12 @@ use http::Method;
 use serde_json::Value;
 
 use super::render::{format_bytes, json_array_field, json_str_field, render_table};
-use super::{ServerFlags, parse_and_run_cli_command, request_api_data};
+use super::{ServerFlags, parse_and_run_cli_command, request_api_data, request_api_json};
 
 #[derive(Parser, Debug)]
 #[command(
     name = "isobar federation",
-    about = "Inspect the regions that a node queries",
+    about = "Inspect the regions that a node queries, and the definitions that they share",
     disable_version_flag = true
 )]
 enum Command {
@@ -25,22 +26,50 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Show in which regions each shared definition is in force, why not in others, and lost edits.
+    Definitions {
+        #[command(flatten)]
+        at: ServerFlags,
+        /// Print the API response as JSON, with the texts of lost edits.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Make the region of --server the home of shared definitions. All other regions then take its
+    /// definitions in place of theirs.
+    Appoint {
+        #[command(flatten)]
+        at: ServerFlags,
+        /// Appoint it even if other regions have newer edits, or do not respond.
+        #[arg(long)]
+        accept_loss: bool,
+    },
 }
 
 /// Runs `isobar federation` with the arguments that follow the command name.
 pub fn run_federation_command(args: Vec<String>) -> ExitCode {
-    parse_and_run_cli_command(
-        "isobar federation",
-        args,
-        async |Command::Status { at: server, json }| {
-            let status = request_api_data(&server, &Method::GET, "federation/status", "").await?;
-            Ok(if json {
-                format!("{status:#}\n")
-            } else {
-                render_region_status(json_array_field(&status, "regions"))
+    parse_and_run_cli_command("isobar federation", args, async |command| match command {
+        Command::Status { at, json } => {
+            let status = request_api_data(&at, &Method::GET, "federation/status", "").await?;
+            Ok(match json {
+                true => format!("{status:#}\n"),
+                false => render_region_status(json_array_field(&status, "regions")),
             })
-        },
-    )
+        }
+        Command::Definitions { at, json } => {
+            let path = format!("definitions?all_tenants=true&lost_texts={json}");
+            let status = request_api_data(&at, &Method::GET, &path, "").await?;
+            Ok(match json {
+                true => format!("{status:#}\n"),
+                false => definitions::render_status(&status),
+            })
+        }
+        Command::Appoint { at, accept_loss } => {
+            let form = format!("accept_loss={accept_loss}");
+            let response =
+                request_api_json(&at, &Method::POST, "federation/appoint", &form).await?;
+            Ok(definitions::render_appointment(&response))
+        }
+    })
 }
 
 fn render_region_status(regions: &[Value]) -> String {

@@ -125,9 +125,10 @@ impl Endpoint {
             // The old connection gets its whole time, because the server may have been slow.
             sleep_until(deadline).await;
         };
+        let mut sending = send(client);
         let outcome = tokio::select! {
             biased;
-            outcome = send(client) => Some(outcome),
+            outcome = &mut sending => Some(outcome),
             () = try_new_connection => None,
         };
 
@@ -143,8 +144,12 @@ impl Endpoint {
                 (state.probe_client, state.is_cut_off) = (spare, true);
                 verdict
             }
-            // Responses have filled the link.
-            (None, _) if state.heard_at >= Some(started + limit / 2) => return Ok(()),
+            // Responses have filled the link. The probe goes on, because a new connection would not
+            // show whether the others have been dropped since.
+            (None, _) if state.heard_at >= Some(started + limit / 2) => {
+                tokio::spawn(sending);
+                return Ok(());
+            }
             (None, _) => {
                 (state.probe_client, state.is_cut_off) = (spare, true);
                 let message = format_no_response_timeout_message(limit);

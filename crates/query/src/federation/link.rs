@@ -664,9 +664,11 @@ impl RegionLink for Link {
     ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>> {
         let tenancy = &self.context.tenancy;
         let request = RegionRequest {
-            // Requests for silences are excluded from the region's request and failure counters,
-            // because every frontend polls for silences, even in regions that have no alerting.
-            is_uncounted: path.starts_with("/api/v1/region/silences"),
+            // These are excluded from the region's request and failure counters, because they are
+            // polled, even in regions that do not serve them.
+            is_uncounted: ["silences", "catalog", "definitions"]
+                .iter()
+                .any(|name| path.starts_with(&format!("{REGION_API_PATH}/{name}"))),
             method,
             path,
             headers: vec![(

@@ -8,7 +8,7 @@ mod cluster;
 mod regions;
 mod senders;
 mod state_store;
-mod tenants;
+pub(super) mod tenants;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -185,8 +185,8 @@ impl Alerting {
     }
 
     /// Returns the store of the tenants' Alertmanager configurations, for the API.
-    pub(super) fn tenant_config_store(&self) -> Arc<dyn api::AlertmanagerConfigStore> {
-        Arc::clone(&self.tenants) as _
+    pub(super) fn tenant_config_store(&self) -> Arc<tenants::TenantConfigs> {
+        Arc::clone(&self.tenants)
     }
 
     /// Returns the client through which the API forwards requests when another node holds the

@@ -44,6 +44,7 @@ mod peer_lists;
 mod reload;
 pub(super) mod retention;
 mod rule_sink;
+mod shared_definitions;
 mod shutdown;
 #[cfg(test)]
 mod simulation;

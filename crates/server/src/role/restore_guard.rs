@@ -147,11 +147,12 @@ impl RestoreGuard {
         start.ok()
     }
 
-    /// Removes remote write and backups from a configuration if this cluster is a restore drill.
+    /// Removes remote write, backups and the sharing of definitions from a configuration if this cluster is a restore drill.
     pub(super) fn restrict_config_for_restore_drill(&self, loaded: &mut config::LoadedConfig) {
         if self.is_restore_drill() {
             loaded.remote_write.clear();
             loaded.isobar.backup = None;
+            loaded.isobar.definitions = definitions::Config::default();
         }
     }
 

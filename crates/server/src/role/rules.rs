@@ -10,7 +10,7 @@ mod file_aliases;
 pub(super) mod queries;
 #[cfg(test)]
 mod scale_test;
-mod stored;
+pub(super) mod stored;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -126,6 +126,7 @@ impl RunningGroups {
         };
         let mut groups: Vec<Group> = config.groups.iter().map(with_identity).collect();
 
+        self.stored.set_groups_of_files(&groups);
         let version = self.stored.groups_version();
         let stored = self.stored.load_all_groups(config.defaults);
         let version = version.filter(|_| stored.is_ok());
@@ -440,6 +441,12 @@ impl Rules {
             alertmanagers: Arc::new(move || external_alertmanagers.active_and_dropped_urls()),
             lease_holder: self.alerting.lease_holder_client(),
         }
+    }
+
+    /// Returns the stores of rule groups and of Alertmanager configurations.
+    pub(super) fn stores(&self) -> (StoredRuleGroups, Arc<alerting::tenants::TenantConfigs>) {
+        let configs = self.alerting.tenant_config_store();
+        (self.running.stored.clone(), configs)
     }
 
     /// Returns the notifier for external Alertmanagers.

@@ -7,11 +7,12 @@
 //! | `mappings/saved/TENANT/NAME` | the mapping of a service as JSON |
 //! | `KIND/version/TENANT` | a random value that is replaced on every change, which serializes the changes |
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::Arc;
 use std::time::Duration;
 
 use api::SavedRecords;
+use definitions::Transaction;
 use model::seam::BoxFuture;
 use model::{Failure, TenantId};
 use replication::Replication;
@@ -29,9 +30,14 @@ pub(super) struct ReplicatedSavedRecords {
 }
 
 impl ReplicatedSavedRecords {
-    pub(super) fn open(kind: &'static str, replication: &Replication) -> Arc<dyn SavedRecords> {
-        let coordinator = replication.coordinator();
-        Arc::new(Self { kind, coordinator })
+    pub(super) fn dashboards(replication: &Replication) -> Self {
+        let (kind, coordinator) = ("dashboards", replication.coordinator());
+        Self { kind, coordinator }
+    }
+
+    pub(super) fn mappings(replication: &Replication) -> Self {
+        let (kind, coordinator) = ("mappings", replication.coordinator());
+        Self { kind, coordinator }
     }
 
     fn record_key(&self, tenant: &TenantId, uid: &str) -> Vec<u8> {
@@ -42,17 +48,60 @@ impl ReplicatedSavedRecords {
         format!("{}/version/{tenant}", self.kind).into_bytes()
     }
 
-    fn check_limits(&self, tenant: &TenantId, uid: &str, record: &[u8]) -> Result<(), Failure> {
-        let mut others = self.list_records(tenant)?;
-        others.retain(|(other, _)| other != uid);
-        let bytes: usize = others.iter().map(|(_, record)| record.len()).sum();
-        if others.len() >= MAX_RECORDS || bytes + record.len() > MAX_TOTAL_MIB << 20 {
-            return Err(Failure::invalid(format!(
-                "tenant {tenant} can save at most {MAX_RECORDS} {}, of {MAX_TOTAL_MIB} MiB in total after compression; delete some first",
-                self.kind
-            )));
+    /// Begins a change of the records of `tenant`.
+    pub(super) fn plan(&self, tenant: &TenantId) -> Result<RecordChanges<'_>, Failure> {
+        let version_key = self.version_key(tenant);
+        let version = self.coordinator.get(&version_key)?;
+        let records = self.list_records(tenant)?.into_iter();
+        Ok(RecordChanges {
+            store: self,
+            tenant: tenant.clone(),
+            sizes: records.map(|(uid, record)| (uid, record.len())).collect(),
+            transaction: Transaction {
+                conditions: vec![(version_key, version)],
+                writes: Vec::new(),
+            },
+        })
+    }
+}
+
+/// Changes of a tenant's records that are committed together.
+pub(super) struct RecordChanges<'s> {
+    store: &'s ReplicatedSavedRecords,
+    tenant: TenantId,
+    /// The size of each record after the changes.
+    sizes: BTreeMap<String, usize>,
+    transaction: Transaction,
+}
+
+impl RecordChanges<'_> {
+    /// Sets or deletes a record. Fails if the tenant would exceed its limits.
+    pub(super) fn set(&mut self, uid: &str, record: Option<Vec<u8>>) -> Result<(), String> {
+        if let Some(record) = &record {
+            let others = self.sizes.iter().filter(|(other, _)| *other != uid);
+            let (count, bytes) = others.fold((0, 0), |sum, (_, size)| (sum.0 + 1, sum.1 + size));
+            if count >= MAX_RECORDS || bytes + record.len() > MAX_TOTAL_MIB << 20 {
+                return Err(format!(
+                    "tenant {} can save at most {MAX_RECORDS} {}, of {MAX_TOTAL_MIB} MiB in total after compression; delete some first",
+                    self.tenant, self.store.kind
+                ));
+            }
+            self.sizes.insert(uid.to_owned(), record.len());
+        } else {
+            self.sizes.remove(uid);
         }
+        let key = self.store.record_key(&self.tenant, uid);
+        self.transaction.writes.push((key, record));
         Ok(())
+    }
+
+    pub(super) fn into_transaction(mut self) -> Transaction {
+        if !self.transaction.writes.is_empty() {
+            let version = RandomState::new().hash_one(0).to_string().into_bytes();
+            let key = self.store.version_key(&self.tenant);
+            self.transaction.writes.push((key, Some(version)));
+        }
+        self.transaction
     }
 }
 
@@ -95,22 +144,15 @@ impl SavedRecords for ReplicatedSavedRecords {
             let key = self.record_key(tenant, uid);
             let version_key = self.version_key(tenant);
             for _ in 0..CHANGE_TRIES {
-                let version = self.coordinator.get(&version_key)?;
+                let mut changes = self.plan(tenant)?;
                 let current = self.coordinator.get(&key)?;
                 // An earlier attempt may have been committed although its response was lost.
                 if current != expected && current != record {
                     return Ok(false);
                 }
-                if let Some(record) = &record {
-                    self.check_limits(tenant, uid, record)?;
-                }
+                changes.set(uid, record.clone()).map_err(Failure::invalid)?;
 
-                let next_version = RandomState::new().hash_one(0).to_string().into_bytes();
-                let writes = vec![
-                    (key.clone(), record.clone()),
-                    (version_key.clone(), Some(next_version)),
-                ];
-                let conditions = vec![(version_key.clone(), version)];
+                let Transaction { conditions, writes } = changes.into_transaction();
                 let is_committed = self.coordinator.compare_and_set(conditions, writes).await?;
                 self.coordinator.catch_up_with_key(&version_key).await?;
                 if is_committed {

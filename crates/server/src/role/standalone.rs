@@ -198,6 +198,13 @@ pub(super) async fn serve_until_stopped<M: Mode>(
             Box::new(move || running.current.load().inactive_keys.len())
         },
     }));
+    let definitions = definitions::Sharing::new(
+        None,
+        Arc::new(api::RegionPeers(Arc::clone(&federation))),
+        build_getter_on_active_config(&running, |loaded| loaded.isobar.definitions.clone()),
+        Arc::clone(&clock),
+        &mut Registry::default(),
+    );
     let registry = Arc::new(registry);
     // Storing the completed metrics registry cannot fail, because its `OnceLock` is set only here.
     let _ = final_registry.set(Arc::clone(&registry));
@@ -247,6 +254,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         usage: None,
         saved_dashboards: None,
         saved_mappings: None,
+        definitions: Some(definitions),
         ui: Some(super::ui::new_web_ui_content_provider(
             build_getter_on_active_config(&running, |loaded| loaded.isobar.ui.clone()),
         )),

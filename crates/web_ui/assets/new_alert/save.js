@@ -3,6 +3,7 @@
 
 import { api, el, errorNote, note, visible } from "../base.js";
 import { card, copyButton } from "../parts.js";
+import { editWarnings, regionChoice } from "../region_choice.js";
 import { EDITOR_NAMESPACE, loadStoredRules, requestRuleGroup, storedGroup, storedSlo } from "../stored.js";
 import { replaceParams } from "../tenant.js";
 import { disabledWithout } from "../user.js";
@@ -15,7 +16,7 @@ import { ruleFileYaml } from "./files.js";
  * @property {string} file The same as a file.
  * @property {string} listUrl The page that lists it.
  * @property {() => Promise<string[]>} loadNames Of what is stored of its kind.
- * @property {() => Promise<unknown>} store
+ * @property {(regions: string) => Promise<{warnings?: string[]}>} store
  * @property {(name: string) => Promise<unknown>} remove
  */
 
@@ -31,7 +32,7 @@ export const storableAlert = (name, group) => ({
   listUrl: `rules?${new URLSearchParams({ search: name })}`,
   loadNames: async () =>
     (await loadStoredRules()).groups.flatMap((stored) => (stored.namespace === EDITOR_NAMESPACE ? stored.name : [])),
-  store: () => requestRuleGroup("POST", [EDITOR_NAMESPACE], group),
+  store: (regions) => requestRuleGroup("POST", [EDITOR_NAMESPACE], group, regions),
   remove: (other) => storedGroup(EDITOR_NAMESPACE, { name: other, rules: [] }).remove(),
 });
 
@@ -45,7 +46,7 @@ export const storableSlo = ({ id, text }) => ({
   file: text,
   listUrl: "slos",
   loadNames: async () => Object.keys((await loadStoredRules()).slos),
-  store: () => api("slos", { slo: text }, { method: "POST" }),
+  store: (regions) => api("slos", { slo: text, regions }, { method: "POST" }),
   remove: (other) => storedSlo(other, "").remove(),
 });
 
@@ -64,6 +65,7 @@ function setEdited(name) {
  */
 export function saveCard(title, loadCurrent) {
   const [status, asFile, text] = [el("div", { role: "status" }), el("span"), el("pre", { class: "text", tabindex: 0 })];
+  const regions = regionChoice();
 
   /** @type {(label: string, style: string, action: () => Promise<Node>) => HTMLElement} */
   const button = (label, style, action) => {
@@ -80,17 +82,18 @@ export function saveCard(title, loadCurrent) {
   /** @type {(storable: Storable, previous?: string) => Promise<Node>} */
   async function store(storable, previous) {
     const { name, listUrl } = storable;
-    await storable.store();
+    const warnings = editWarnings((await storable.store(regions.value())).warnings);
     setEdited(name);
     const leftOver = previous && [" Its earlier version is still there. ", deleteButton(storable, previous)];
-    return note(
+    const stored = note(
       "info",
-      `${name} is stored, and all nodes have it. `,
+      `${name} is stored${warnings.length ? "" : ", and all nodes have it"}. `,
       el("a", { href: listUrl }, "Show it"),
       " ",
       deleteButton(storable, name),
       leftOver || null,
     );
+    return el("div", {}, stored, warnings);
   }
 
   async function storeCurrent() {
@@ -117,7 +120,12 @@ export function saveCard(title, loadCurrent) {
     );
   }
 
-  const node = card("Save", el("div", { class: "controls" }, button(title, "main", storeCurrent), asFile), status, text);
+  const node = card(
+    "Save",
+    el("div", { class: "controls" }, button(title, "main", storeCurrent), regions.node, asFile),
+    status,
+    text,
+  );
   return {
     node,
     /** @param {Storable | undefined} storable */

@@ -3,6 +3,7 @@
 
 import { api, el, errorNote, note } from "../base.js";
 import { card, cell, copyButton, table } from "../parts.js";
+import { editWarnings, regionChoice } from "../region_choice.js";
 import { labelName, quoted } from "../series.js";
 import { storedButtons } from "../stored.js";
 import { disabledWithout } from "../user.js";
@@ -181,8 +182,13 @@ async function mappingForm({ name, ...initial }, view, saved) {
     const params = {
       name: name ?? `${mapping.job}: ${mapping.requests ?? mapping.duration}${mapping.filter ?? ""}`,
       mapping: JSON.stringify(mapping),
+      regions: regions.value(),
     };
-    await api("mappings", params, { method: "POST" }).then(saved, (error) => status.replaceChildren(errorNote(error)));
+    await api("mappings", params, { method: "POST" }).then(
+      ({ warnings }) =>
+        warnings ? status.replaceChildren(note("info", "It is stored."), ...editWarnings(warnings)) : saved(),
+      (error) => status.replaceChildren(errorNote(error)),
+    );
   }
 
   function oninput() {
@@ -190,6 +196,7 @@ async function mappingForm({ name, ...initial }, view, saved) {
     timer = setTimeout(update, PREVIEW_DELAY_MS);
   }
 
+  const regions = regionChoice();
   const button = el("button", { type: "button", class: "main", onclick: save, ...disabledWithout(ROLE) }, "Store mapping");
   const labels = Object.entries(fields).map(([title, field]) =>
     el("label", { class: field.name === "requests" ? "metric" : "" }, title, field),
@@ -197,7 +204,7 @@ async function mappingForm({ name, ...initial }, view, saved) {
   update();
   return [
     el("div", { class: "alert-form", oninput }, labels, errorChoices),
-    el("div", { class: "controls" }, button),
+    el("div", { class: "controls" }, button, regions.node),
     status,
     preview,
     snippet,

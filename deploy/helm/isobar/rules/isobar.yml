@@ -527,6 +527,20 @@ groups:
     annotations:
       summary: Most requests to region {{ or $labels.exported_region $labels.region }} fail
       runbook_url: docs/operate/runbooks.md#isobarregionunavailable
+  - alert: IsobarDefinitionsOutOfSync
+    expr: max by (region) (isobar_definitions_out_of_sync{job="isobar"}) > 0
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: Shared definitions cannot be edited, or their edits do not arrive
+      runbook_url: docs/operate/runbooks.md#isobardefinitionsoutofsync
+  - alert: IsobarDefinitionsNotInForce
+    expr: max by (region) (isobar_definitions_not_in_force{job="isobar"}) > 0
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: The latest version of {{ $value }} shared definitions is not in force
+      runbook_url: docs/operate/runbooks.md#isobardefinitionsnotinforce
   - alert: IsobarRulesLate
     expr: sum by (rule_group) (increase(prometheus_rule_group_iterations_missed_total{job="isobar"}[10m])) > 0
     for: 10m

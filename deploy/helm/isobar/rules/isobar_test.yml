@@ -652,3 +652,23 @@ tests:
       exp_annotations:
         summary: Most requests to region us fail
         runbook_url: docs/operate/runbooks.md#isobarregionunavailable
+- interval: 1m
+  input_series:
+  - {series: 'isobar_definitions_out_of_sync{job="isobar", instance="a"}', values: 1x9 0x10}
+  - {series: 'isobar_definitions_out_of_sync{job="isobar", instance="b"}', values: 0x9 1x10}
+  - {series: 'isobar_definitions_not_in_force{job="isobar", instance="a"}', values: 2x20}
+  alert_rule_test:
+  - eval_time: 16m
+    alertname: IsobarDefinitionsOutOfSync
+    exp_alerts:
+    - exp_labels: {severity: ticket}
+      exp_annotations:
+        summary: Shared definitions cannot be edited, or their edits do not arrive
+        runbook_url: docs/operate/runbooks.md#isobardefinitionsoutofsync
+  - eval_time: 16m
+    alertname: IsobarDefinitionsNotInForce
+    exp_alerts:
+    - exp_labels: {severity: ticket}
+      exp_annotations:
+        summary: The latest version of 2 shared definitions is not in force
+        runbook_url: docs/operate/runbooks.md#isobardefinitionsnotinforce

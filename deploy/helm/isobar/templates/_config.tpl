@@ -52,7 +52,7 @@
 {{- if .Values.standaloneFrontend }}{{ $config = deepCopy .Values.config }}{{ $own = dict }}{{ end }}
 {{- with include "isobar.regions" . | fromYamlArray }}
 {{- $_ := merge $frontend (dict "isobar" (dict "federation" (dict "regions" .))) }}
-{{- if or $.Values.standaloneFrontend (not $.Values.frontends.enabled) (dig "isobar" "federation" "rule_files" false $config) (dig "isobar" "federation" "slo_files" false $config) }}
+{{- if or $.Values.standaloneFrontend (not $.Values.frontends.enabled) (dig "isobar" "federation" "rule_files" false $config) (dig "isobar" "federation" "slo_files" false $config) (dig "isobar" "federation" "definitions" false $config) }}
 {{- $_ := merge $config (dict "isobar" (dict "federation" (dict "regions" .))) }}
 {{- end }}
 {{- end }}

@@ -5,34 +5,49 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequest as _, Request, State};
 use axum::response::{IntoResponse, Response};
+use definitions::{Key, Kind};
 use http::request::Parts;
 use http::{StatusCode, header};
 use model::TenantId;
 
 use crate::error::{ApiError, ErrorKind};
+use crate::handlers::definitions::{Editor, no_store_error, read_shared, shares};
 use crate::http::access::require_role;
 use crate::http::audit::AuditedParams;
-use crate::http::body::read_body_limited;
+use crate::http::body::{read_body_limited, success_with_warnings};
 use crate::http::web::Role;
-use crate::params::{ReadParams, alerting_tenant};
+use crate::params::{Params, ReadParams, alerting_tenant};
 use crate::state::{AlertmanagerConfigStore, ApiState, SharedState};
 
 /// The maximum size of a tenant's Alertmanager configuration, including its templates.
-const MAX_BYTES: usize = 1 << 20;
+pub(crate) const MAX_BYTES: usize = 1 << 20;
 
-fn resolve_alertmanager_config_store_and_tenant(
-    state: &ApiState,
-    request: &Parts,
-) -> Result<(Arc<dyn AlertmanagerConfigStore>, TenantId), ApiError> {
-    let rules = state
-        .rules
-        .as_ref()
-        .ok_or_else(|| ApiError::not_implemented("alerting on this node"))?;
+fn config_store(state: &ApiState) -> Result<Arc<dyn AlertmanagerConfigStore>, ApiError> {
+    let store = state.rules.as_ref().map(|rules| Arc::clone(&rules.configs));
+    store.ok_or_else(|| no_store_error("Alertmanager configurations"))
+}
+
+/// Returns the tenant of the request, and the key of its configuration.
+fn resolve_tenant(state: &ApiState, request: &Parts) -> Result<(TenantId, Key), ApiError> {
+    if !shares(state, Kind::AlertmanagerConfig) {
+        config_store(state)?;
+    }
     let message = "a tenant's Alertmanager configuration requires --tenancy.enabled and X-Scope-OrgID; otherwise use isobar.alertmanager_file";
-    Ok((
-        Arc::clone(&rules.configs),
-        alerting_tenant(request, state)?.ok_or_else(|| ApiError::bad_data(message))?,
-    ))
+    let tenant = alerting_tenant(request, state)?.ok_or_else(|| ApiError::bad_data(message))?;
+    let key = Key::new(tenant.as_str(), Kind::AlertmanagerConfig, "");
+    Ok((tenant, key))
+}
+
+/// Returns a response with `status`, which has a body only if there are warnings.
+fn response_with_warnings(status: StatusCode, warnings: &[String]) -> Response {
+    match warnings {
+        [] => status.into_response(),
+        _ => (
+            status,
+            success_with_warnings(warnings, |out| out.push_str("null")),
+        )
+            .into_response(),
+    }
 }
 
 /// Returns the configuration to `mimirtool` and to clients that request YAML, and the list of
@@ -63,7 +78,14 @@ pub(crate) async fn get_tenant_config(
 ) -> Result<Response, ApiError> {
     // Reading the Alertmanager configuration requires the admin role, because it contains secrets.
     require_role(&mut request, Role::Admin)?;
-    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &request)?;
+    let (tenant, key) = resolve_tenant(&state, &request)?;
+    let mut document = match &state.rules {
+        Some(rules) => rules.configs.get_alertmanager_config(&tenant)?,
+        None => None,
+    };
+    if document.is_none() {
+        document = read_shared(&state, &key, false).await?.pop().map(|it| it.1);
+    }
     // Grafana offers an empty configuration only if the error has Mimir's words.
     let not_found = || {
         ApiError::new(
@@ -77,19 +99,13 @@ pub(crate) async fn get_tenant_config(
         (header::CONTENT_TYPE, "application/yaml"),
         (header::CACHE_CONTROL, "no-store"),
     ];
-    Ok((
-        headers,
-        store
-            .get_alertmanager_config(&tenant)?
-            .ok_or_else(not_found)?,
-    )
-        .into_response())
+    Ok((headers, document.ok_or_else(not_found)?).into_response())
 }
 
 pub(crate) async fn set_tenant_config(
     State(state): SharedState,
     request: Request,
-) -> Result<StatusCode, ApiError> {
+) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let document = read_body_limited(body, MAX_BYTES, state.settings.body_timeout).await?;
     // A configuration is a mapping, so a list comes from a sender of alerts.
@@ -98,18 +114,23 @@ pub(crate) async fn set_tenant_config(
             "version 1 of the Alertmanager API is not served; send alerts to /api/v2/alerts",
         ));
     }
-    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &parts)?;
+    let (tenant, key) = resolve_tenant(&state, &parts)?;
+    let editor = Editor::of_request(&state, &parts, &Params::from_url(&parts.uri)?)?;
 
     // The document has secrets in places that only its parser knows, such as URLs and templates.
     // The log therefore names only the receivers.
     let audited = AuditedParams::of_request(&parts.extensions);
     audited.record("bytes", document.len());
-    store
+    if editor.is_shared(&key)? {
+        let warnings = editor.store(key, document.into()).await?;
+        return Ok(response_with_warnings(StatusCode::CREATED, &warnings));
+    }
+    config_store(&state)?
         .set_alertmanager_config(tenant.clone(), Some(document.into()))
         .await?;
     let receivers = tenant_receiver_names(&state, tenant);
     audited.record("receivers", format_args!("{receivers:?}"));
-    Ok(StatusCode::CREATED)
+    Ok(StatusCode::CREATED.into_response())
 }
 
 fn tenant_receiver_names(state: &ApiState, tenant: TenantId) -> Vec<String> {
@@ -123,8 +144,13 @@ fn tenant_receiver_names(state: &ApiState, tenant: TenantId) -> Vec<String> {
 pub(crate) async fn delete_tenant_config(
     State(state): SharedState,
     request: Parts,
-) -> Result<StatusCode, ApiError> {
-    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &request)?;
-    store.set_alertmanager_config(tenant, None).await?;
-    Ok(StatusCode::OK)
+) -> Result<Response, ApiError> {
+    let (tenant, key) = resolve_tenant(&state, &request)?;
+    let editor = Editor::of_request(&state, &request, &Params::from_url(&request.uri)?)?;
+    if editor.is_shared(&key)? {
+        let warnings = editor.delete(key).await?.unwrap_or_default();
+        return Ok(response_with_warnings(StatusCode::OK, &warnings));
+    }
+    (config_store(&state)?.set_alertmanager_config(tenant, None)).await?;
+    Ok(StatusCode::OK.into_response())
 }

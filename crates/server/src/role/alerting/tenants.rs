@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use alert::{TenantConfig, Tenants};
+use definitions::Transaction;
 use http_client::Firewall;
 use model::seam::{BoxFuture, Clock};
 use model::{Failure, LimitTable, TenantId};
@@ -26,7 +27,7 @@ const VERSION_KEY: &[u8] = b"alertmanager/version";
 /// The name of the request to load a change. Its body is the name of the tenant.
 const LOAD_REQUEST: &str = "load-alertmanager-config";
 
-pub(super) struct TenantConfigs {
+pub(in crate::role) struct TenantConfigs {
     store: Coordinator,
     alerting: alert::Alerting,
     clock: Arc<dyn Clock>,
@@ -102,6 +103,33 @@ impl TenantConfigs {
             Arc::new(senders),
             firewall.clone(),
         ))
+    }
+
+    /// Returns the transaction that stores or deletes the configuration of `tenant`. Fails if it is
+    /// invalid. This call blocks.
+    pub(in crate::role) fn plan_change(
+        &self,
+        tenant: &TenantId,
+        document: Option<Vec<u8>>,
+    ) -> Result<Transaction, String> {
+        if let Some(document) = &document {
+            let firewall = Firewall::allow_public_and_networks(&[]);
+            self.build_tenant_alertmanager_config(tenant, document, &firewall)
+                .map_err(|error| format!("invalid Alertmanager configuration: {error}"))?;
+        }
+        let version = RandomState::new().hash_one(0).to_string().into_bytes();
+        Ok(Transaction {
+            conditions: Vec::new(),
+            writes: vec![
+                (tenant_alertmanager_config_key(tenant), document),
+                (VERSION_KEY.to_vec(), Some(version)),
+            ],
+        })
+    }
+
+    /// Returns a condition that fails once the configuration of any tenant changes.
+    pub(in crate::role) fn unchanged_condition(&self) -> Result<definitions::Write, Failure> {
+        Ok((VERSION_KEY.to_vec(), self.store.get(VERSION_KEY)?))
     }
 
     /// Applies the stored tenant configurations that have changed, and the tenant `limits` if they
@@ -210,28 +238,10 @@ impl api::AlertmanagerConfigStore for TenantConfigs {
         document: Option<Vec<u8>>,
     ) -> BoxFuture<'static, Result<(), Failure>> {
         Box::pin(async move {
-            let key = tenant_alertmanager_config_key(&tenant);
-            if let Some(document) = document.clone() {
-                let tenant = tenant.clone();
-                let built = self.run_blocking(move |this| {
-                    this.build_tenant_alertmanager_config(
-                        &tenant,
-                        &document,
-                        &Firewall::allow_public_and_networks(&[]),
-                    )
-                });
-                built.await?.map_err(|error| {
-                    Failure::invalid(format!("invalid Alertmanager configuration: {error}"))
-                })?;
-            }
-
-            let version = RandomState::new().hash_one(0).to_string().into_bytes();
-            self.store
-                .compare_and_set(
-                    Vec::new(),
-                    vec![(key, document), (VERSION_KEY.to_vec(), Some(version))],
-                )
-                .await?;
+            let owner = tenant.clone();
+            let plan = self.run_blocking(move |this| this.plan_change(&owner, document));
+            let Transaction { conditions, writes } = plan.await?.map_err(Failure::invalid)?;
+            self.store.compare_and_set(conditions, writes).await?;
 
             let name = tenant.as_str().as_bytes();
             let acting = ActingNodes::LeaseHolder(LEASE_NAME);

@@ -21,6 +21,7 @@ use crate::role::saved_records::ReplicatedSavedRecords;
 /// The components that the HTTP API needs in addition to those in [`RunningNode`].
 pub(super) struct ApiComponents {
     pub(super) sink: Arc<dyn SampleSink>,
+    pub(super) definitions: Arc<definitions::Sharing>,
     pub(super) registry: Arc<Registry>,
     pub(super) metrics: ApiMetrics,
     pub(super) settings: Settings,
@@ -87,11 +88,13 @@ impl ApiComponents {
 
         registry.register_collector(Box::new(LowestTimestamp(Arc::downgrade(node))));
 
+        let definitions = super::shared_definitions::start_sharing(node, &settings, &mut registry);
         let registry = Arc::new(registry);
         let readiness = Arc::clone(&node.readiness);
         let stop = CancellationToken::new();
         Self {
             sink,
+            definitions,
             registry,
             metrics,
             settings,
@@ -107,6 +110,7 @@ impl ApiComponents {
 pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> ApiState {
     let ApiComponents {
         sink,
+        definitions,
         registry,
         metrics,
         settings,
@@ -185,11 +189,9 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
             &replication,
             usage,
         )),
-        saved_dashboards: Some(ReplicatedSavedRecords::open(
-            "dashboards",
-            &node.replication,
-        )),
-        saved_mappings: Some(ReplicatedSavedRecords::open("mappings", &node.replication)),
+        saved_dashboards: Some(Arc::new(ReplicatedSavedRecords::dashboards(&replication))),
+        saved_mappings: Some(Arc::new(ReplicatedSavedRecords::mappings(&replication))),
+        definitions: Some(definitions),
         ui: Some(crate::role::ui::new_web_ui_content_provider(
             build_active_config_getter(node, |loaded| loaded.isobar.ui.clone()),
         )),

@@ -129,6 +129,10 @@ impl RunningNode {
             }
         }
 
+        let is_unnamed = self.regions.shard_reader().local_name().is_none();
+        if is_unnamed && !loaded.isobar.definitions.homes.is_empty() {
+            return Err("isobar.federation.definitions requires --region or isobar.region".into());
+        }
         let cold_storage = (loaded.isobar.cold_storage.clone()).filter(|_| self.roles.store);
         self.cold_storage.check_settings(cold_storage.as_ref())?;
         let rules = self.prepare_rules(&loaded)?;

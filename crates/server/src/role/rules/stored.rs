@@ -8,7 +8,9 @@
 //! | `rules/stored/%slos` | empty; see [`HAD_SLOS_KEY`] |
 //! | `rules/version` | a change counter, which serializes the changes |
 
-use std::collections::HashMap;
+mod shared;
+
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +41,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rule groups that were stored through the HTTP API.
 #[derive(Clone)]
-pub(super) struct StoredRuleGroups {
+pub(in crate::role) struct StoredRuleGroups {
     coordinator: Coordinator,
     options: ParseOptions,
     pub(super) limits: Arc<ArcSwap<LimitTable>>,
@@ -47,6 +49,8 @@ pub(super) struct StoredRuleGroups {
     defaults: Arc<Mutex<Option<Defaults>>>,
     /// The parsed groups by key, so that changing one group does not parse the others again.
     loaded: Arc<Mutex<HashMap<Vec<u8>, LoadedGroup>>>,
+    /// The file of each group that is not stored, by its tenant and name.
+    files_of_groups: Arc<Mutex<HashMap<(TenantId, String), String>>>,
     /// Makes this node's changes take turns, so that they compete only with those of other nodes.
     change_lock: Arc<tokio::sync::Mutex<()>>,
     /// Whether an SLO has ever been stored.
@@ -82,7 +86,7 @@ fn parse_stored_rule_group_key(key: &[u8]) -> Option<(TenantId, String, String)>
 /// over the wrong tenant or at the wrong time.
 const NEWER_KEYS_MARKER: &str = "] requires a newer version of Isobar\n";
 
-fn encode_stored_group(group: &GroupSpec) -> Vec<u8> {
+fn encode_stored_group(group: &GroupSpec, text: &str) -> Vec<u8> {
     let has_newer_keys = !group.source_tenants.is_empty()
         || group.evaluation_delay.is_some()
         || group.align_evaluation_time_on_interval;
@@ -91,7 +95,14 @@ fn encode_stored_group(group: &GroupSpec) -> Vec<u8> {
     } else {
         ""
     };
-    format!("{marker}{}", group.to_yaml_document()).into_bytes()
+    format!("{marker}{text}").into_bytes()
+}
+
+/// Returns the write that advances the version from `before`.
+fn version_after(before: Option<&[u8]>) -> CoordinationWrite {
+    let count = before.and_then(|text| str::from_utf8(text).ok()?.parse::<u64>().ok());
+    let after = (count.unwrap_or(0) + 1).to_string();
+    (VERSION_KEY.to_vec(), Some(after.into_bytes()))
 }
 
 fn is_slo_key(key: &[u8]) -> bool {
@@ -113,6 +124,7 @@ impl StoredRuleGroups {
             limits: Arc::default(),
             defaults: Arc::default(),
             loaded: Arc::default(),
+            files_of_groups: Arc::default(),
             change_lock: Arc::default(),
             has_slos: watch::Sender::default(),
         }
@@ -225,20 +237,24 @@ impl StoredRuleGroups {
             .collect())
     }
 
-    /// Fails if storing `group` under `key` would exceed a limit of `tenant`.
+    fn keys_of_tenant(&self, tenant: &TenantId) -> Result<HashSet<Vec<u8>>, Failure> {
+        let prefix = format!("{KEY_PREFIX}{tenant}/");
+        let records = (self.coordinator).list_entries_with_key_prefix(prefix.as_bytes())?;
+        Ok(records.into_iter().map(|(key, _)| key).collect())
+    }
+
+    /// Fails if storing `group` under `key` would exceed a limit of `tenant`, which has `stored`.
     fn check_tenant_rule_limits(
         &self,
         tenant: &TenantId,
+        stored: &HashSet<Vec<u8>>,
         key: &[u8],
         group: &GroupSpec,
     ) -> Result<(), Failure> {
         let table = self.limits.load();
         let limits = table.for_tenant(tenant.as_str());
         let rules = group.rules.len() as u64;
-        let stored = self
-            .coordinator
-            .list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
-        let is_new = stored.iter().all(|(stored_key, _)| stored_key != key);
+        let is_new = !stored.contains(key);
 
         let exceeded = if (1..limits.min_rule_interval).contains(&group.interval) {
             let [interval, min_interval] =
@@ -269,7 +285,7 @@ impl StoredRuleGroups {
         group: &GroupSpec,
     ) -> Result<(), Failure> {
         let plan = || {
-            self.check_tenant_rule_limits(tenant, &key, group)?;
+            self.check_tenant_rule_limits(tenant, &self.keys_of_tenant(tenant)?, &key, group)?;
             let mut writes = vec![(key.clone(), Some(record.clone()))];
             writes.extend(is_slo_key(&key).then(|| (HAD_SLOS_KEY.to_vec(), Some(Vec::new()))));
             Ok(Some(writes))
@@ -314,11 +330,7 @@ impl StoredRuleGroups {
                 // A previous attempt may have been committed, with only its response lost.
                 return Ok(has_tried);
             };
-            let count = before
-                .as_ref()
-                .and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok());
-            let after = (count.unwrap_or(0) + 1).to_string().into_bytes();
-            writes.push((VERSION_KEY.to_vec(), Some(after)));
+            writes.push(version_after(before.as_deref()));
 
             if self
                 .coordinator
@@ -427,7 +439,8 @@ impl RuleStore for StoredRuleGroups {
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let key = stored_rule_group_key(tenant, namespace, &group.name);
-            (self.store_record(tenant, key, encode_stored_group(&group), &group)).await
+            let record = encode_stored_group(&group, &group.to_yaml_document());
+            self.store_record(tenant, key, record, &group).await
         })
     }
 
