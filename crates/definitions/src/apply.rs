@@ -52,7 +52,7 @@ impl Slot {
     }
 
     /// Returns the entry if it is for `region`, with the name under which it is.
-    fn entry_for<'a>(&'a self, region: &'a str) -> Option<(&'a Entry, &'a str)> {
+    pub(crate) fn entry_for<'a>(&'a self, region: &'a str) -> Option<(&'a Entry, &'a str)> {
         let entry = self.entry.value.as_ref()?;
         let former = self.applied.value.as_ref().map(|it| it.region.as_str());
         let mut names = [region].into_iter().chain(former);
@@ -69,6 +69,8 @@ impl Slot {
                 Some(_) => self.local.clone(),
             },
             region: name.to_owned(),
+            was_local: (self.applied.value.as_ref())
+                .map_or(self.local.is_some(), |it| it.was_local),
             rejection: rejection.map(|reason| (entry.digest.clone(), reason)),
         })
     }

@@ -20,14 +20,13 @@ impl Sharing {
                 region.name
             )));
         }
-        let _turn = self.last_edit.lock().await;
+        let _turns = (self.last_edit.lock().await, self.sync_lock.lock().await);
         let survey = self.survey().await;
-        let mut losses = Vec::from_iter(
-            self.follow(&region, &survey)
-                .await
-                .err()
-                .map(|it| it.message),
-        );
+        if let Err(error) = self.follow(&region, &survey).await {
+            // The comparison below finds what it then lacks.
+            tracing::warn!(%error, "failed to catch up before an appointment");
+        }
+        let mut losses = Vec::new();
         let own = region.index().await?;
         if own.value.head.is_partial {
             losses.push("this region has not finished copying the definitions".to_owned());
@@ -37,7 +36,7 @@ impl Sharing {
             let theirs: Result<Index, _> = match head {
                 Ok(head) if own.value.head.covers(head) => continue,
                 Ok(_) => self.request(name, &Request::Index).await,
-                // It does not share definitions.
+                // The region itself has said that it does not share definitions.
                 Err(error) if error.code == Code::Invalid => continue,
                 Err(error) => Err(error.clone()),
             };

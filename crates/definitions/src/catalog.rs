@@ -129,6 +129,10 @@ impl Regions {
         *self == Self::All || self.names().any(|name| name == region)
     }
 
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        *self == Self::All || *other != Self::All && other.names().all(|name| self.contains(name))
+    }
+
     pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
         match self {
             Self::All => None,

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use model::{Code, Failure};
 use serde::{Deserialize, Serialize};
 
+use crate::apply::Slot;
 use crate::catalog::{CONTENT_FORMAT, Entry, Head, digest_of};
-use crate::peers::{Survey, heads_of};
+use crate::peers::{HEAD_TIMEOUT, Survey, heads_of};
 use crate::records::{Stored, TRIES, Table, conflict, encode, random_number};
 use crate::{Content, Key, Region, Regions, Request, Sharing, Stamp, unavailable};
 
@@ -44,22 +45,55 @@ impl Edit {
 }
 
 impl Sharing {
-    /// Whether an edit of `key` that names no regions changes a shared definition. A local one with
-    /// the same name comes first.
-    pub fn is_shared(&self, key: &Key) -> Result<bool, Failure> {
+    /// Whether an edit of `key` that names no regions changes a shared definition: one that
+    /// [`read`](Self::read) lists here, unless a local one has the same name.
+    pub async fn is_shared(&self, key: &Key) -> Result<bool, Failure> {
         if !key.kind().is_some_and(|kind| self.config().shares(kind)) {
             return Ok(false);
         }
         let Ok(region) = self.region() else {
             return Ok(self.cluster.is_none());
         };
-        let slot = region.slot(key)?;
-        Ok(slot.entry.value.is_some() && !slot.is_local(&region.name))
+        let (head, mut slot) = (region.head()?.value, region.slot(key)?);
+        if slot.is_local(&region.name) {
+            return Ok(false);
+        }
+        // A catalog that is behind must not turn the edit into a local definition.
+        if slot.entry.value.is_none() {
+            let request = Request::Entry(key.clone());
+            let entries = self.request_all(&request, HEAD_TIMEOUT).await.into_iter();
+            let mut entries = entries.filter_map(|(_, entry)| entry.ok().flatten());
+            slot.entry.value =
+                entries.find(|it: &Entry| head.is_partial || !head.version.has(it.stamp));
+        }
+        Ok(region.lists(&head, &slot))
     }
 
-    /// Returns the shared definitions that match `pattern`, for whichever regions they are. See
-    /// [`Request::Read`].
+    /// Returns the shared definitions that match `pattern`: on a follower those for its region, and
+    /// elsewhere all. See [`Request::Read`].
     pub async fn read(
+        &self,
+        pattern: &Key,
+        first_lines: bool,
+    ) -> Result<Vec<(Key, Content)>, Failure> {
+        let found = self.read_for_any_region(pattern, first_lines).await?;
+        let Some(region) = self.region().ok().filter(|_| !found.is_empty()) else {
+            return Ok(found);
+        };
+        let keep_listed = |region: &Region| {
+            let (head, mut listed) = (region.head()?.value, Vec::new());
+            for (key, content) in found {
+                if region.lists(&head, &region.slot(&key)?) {
+                    listed.push((key, content));
+                }
+            }
+            Ok(listed)
+        };
+        region.run_blocking(keep_listed).await
+    }
+
+    /// Like [`read`](Self::read), for whichever regions they are.
+    pub async fn read_for_any_region(
         &self,
         pattern: &Key,
         first_lines: bool,
@@ -73,10 +107,9 @@ impl Sharing {
             return self.region()?.run_blocking(read).await;
         }
 
-        // Any region will do while no possible home responds.
         let (survey, homes) = (self.survey().await, self.config().homes);
-        let source = heads_of(&survey)
-            .max_by_key(|(name, head)| (homes.contains(name), head.rank(), *name == &homes[0]));
+        let source =
+            heads_of(&survey).max_by_key(|(name, head)| (head.rank(), *name == head.home(&homes)));
         let (name, _) = source.ok_or_else(|| {
             let reasons = survey.iter().filter_map(|(name, head)| {
                 Some(format!("region {name}: {}", head.as_ref().err()?))
@@ -109,7 +142,7 @@ impl Sharing {
         let newest = heads.iter().max_by_key(|head| head.rank());
         let home = newest.map_or(config.homes[0].as_str(), |it| it.home(&config.homes));
 
-        let key = edit.key.clone();
+        let (key, names_regions) = (edit.key.clone(), edit.regions.is_some());
         let stamp = match region.filter(|it| it.name == home) {
             Some(region) => self.edit_at_home(&region, &survey, edit).await,
             None if !config.homes.iter().any(|it| it == home) => Err(unavailable(
@@ -127,10 +160,10 @@ impl Sharing {
                 _ => unavailable(format!("{message}: {failure}")),
             }
         })?;
-        Ok(match stamp {
-            Some(stamp) => Some(self.warnings_about_edit(key, stamp).await),
-            None => None,
-        })
+        match stamp {
+            Some(stamp) => self.confirm_edit(key, stamp, names_regions).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     /// Commits `edit`, if this region is the home and no region in `survey` is ahead of it.
@@ -144,7 +177,7 @@ impl Sharing {
         region.check_tenant(&edit.key).map_err(Failure::invalid)?;
         let mut last_edit = self.last_edit.lock().await;
         self.follow(region, survey).await?;
-        region.check_home(survey)?;
+        region.check_home(survey, &Head::default())?;
         let edit = Arc::new(edit);
 
         let mut stamp = None;
@@ -216,6 +249,13 @@ fn check_kind_is_shared(config: &crate::Config, key: &Key) -> Result<(), Failure
 }
 
 impl Region {
+    /// Whether this region's API shows the shared definition in `slot`. A follower leaves the names
+    /// of those for other regions free for local ones.
+    fn lists(&self, head: &Head, slot: &Slot) -> bool {
+        let is_home = head.home(&self.config.homes) == self.name;
+        is_home && slot.entry.value.is_some() || slot.entry_for(&self.name).is_some()
+    }
+
     fn read_contents(
         &self,
         pattern: &Key,
@@ -251,6 +291,13 @@ impl Region {
         let entries: Vec<Entry> = self.list(Table::Entry, Some(&key.tenant))?;
         let before = entries.iter().find(|it| it.key == *key).cloned();
         let Some(Content(content)) = &edit.content else {
+            if let (Some(entry), Some(named)) = (&before, &edit.regions)
+                && !named.includes(&entry.regions)
+            {
+                return Err(Failure::invalid(format!(
+                    "the {key} is for other regions too, and a deletion applies to all; to remove it from some, store it with the remaining regions"
+                )));
+            }
             return Ok((before, None));
         };
 

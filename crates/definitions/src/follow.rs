@@ -1,10 +1,12 @@
 //! Keeps a region's copy of the catalog up to date.
 
+use std::collections::BTreeMap;
+
 use model::Failure;
 
 use crate::catalog::{Entry, Head, Index, digest_of};
 use crate::peers::{Survey, heads_of};
-use crate::records::{Lost, PROBLEM, Stored, Table, conflict, encode, split_into_batches};
+use crate::records::{Applied, Lost, PROBLEM, Stored, Table, conflict, encode, split_into_batches};
 use crate::{Content, Key, Kind, Region, Request, Sharing, Stamp, Transaction, Write, unavailable};
 
 /// How long a lost edit is listed.
@@ -25,6 +27,7 @@ impl Sharing {
             return (true, 0);
         }
 
+        let earlier = region.head();
         let survey = self.survey().await;
         let followed = self.follow(region, &survey).await;
         let fetched = self.fetch_contents(region, &survey).await;
@@ -33,7 +36,7 @@ impl Sharing {
 
         let not_in_force = *applied.as_ref().unwrap_or(&0);
         let outcome = (followed.and(fetched).and(applied).and(expired))
-            .and_then(|()| region.check_home(&survey));
+            .and_then(|()| region.check_home(&survey, &earlier?.value));
         let problem = outcome.err().map(|failure| failure.message);
         if let Err(error) = region.record_problem(problem.as_deref()).await {
             tracing::warn!(%error, problem, "failed to record the state of shared definitions");
@@ -159,7 +162,8 @@ impl Region {
     ) -> Result<(), Failure> {
         // Each step is committed whole. A lost edit is recorded before the head forgets it.
         let mut steps: Vec<Vec<Write>> = Vec::new();
-        for (key, entry) in own.value.edits_missing_from(&theirs) {
+        let undone = BTreeMap::from_iter(own.value.edits_missing_from(&theirs));
+        for (&key, &entry) in &undone {
             tracing::warn!(definition = %key, "an edit is undone, because the appointed home lacks it");
             let is_secret = key.kind() == Some(Kind::AlertmanagerConfig);
             let lost = Lost {
@@ -180,6 +184,14 @@ impl Region {
                 let mut writes = vec![(Table::Entry.key(key), after.map(encode))];
                 if before.map(|it| &it.digest) != after.map(|it| &it.digest) {
                     writes.push((Table::Content.key(key), None));
+                }
+                // Undoing the sharing of a definition leaves it as the local one that it was.
+                let applied = || self.read::<Applied>(&Table::Applied.key(key));
+                if after.is_none()
+                    && undone.contains_key(key)
+                    && applied()?.value.is_some_and(|it| it.was_local)
+                {
+                    writes.push((Table::Applied.key(key), None));
                 }
                 steps.push(writes);
             }
@@ -218,8 +230,9 @@ impl Region {
         self.commit(transaction).await.map(drop)
     }
 
-    /// Fails unless this region is the home and may edit, or has a home that it can follow.
-    pub(crate) fn check_home(&self, survey: &Survey) -> Result<(), Failure> {
+    /// Fails unless this region is the home and may edit, or has a home that it can follow. `earlier`
+    /// is its head from before the survey, because it may have taken a newer one since.
+    pub(crate) fn check_home(&self, survey: &Survey, earlier: &Head) -> Result<(), Failure> {
         const REMEDY: &str = "confirm a home with isobar federation appoint";
         let (own, homes) = (self.head()?.value, &self.config.homes);
         let newest = heads_of(survey).map(|(_, head)| head).chain([&own]);
@@ -232,7 +245,7 @@ impl Region {
                 "the home is {home}, which is not in isobar.federation.definitions.homes; add it, or {REMEDY}"
             ),
             (Some((_, Err(error))), _) => format!("the home {home} is not available: {error}"),
-            (Some((_, Ok(head))), _) if !head.covers(&own) => format!(
+            (Some((_, Ok(head))), _) if !head.covers(earlier) => format!(
                 "the home {home} lacks edits that region {} has and keeps; {REMEDY}",
                 self.name
             ),

@@ -9,12 +9,12 @@ use model::seam::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::Head;
+use crate::catalog::{Entry, Head};
 use crate::records::{BATCH_BYTES, Table, decode, encode};
 use crate::{Content, Edit, Key, Kind, Region, Sharing, Stamp, unavailable};
 
 /// How long a region that hangs can delay a sync or an edit.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The other Isobar regions that a process lists.
 pub trait Peers: Send + Sync {
@@ -40,6 +40,8 @@ pub enum Request {
     Index,
     /// Returns the contents of the first of these definitions, as many as fit in a response.
     Contents(Vec<Key>),
+    /// Returns the last edit of one definition, without its content.
+    Entry(Key),
     /// Returns the state of definitions in the region.
     Report {
         /// `None` stands for all.
@@ -101,6 +103,7 @@ impl Sharing {
             Request::Head => encode(&region.head()?.value),
             Request::Index => encode(&region.index().await?.value),
             Request::Contents(keys) => encode(&region.contents_for_other_region(&keys)?),
+            Request::Entry(key) => encode(&region.read::<Entry>(&Table::Entry.key(&key))?.value),
             Request::Report {
                 tenants,
                 edit,
@@ -109,7 +112,7 @@ impl Sharing {
             Request::Read {
                 pattern,
                 first_lines,
-            } => encode(&self.read(&pattern, first_lines).await?),
+            } => encode(&self.read_for_any_region(&pattern, first_lines).await?),
             Request::Edit(_) if !region.config.accept_forwarded_edits => {
                 return Err(Failure::invalid(
                     "it accepts no forwarded edits (isobar.federation.definitions.accept_forwarded_edits)",
@@ -169,7 +172,7 @@ impl Request {
         match self {
             Self::Index | Self::Contents(_) => true,
             Self::Read { pattern, .. } => pattern.kind() == Some(Kind::AlertmanagerConfig),
-            Self::Head | Self::Report { .. } | Self::Edit(_) => false,
+            Self::Head | Self::Entry(_) | Self::Report { .. } | Self::Edit(_) => false,
         }
     }
 }

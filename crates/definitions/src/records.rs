@@ -59,6 +59,8 @@ pub(crate) struct Applied {
     pub(crate) digest: Option<String>,
     /// The name under which the definition was for this region, which may have been renamed since.
     pub(crate) region: String,
+    /// Whether it was a local definition before it was shared.
+    pub(crate) was_local: bool,
     /// The digest of a later content that it has rejected, and the reason.
     pub(crate) rejection: Option<(String, String)>,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::{Entry, Head};
 use crate::records::{Lost, PROBLEM, Table};
-use crate::{Content, Key, Kind, Region, Regions, Request, Routes, Sharing, Stamp};
+use crate::{Content, Key, Kind, Region, Regions, Request, Routes, Sharing, Stamp, unavailable};
 
 /// How long the report about an edit waits for the region to sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
@@ -48,8 +48,8 @@ pub struct RegionStatus {
     pub reason: String,
 }
 
-/// The state of a definition in one region. One that is in force has a `reason` if its alerts lack
-/// the tenant's routes there.
+/// The state of a definition in one region. One that is in force has a `reason` if the region
+/// may not notify as others do.
 #[derive(Clone, Debug, Serialize)]
 #[allow(missing_docs, reason = "the names say it")]
 pub struct Placement {
@@ -106,6 +106,7 @@ pub(crate) struct Report {
     /// Sorted by key.
     definitions: Vec<(Entry, Option<(State, String)>)>,
     routes: BTreeMap<String, Routes>,
+    receiver_networks: BTreeMap<String, BTreeSet<String>>,
     lost: Vec<Lost>,
 }
 
@@ -136,16 +137,17 @@ impl Sharing {
         tenants: Option<Vec<String>>,
         with_contents: bool,
     ) -> Result<Status, Failure> {
-        self.collect_status(tenants, None, with_contents).await
+        let homes = self.enabled_config()?.homes;
+        let reports = self.collect_reports(tenants, None, with_contents).await;
+        Ok(merge_reports(&reports, &homes))
     }
 
-    async fn collect_status(
+    async fn collect_reports(
         self: &Arc<Self>,
         tenants: Option<Vec<String>>,
         edit: Option<(Key, Stamp)>,
         with_contents: bool,
-    ) -> Result<Status, Failure> {
-        let homes = self.enabled_config()?.homes;
+    ) -> Vec<(String, Result<Report, Failure>)> {
         let request = Request::Report {
             tenants: tenants.clone(),
             edit: edit.clone(),
@@ -158,42 +160,58 @@ impl Sharing {
         let (own, mut reports) = tokio::join!(own, self.request_all(&request, REPORT_TIMEOUT));
         reports.extend(own);
         reports.sort_by(|(a, _), (b, _)| a.cmp(b));
-        Ok(merge_reports(&reports, &homes))
+        reports
     }
 
-    /// Has all regions apply an edit, and describes those where it is not in force.
-    pub(crate) async fn warnings_about_edit(
+    /// Has all regions apply an edit, and returns warnings about those where it is not in force.
+    /// Fails if another home has been appointed without it.
+    pub(crate) async fn confirm_edit(
         self: &Arc<Self>,
         key: Key,
         stamp: Stamp,
-    ) -> Vec<String> {
+        names_regions: bool,
+    ) -> Result<Vec<String>, Failure> {
         let tenants = Some(vec![key.tenant.clone()]);
-        let status = match self
-            .collect_status(tenants, Some((key, stamp)), false)
-            .await
-        {
-            Ok(status) => status,
-            Err(error) => return vec![format!("its state in the regions is unknown: {error}")],
-        };
-        match status.definitions.first() {
-            Some(definition) => (definition.placements.iter())
-                .filter(|it| !it.reason.is_empty())
-                .map(
-                    |Placement {
-                         region,
-                         state,
-                         reason,
-                     }| match state {
-                        State::InForce => format!("in region {region}, {reason}"),
-                        _ => format!("not in force in region {region}: {reason}"),
-                    },
-                )
-                .collect(),
-            None => (status.regions.iter())
-                .filter(|it| matches!(it.state, State::OutOfSync | State::Unavailable))
-                .map(|it| format!("not confirmed by region {}: {}", it.name, it.reason))
-                .collect(),
+        let reports = (self.collect_reports(tenants, Some((key, stamp)), false)).await;
+        let known = || reports.iter().filter_map(|(_, it)| it.as_ref().ok());
+        if let Some(newest) = known().max_by_key(|it| it.head.rank()) {
+            if !newest.head.version.has(stamp) {
+                return Err(unavailable(
+                    "the home has changed or failed, and the edit may be lost; try again",
+                ));
+            }
+            if newest.definitions.iter().any(|(it, _)| it.stamp != stamp) {
+                return Ok(vec!["a later edit has replaced it already".to_owned()]);
+            }
         }
+
+        let status = merge_reports(&reports, &self.config().homes);
+        let Some(DefinitionStatus { placements, .. }) = status.definitions.first() else {
+            let unsure = (status.regions.iter())
+                .filter(|it| matches!(it.state, State::OutOfSync | State::Unavailable))
+                .map(|it| format!("not confirmed by region {}: {}", it.name, it.reason));
+            return Ok(unsure.collect());
+        };
+        let describe = |Placement {
+                            region,
+                            state,
+                            reason,
+                        }: &Placement| match state {
+            State::InForce => format!("in region {region}, {reason}"),
+            _ => format!("not in force in region {region}: {reason}"),
+        };
+        let with_reason = placements.iter().filter(|it| !it.reason.is_empty());
+        let mut warnings = Vec::from_iter(with_reason.map(describe));
+        if let Some(own) = self.cluster.as_ref().and_then(|it| it.name.as_ref())
+            && !names_regions
+            && placements.iter().all(|it| it.region != *own)
+        {
+            let regions = Vec::from_iter(placements.iter().map(|it| it.region.as_str())).join(", ");
+            warnings.push(format!(
+                "it is shared for {regions}, and not for this region"
+            ));
+        }
+        Ok(warnings)
     }
 }
 
@@ -224,6 +242,7 @@ impl Region {
             problem: self.read(PROBLEM)?.value,
             definitions: Vec::new(),
             routes: BTreeMap::new(),
+            receiver_networks: BTreeMap::new(),
             lost: Vec::new(),
         };
         let mut keys = Vec::from_iter(only.cloned());
@@ -244,7 +263,9 @@ impl Region {
         }
         for tenant in tenants_with_entries {
             let routes = self.store.routes(&tenant)?;
-            report.routes.insert(tenant, routes);
+            let networks = self.store.receiver_networks(&tenant);
+            report.routes.insert(tenant.clone(), routes);
+            report.receiver_networks.insert(tenant, networks);
         }
         for lost in &mut report.lost {
             lost.content.take_if(|_| !with_contents);
@@ -306,13 +327,35 @@ fn merge_reports(reports: &Reports, homes: &[String]) -> Status {
     }
 }
 
-fn placements_of(entry: &Entry, reports: &Reports) -> Vec<Placement> {
-    let Key { tenant, .. } = &entry.key;
-    let routes_in = |report: &Report| report.routes.get(tenant).copied();
-    let best_routes = (reports.iter()).filter_map(|(_, it)| routes_in(it.as_ref().ok()?));
-    let best_routes = best_routes.max();
-    let has_alerts = matches!(entry.key.kind(), Some(Kind::RuleGroup | Kind::Slo));
+/// Describes what the region of `report` lacks to notify for a definition as another region does.
+fn notification_warning(key: &Key, report: &Report, reports: &Reports) -> Option<String> {
+    let tenant = &key.tenant;
+    let others = reports.iter().filter_map(|(_, it)| it.as_ref().ok());
+    match key.kind()? {
+        Kind::RuleGroup | Kind::Slo => {
+            let best = others.filter_map(|it| it.routes.get(tenant)).max()?;
+            Some(match report.routes.get(tenant).filter(|it| *it < best)? {
+                Routes::None => "its alerts notify nobody, because there are no routes".to_owned(),
+                _ => format!(
+                    "its alerts follow the operator's routes, because tenant {tenant} has no Alertmanager configuration there"
+                ),
+            })
+        }
+        Kind::AlertmanagerConfig => {
+            let own = report.receiver_networks.get(tenant)?;
+            let mut allowed = others
+                .filter_map(|it| it.receiver_networks.get(tenant))
+                .flatten();
+            let lacking = allowed.find(|it| !own.contains(*it))?;
+            Some(format!(
+                "its receivers may be blocked, because allowed_receiver_networks lacks {lacking}, which another region has"
+            ))
+        }
+        Kind::Dashboard | Kind::Mapping => None,
+    }
+}
 
+fn placements_of(entry: &Entry, reports: &Reports) -> Vec<Placement> {
     let state_in = |name: &str, report: &Report| {
         let at = (report.definitions).binary_search_by(|(it, _)| it.key.cmp(&entry.key));
         let Some((_, state)) =
@@ -324,19 +367,12 @@ fn placements_of(entry: &Entry, reports: &Reports) -> Vec<Placement> {
                 .unwrap_or("it has not arrived yet");
             return (entry.regions.contains(name)).then(|| (State::Pending, reason.to_owned()));
         };
-        let routes = routes_in(report).filter(|it| has_alerts && Some(*it) < best_routes);
-        Some(match (state.clone()?, routes) {
-            ((State::InForce, _), Some(Routes::None)) => (
-                State::InForce,
-                "its alerts notify nobody, because there are no routes".to_owned(),
-            ),
-            ((State::InForce, _), Some(_)) => (
-                State::InForce,
-                format!(
-                    "its alerts follow the operator's routes, because tenant {tenant} has no Alertmanager configuration there"
-                ),
-            ),
-            (state, _) => state,
+        Some(match state.clone()? {
+            (State::InForce, _) => {
+                let warning = notification_warning(&entry.key, report, reports);
+                (State::InForce, warning.unwrap_or_default())
+            }
+            state => state,
         })
     };
     let listed = reports.iter().filter_map(|(name, report)| match report {

@@ -1,5 +1,7 @@
 //! What this crate needs from a cluster.
 
+use std::collections::BTreeSet;
+
 use model::Failure;
 use model::seam::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -67,4 +69,7 @@ pub trait Store: Send + Sync {
 
     /// Returns what routes the alerts of `tenant` in this cluster.
     fn routes(&self, tenant: &str) -> Result<Routes, Failure>;
+
+    /// Returns the `allowed_receiver_networks` of `tenant`.
+    fn receiver_networks(&self, tenant: &str) -> BTreeSet<String>;
 }

@@ -283,20 +283,24 @@ fn check_operator_objects(me: &Member, members: &[Member], verdict: &mut Compari
 /// have the settings.
 fn check_regions(members: &[Member], verdict: &mut ComparisonResult) {
     let up = || members.iter().filter(|member| member.is_up);
-    let common = [regions::GLOBAL_RULES, regions::ALERTMANAGER_FILE]
-        .into_iter()
-        .filter_map(|key| {
-            let values = up()
-                .filter_map(|it| Some((&**it.settings.shared_with_regions.get(key)?, &it.name)));
-            Some((key, most_common_value(values)?))
-        });
+    let common = [
+        regions::GLOBAL_RULES,
+        regions::DEFINITION_HOMES,
+        regions::ALERTMANAGER_FILE,
+    ]
+    .into_iter()
+    .filter_map(|key| {
+        let values =
+            up().filter_map(|it| Some((&**it.settings.shared_with_regions.get(key)?, &it.name)));
+        Some((key, most_common_value(values)?))
+    });
     let own = regions::encode_report(&common.collect());
 
     let reports = BTreeSet::from_iter(up().flat_map(|it| &it.settings.region_reports));
     for (region, report) in reports {
         for [key, own, other] in regions::find_differences(&own, report) {
             verdict.banners.insert(format!(
-                "Configuration drift: {key} differs in region {region}, which evaluates global rules too."
+                "Configuration drift: {key} differs in region {region}."
             ));
             let drift = (
                 key.to_owned(),

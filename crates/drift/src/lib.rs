@@ -8,7 +8,7 @@
 //! [`ConfigComparison`] publishes the settings and applies the verdict. `compare` derives the
 //! verdict from the settings of all members, and `encoding` defines the bytes that are compared.
 //! `operator_objects` decides whether this node's Prometheus Operator objects are current, and
-//! `regions` compares what regions with global rules must share.
+//! `regions` compares what regions with global rules or shared definitions must agree on.
 
 mod compare;
 mod encoding;
@@ -449,7 +449,12 @@ impl ConfigComparison {
                 .read_file_cached(it, config::read_text_file)
                 .ok()
         });
+        let homes = Some(loaded.isobar.definitions.homes.join(",")).filter(|it| !it.is_empty());
         let shared = [
+            (
+                regions::DEFINITION_HOMES,
+                homes.map(|it| short_hash_of_config_text(&it)),
+            ),
             (regions::GLOBAL_RULES, summary.global_rules.filter(|_| rule)),
             (
                 regions::ALERTMANAGER_FILE,

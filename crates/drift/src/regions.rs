@@ -1,17 +1,19 @@
-//! Compares the settings that all regions with global rules must share. No I/O.
+//! Compares the settings that all regions with global rules or shared definitions must agree on.
+//! No I/O.
 //!
-//! A region reports them as `KEY=DIGEST,KEY=DIGEST` in its responses to probes. One without global
-//! rules, or of an earlier version, reports nothing and is not compared.
+//! A region reports them as `KEY=DIGEST,KEY=DIGEST` in its responses to probes. One with
+//! neither, or of an earlier version, reports nothing and is not compared.
 
 use std::collections::BTreeMap;
 
 pub(crate) const GLOBAL_RULES: &str = "global-rules";
+pub(crate) const DEFINITION_HOMES: &str = "definition-homes";
 pub(crate) const ALERTMANAGER_FILE: &str = "alertmanager-file";
 
 /// Returns what a region with these `settings` reports.
 pub(crate) fn encode_report(settings: &BTreeMap<&str, &str>) -> String {
     let pairs = settings.iter().map(|(key, value)| format!("{key}={value}"));
-    match settings.contains_key(GLOBAL_RULES) {
+    match settings.contains_key(GLOBAL_RULES) || settings.contains_key(DEFINITION_HOMES) {
         true => Vec::from_iter(pairs).join(","),
         false => String::new(),
     }
@@ -31,11 +33,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_regions_with_global_rules_are_compared() {
+    fn only_regions_with_global_rules_or_shared_definitions_are_compared() {
         let report = |pairs: &[(&str, &str)]| encode_report(&pairs.iter().copied().collect());
         let own = report(&[(GLOBAL_RULES, "a"), (ALERTMANAGER_FILE, "x")]);
         for (other, expected) in [
             (&[(ALERTMANAGER_FILE, "y")][..], vec![]),
+            (
+                &[(DEFINITION_HOMES, "h"), (ALERTMANAGER_FILE, "y")],
+                vec![[ALERTMANAGER_FILE, "x", "y"]],
+            ),
             (&[(GLOBAL_RULES, "b")], vec![[GLOBAL_RULES, "a", "b"]]),
             (
                 &[(GLOBAL_RULES, "a"), (ALERTMANAGER_FILE, "y")],

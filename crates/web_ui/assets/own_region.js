@@ -7,6 +7,7 @@ import { api, el, note, queryScope } from "./base.js";
  * @typedef {object} Place
  * @property {string[]} names Empty on a node without regions.
  * @property {{name: string | null, isListed: boolean} | null} own Null on a process without a cluster.
+ * @property {string[]} [merged] The regions whose series cannot be selected by their name.
  */
 
 /** The name under which lists show a cluster that has none. */
@@ -14,8 +15,8 @@ const UNNAMED = "local";
 
 /** @returns {Promise<Place>} */
 export async function loadPlace() {
-  const { data: names, own = null } = await api("federation/regions");
-  return { names, own };
+  const { data: names, own = null, merged } = await api("federation/regions");
+  return { names, own, merged };
 }
 
 /**
@@ -31,7 +32,12 @@ export const isOwnRegion = ({ names, own }, region) =>
  * @param {Place} place
  * @param {string} region
  */
-export async function requireRegion({ names }, region) {
+export async function requireRegion({ names, merged }, region) {
+  if (merged?.includes(region)) {
+    throw new Error(
+      `The link is about the region ${region}, whose series this node merges with others. Open it on a node there.`,
+    );
+  }
   if (names.includes(region)) return;
   // A nested federation has regions of its own.
   const { data: nested } = names.length ? await api("label/__region__/values", { partial_response: true }) : { data: [] };

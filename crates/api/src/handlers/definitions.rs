@@ -49,7 +49,7 @@ pub(crate) fn add_definition_routes(table: RouteTable) -> RouteTable {
         )
         .with_access_scope(AccessScope::Node)
         .add_route(
-            "/api/v1/federation/appoint",
+            "/api/v1/cluster/appoint_home",
             POST,
             APPOINT,
             ResponseMedia::Json,
@@ -126,10 +126,15 @@ impl<'s> Editor<'s> {
         })
     }
 
-    /// Whether the edit of `key` goes to the home, and not to this cluster's own store.
-    pub(super) fn is_shared(&self, key: &Key) -> Result<bool, ApiError> {
+    /// Whether storing `key` goes to the home, and not to this cluster's own store.
+    pub(super) async fn stores_shared(&self, key: &Key) -> Result<bool, ApiError> {
+        Ok(self.regions.is_some() || self.deletes_shared(key).await?)
+    }
+
+    /// The same for deleting it. Regions do not decide that, because a client may send them always.
+    pub(super) async fn deletes_shared(&self, key: &Key) -> Result<bool, ApiError> {
         match &self.state.definitions {
-            Some(sharing) => Ok(self.regions.is_some() || sharing.is_shared(key)?),
+            Some(sharing) => Ok(sharing.is_shared(key).await?),
             None => Ok(false),
         }
     }

@@ -176,7 +176,7 @@ pub(crate) async fn probe_region(
 }
 
 /// Lists the valid values of the parameter `region[]`. The field `own` describes this node's cluster,
-/// if it has one.
+/// if it has one, and `merged` lists the regions whose series do not have their name as a label.
 pub(crate) async fn list_region_names(
     State(state): SharedState,
     ReadParams(params): ReadParams,
@@ -190,8 +190,14 @@ pub(crate) async fn list_region_names(
         let name = listed.as_ref().map(|it| it.name.as_str());
         json!({"name": name.or(state.federation.local_name()), "isListed": listed.is_some()})
     });
+    let is_merged = |it: &Region| !it.is_federation && it.label.as_ref() != Some(&it.name);
+    let merged = state.federation.regions().into_iter().filter(is_merged);
+    let merged = Value::from_iter(merged.map(|it| it.name));
     Ok(success_response(|out| {
-        out.push_str(&format!(r#"{names},"own":{}"#, json!(own)))
+        out.push_str(&format!(
+            r#"{names},"own":{},"merged":{merged}"#,
+            json!(own)
+        ))
     }))
 }
 

@@ -201,6 +201,9 @@ pub(crate) async fn set_rule_group(
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
     validate_namespace_or_group_name("namespace", &namespace)?;
+    if !shares(&state, Kind::RuleGroup) {
+        rule_store(&state)?;
+    }
     let (parts, body) = request.into_parts();
     let tenant = resolve_request_tenant(&parts, &state)?;
     let editor = Editor::of_request(&state, &parts, &Params::from_url(&parts.uri)?)?;
@@ -230,7 +233,7 @@ pub(crate) async fn set_rule_group(
 
     validate_namespace_or_group_name("groupname", &group.name)?;
     let key = Key::of_rule_group(tenant.as_str(), &namespace, &group.name);
-    let is_shared = editor.is_shared(&key)?;
+    let is_shared = editor.stores_shared(&key).await?;
     if let Some(sources) = group.source_tenant_union().map_err(ApiError::bad_data)? {
         audited.record("source_tenants", &sources);
         match is_shared {
@@ -270,7 +273,7 @@ async fn remove_rule_groups(
     };
     let (mut is_found, mut has_shared, mut warnings) = (false, false, Vec::new());
     for key in keys {
-        if editor.is_shared(&key)? {
+        if editor.deletes_shared(&key).await? {
             let outcome = editor.delete(key).await?;
             (is_found, has_shared) = (is_found || outcome.is_some(), true);
             warnings.extend(outcome.into_iter().flatten());

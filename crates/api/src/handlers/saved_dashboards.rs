@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use definitions::{Key, Kind};
+use definitions::{Content, Key, Kind};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -14,7 +14,7 @@ use model::{Failure, TenantId};
 use serde_json::{Value, json};
 
 use super::dashboards::load_dashboard_catalog;
-use super::definitions::{Editor, no_store_error, read_shared};
+use super::definitions::{Editor, no_store_error, shares};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::audit::AuditedParams;
 use crate::http::body::{read_body_limited, success_with_warnings};
@@ -111,7 +111,11 @@ async fn find_shared_record(
     uid: &str,
 ) -> Result<Option<Vec<u8>>, ApiError> {
     let key = Key::new(tenant.as_str(), Kind::Dashboard, uid);
-    Ok(read_shared(state, &key, false).await?.pop().map(|it| it.1))
+    let Some(sharing) = &state.definitions else {
+        return Ok(None);
+    };
+    let found = sharing.read_for_any_region(&key, false).await?.pop();
+    Ok(found.map(|(_, Content(record))| record))
 }
 
 fn dashboard_store(state: &ApiState) -> Result<&dyn SavedRecords, ApiError> {
@@ -129,6 +133,9 @@ pub(crate) async fn save_dashboard(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
+    if !shares(&state, Kind::Dashboard) {
+        dashboard_store(&state)?;
+    }
     let (parts, body) = request.into_parts();
     let tenant = resolve_request_tenant(&parts, &state)?;
     let params = Params::from_url(&parts.uri)?;
@@ -145,7 +152,7 @@ pub(crate) async fn save_dashboard(
     AuditedParams::of_request(&parts.extensions).record("uid", format_args!("{uid:?}"));
 
     let key = Key::new(tenant.as_str(), Kind::Dashboard, &uid);
-    let is_shared = editor.is_shared(&key)?;
+    let is_shared = editor.stores_shared(&key).await?;
     let mut current = None;
     if let Some(store) = &state.saved_dashboards {
         store.catch_up(&tenant).await?;
@@ -192,7 +199,7 @@ pub(crate) async fn delete_dashboard(
     let editor = Editor::of_request(&state, &request, &params)?;
     let key = Key::new(tenant.as_str(), Kind::Dashboard, uid);
     let mut warnings = Vec::new();
-    if editor.is_shared(&key)? {
+    if editor.deletes_shared(&key).await? {
         warnings = editor.delete(key).await?.ok_or_else(not_found)?;
     } else {
         let store = dashboard_store(&state)?;

@@ -123,7 +123,11 @@ async fn replace_record(
     let respond = |warnings: &[String]| success_with_warnings(warnings, |out| out.push_str("null"));
     let editor = Editor::of_request(state, request, params)?;
     let key = Key::new(tenant.as_str(), Kind::Mapping, name);
-    if editor.is_shared(&key)? {
+    let is_shared = match record {
+        Some(_) => editor.stores_shared(&key).await?,
+        None => editor.deletes_shared(&key).await?,
+    };
+    if is_shared {
         return Ok(respond(&match record {
             Some(record) => editor.store(key, record).await?,
             None => editor.delete(key).await?.ok_or_else(not_found)?,

@@ -58,7 +58,7 @@ pub(crate) async fn store_slo(
         success_with_warnings(warnings, |out| out.push_str(&json!({"id": id}).to_string()))
     };
     let key = Key::new(tenant.as_str(), Kind::Slo, &id);
-    if editor.is_shared(&key)? {
+    if editor.stores_shared(&key).await? {
         return Ok(respond(&editor.store(key, params.get("slo").into()).await?));
     }
 
@@ -87,7 +87,7 @@ pub(crate) async fn delete_slo(
     let (tenant, id) = (params.tenant(), params.get("id"));
     let editor = Editor::of_request(&state, &request, &params)?;
     let key = Key::new(tenant.as_str(), Kind::Slo, id);
-    let warnings = match editor.is_shared(&key)? {
+    let warnings = match editor.deletes_shared(&key).await? {
         true => editor.delete(key).await?,
         false => (require_rules(&state)?.store.remove_slo(&tenant, id).await?).then(Vec::new),
     };

@@ -103,6 +103,18 @@ async fn every_endpoint_responds_as_declared() {
                 ResponseMedia::Html => &[200, 303],
                 // The example ID matches no active query, so cancelling it returns 404.
                 _ if endpoint.path.contains("active_queries/") => &[404],
+                // This test server shares no definitions.
+                _ if [
+                    "/region/catalog",
+                    "/region/definitions",
+                    "/region/edits/",
+                    "/appoint_home",
+                ]
+                .iter()
+                .any(|part| endpoint.path.contains(part)) =>
+                {
+                    &[400]
+                }
                 // This test server evaluates no rules.
                 _ if [
                     "/rules_preview",

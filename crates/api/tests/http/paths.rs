@@ -71,20 +71,14 @@ async fn read_endpoints_without_data_return_well_formed_responses() {
 #[tokio::test]
 async fn unimplemented_mutating_endpoints_return_501() {
     let server = build_test_server_with_defaults();
-    for (method, path) in [
-        ("POST", "/api/v2/alerts"),
-        ("POST", "/api/v2/silences"),
-        ("POST", "/config/v1/rules/team"),
-        ("DELETE", "/config/v1/rules/team/group"),
+    for (method, path, message) in [
+        ("POST", "/api/v2/alerts", "is not implemented yet"),
+        ("POST", "/api/v2/silences", "is not implemented yet"),
+        ("POST", "/config/v1/rules/team", "stores no rules"),
+        ("DELETE", "/config/v1/rules/team/group", "stores no rules"),
     ] {
         let response = server.send_without_body(method, path).await;
-        assert_api_error_response(
-            &response,
-            501,
-            "not_implemented",
-            "is not implemented yet",
-            path,
-        );
+        assert_api_error_response(&response, 501, "not_implemented", message, path);
     }
     assert_eq!(server.get("/debug/pprof/trace?seconds=1").await.status, 501);
 }

@@ -34,7 +34,7 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Make the region of --server the home of shared definitions. All other regions then take its
+    /// Make the node's region the home of shared definitions. All other regions then take its
     /// definitions in place of theirs.
     Appoint {
         #[command(flatten)]
@@ -66,7 +66,7 @@ pub fn run_federation_command(args: Vec<String>) -> ExitCode {
         Command::Appoint { at, accept_loss } => {
             let form = format!("accept_loss={accept_loss}");
             let response =
-                request_api_json(&at, &Method::POST, "federation/appoint", &form).await?;
+                request_api_json(&at, &Method::POST, "cluster/appoint_home", &form).await?;
             Ok(definitions::render_appointment(&response))
         }
     })

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::world::{FRONTEND, Records, TENANT, World};
 use super::{DEADLINE, REGIONS, group};
 use crate::catalog::Entry;
-use crate::records::{Table, decode, encode};
+use crate::records::{PROBLEM, Table, decode, encode};
 use crate::{Key, Kind, Routes, State, Status};
 
 /// Returns regions whose first home is eu, with the group `a` in all.
@@ -70,11 +70,17 @@ async fn an_edit_keeps_the_regions_unless_it_names_others() {
     let (world, key) = (world_with_group(&["eu"]).await, group("a"));
     world.edit("ap", &key, Some("v2"), "ap,us").await.unwrap();
     assert_eq!(in_force(&world, &key), ["v2", "", "v2"]);
-    assert_eq!(world.node("eu").is_shared(&key), Ok(true));
-    world.edit("eu", &key, Some("v3"), "").await.unwrap();
+    assert_eq!(world.node("eu").is_shared(&key).await, Ok(true));
+    let warnings = world.edit("eu", &key, Some("v3"), "").await.unwrap();
+    assert_eq!(
+        warnings,
+        ["it is shared for ap, us, and not for this region"]
+    );
+    let failure = world.edit("eu", &key, None, "us").await.unwrap_err();
+    assert!(failure.message.contains("remaining regions"), "{failure}");
     assert_eq!(in_force(&world, &key), ["v3", "", "v3"]);
 
-    assert_eq!(world.node("eu").is_shared(&group("new")), Ok(false));
+    assert_eq!(world.node("eu").is_shared(&group("new")).await, Ok(false));
     for (regions, reason) in [("", "name its regions"), ("ue", "no Isobar region \"ue\"")] {
         let failure = (world
             .edit(FRONTEND, &group("new"), Some("v"), regions)
@@ -103,7 +109,7 @@ async fn a_local_definition_gives_way_only_to_its_own_author() {
         ["not in force in region ap: a local definition has the same name"]
     );
     assert_eq!(in_force(&world, &key), ["local", "shared", "shared"]);
-    assert_eq!(world.node("ap").is_shared(&key), Ok(false));
+    assert_eq!(world.node("ap").is_shared(&key).await, Ok(false));
 
     world.edit("eu", &key, None, "").await.unwrap();
     assert_eq!(in_force(&world, &key), ["local", "", ""]);
@@ -177,6 +183,11 @@ async fn a_home_with_older_data_undoes_nothing_until_an_operator_confirms_it() {
             world.backup("eu")
         };
         world.edit("eu", &key, Some("v2"), "").await.unwrap();
+
+        world.restore("eu", backup.clone());
+        assert_eq!(world.node("eu").is_shared(&key).await, Ok(true));
+        let listed = world.node(FRONTEND).read(&key, false).await.unwrap();
+        assert_eq!(listed[0].1.0, b"v2");
 
         // While it is alone, it makes more edits than it has lost.
         world.isolated.lock().insert("eu");
@@ -319,4 +330,66 @@ async fn a_renamed_region_keeps_the_definitions_for_its_former_name() {
     assert_eq!(in_force(&world, &key), ["", "", "v2"]);
     world.edit("eu", &key, Some("v2"), "ap").await.unwrap();
     assert_eq!(in_force(&world, &key), ["v2", "", ""]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_leaves_the_names_of_definitions_for_other_regions_free() {
+    let (world, key) = (world_with_group(&["eu"]).await, group("b"));
+    world.edit("eu", &key, Some("v1"), "ap").await.unwrap();
+    for (at, is_listed) in [("ap", true), ("eu", true), ("us", false), (FRONTEND, true)] {
+        assert_eq!(world.node(at).is_shared(&key).await, Ok(is_listed));
+        let listed = world.node(at).read(&key, false).await.unwrap();
+        assert_eq!(listed.len(), usize::from(is_listed));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn undoing_a_share_leaves_the_local_definition() {
+    let (world, key) = (world_with_group(&["eu", "us"]).await, group("b"));
+    world.store("eu").store_local(&key, Some("own"));
+    world.isolated.lock().insert("eu");
+    world.edit("eu", &key, Some("own"), "all").await.unwrap();
+    world.node("us").appoint(true).await.unwrap();
+    world.isolated.lock().clear();
+    sleep(DEADLINE).await;
+    assert_eq!(status(&world).await.lost.len(), 1);
+    assert_eq!(in_force(&world, &key), ["", "own", ""]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn moving_the_home_loses_no_acknowledged_edit() {
+    let mut overtaken = 0;
+    for delay in (0..1500).step_by(50) {
+        let (world, key) = (world_with_group(&["eu", "us"]).await, group("b"));
+        let appointment = async {
+            sleep(Duration::from_millis(delay)).await;
+            world.node("us").appoint(false).await
+        };
+        let edit = async {
+            sleep(Duration::from_millis(500)).await;
+            world.edit("eu", &key, Some("v1"), "all").await
+        };
+        let (_, edited) = tokio::join!(appointment, edit);
+        sleep(DEADLINE).await;
+        assert!(
+            edited.is_err() || in_force(&world, &key) == ["v1"; 3],
+            "{delay} ms"
+        );
+        overtaken += status(&world).await.lost.len();
+    }
+    assert!(overtaken > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_of_edits_puts_no_region_out_of_sync() {
+    let world = world_with_group(&["eu"]).await;
+    let writers = (0..4).map(async |writer| {
+        sleep(Duration::from_millis(writer * 170)).await;
+        for number in 0..10 {
+            let (key, text) = (group(&writer.to_string()), number.to_string());
+            world.edit("eu", &key, Some(&text), "all").await.unwrap();
+            assert!((REGIONS.iter()).all(|it| !world.backup(it).contains_key(PROBLEM)));
+        }
+    });
+    futures::future::join_all(writers).await;
 }

@@ -111,6 +111,10 @@ impl Store for MemoryStore {
         Ok(plan)
     }
 
+    fn receiver_networks(&self, _: &str) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
+
     fn routes(&self, _: &str) -> Result<Routes, Failure> {
         Ok(*self.routes.lock())
     }

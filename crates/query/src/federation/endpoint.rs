@@ -163,3 +163,38 @@ impl Endpoint {
         verdict
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use model::seam::fake::ManualClock;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_probe_behind_large_responses_keeps_its_connection() {
+        let clock: Arc<dyn Clock> = Arc::new(ManualClock::new(0));
+        let endpoint = Endpoint::new(&HttpConfig::default(), &clock);
+        let (limit, has_finished) = (Duration::from_secs(5), Arc::new(AtomicBool::new(false)));
+        let (probe_client, finished) = (
+            Arc::clone(&endpoint.state.lock().probe_client),
+            Arc::clone(&has_finished),
+        );
+        let send: SendProbe = Arc::new(move |client| {
+            let (is_first, finished) = (Arc::ptr_eq(&client, &probe_client), Arc::clone(&finished));
+            Box::pin(async move {
+                sleep(2 * limit).await;
+                finished.fetch_or(is_first, Ordering::Relaxed);
+                Ok(Ok(()))
+            })
+        });
+
+        let verdict = endpoint.check_alive(send, limit);
+        sleep(limit - Duration::from_secs(1)).await;
+        endpoint.record_progress();
+        assert_eq!(verdict.await, Ok(()));
+        sleep(2 * limit).await;
+        assert!(has_finished.load(Ordering::Relaxed));
+    }
+}

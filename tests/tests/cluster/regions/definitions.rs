@@ -103,7 +103,7 @@ impl Fleet {
             .launch(&launch)
             .flags(&flags)
             .spawn()?;
-        node.wait_for_http()?;
+        node.address.clone_from(&self.addresses[name]);
         self.nodes.insert(name, node);
         eventually("the process is ready", || {
             self.expect(200, name, "operator", "GET /-/ready", "")
@@ -328,6 +328,20 @@ fn every_kind_is_shared_from_a_frontend_within_its_tenant_and_the_limits_of_each
         wait_until_listed(false)?;
     }
 
+    // A client that always names regions can delete a local group, which then makes room.
+    fleet.expect(
+        202,
+        "us",
+        "author",
+        &format!("DELETE {GROUPS}/Local?regions=all"),
+        "",
+    )?;
+    eventually("us has the shared group", || {
+        let text = fleet.expect(200, "us", "author", "GET /api/v1/rules?own=true", "")?;
+        ensure!(text.contains("Local1"), "{text}");
+        Ok(())
+    })?;
+
     // The endpoints between regions give a user no more than the others do.
     ensure!(
         !fleet
@@ -345,6 +359,7 @@ fn every_kind_is_shared_from_a_frontend_within_its_tenant_and_the_limits_of_each
     let edit = |kind| json!({"edit": {"key": key(kind), "author": ""}});
     for (status, user, path, request) in [
         (403, "other", "catalog", json!("index")),
+        (403, "other", "catalog", json!({"entry": key("slo")})),
         (
             403,
             "other",
@@ -407,6 +422,13 @@ fn regions_keep_their_alerts_while_the_home_is_lost_replaced_or_empty() -> Resul
         !is_appointed && text.contains("us loses the last edit of the rule_group \"shop/A\""),
         "{text}"
     );
+    fleet.expect(
+        503,
+        "eu",
+        "author",
+        &format!("POST {GROUPS}"),
+        &group("A", 2),
+    )?;
     fleet.wait_for_alerts("us", &["A0"])?;
 
     fleet.kill("us")?;
@@ -451,4 +473,53 @@ fn regions_keep_their_alerts_while_the_home_is_lost_replaced_or_empty() -> Resul
         "{lost}"
     );
     Ok(())
+}
+
+#[test]
+fn a_proxy_without_a_route_to_a_region_does_not_vouch_for_it() -> Result<()> {
+    let mut fleet = Fleet::start(|_| (json!({"homes": ["eu", "us"]}), json!({})))?;
+    // Below this path, a frontend responds with 404 as an ingress's default backend does.
+    let config = std::fs::read_to_string(fleet.path("us.yml"))?;
+    let elsewhere = format!("{}/nowhere", fleet.addresses[FRONTEND]);
+    std::fs::write(
+        fleet.path("us.yml"),
+        config.replace(&fleet.addresses["eu"], &elsewhere),
+    )?;
+    fleet.restart("us", "us")?;
+    let (is_appointed, text) = fleet.run_command("us", "us", &["appoint"])?;
+    ensure!(
+        !is_appointed && text.contains("region eu may have newer edits: HTTP status 404"),
+        "{text}"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_author_of_routes_is_warned_of_a_region_that_may_block_their_receivers() -> Result<()> {
+    let fleet = Fleet::start(|name| {
+        let networks = Vec::from_iter((name == "eu").then_some("10.0.0.0/8"));
+        let definitions = json!({"homes": ["eu"], "alertmanager_configs": true});
+        (
+            definitions,
+            json!({"limits": {"allowed_receiver_networks": networks}}),
+        )
+    })?;
+    fleet.wait_until_connected(["home", "following"])?;
+    eventually("the response has a warning", || {
+        let text = fleet.expect(
+            201,
+            "eu",
+            "operator",
+            "POST /api/v1/alerts?regions=all",
+            ROUTES,
+        )?;
+        ensure!(
+            text.contains("in region us, its receivers may be blocked"),
+            "{text}"
+        );
+        Ok(())
+    })?;
+    fleet
+        .expect(200, "us", "operator", "GET /mimir/api/v1/alerts", "")
+        .map(drop)
 }

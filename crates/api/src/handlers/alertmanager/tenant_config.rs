@@ -121,7 +121,7 @@ pub(crate) async fn set_tenant_config(
     // The log therefore names only the receivers.
     let audited = AuditedParams::of_request(&parts.extensions);
     audited.record("bytes", document.len());
-    if editor.is_shared(&key)? {
+    if editor.stores_shared(&key).await? {
         let warnings = editor.store(key, document.into()).await?;
         return Ok(response_with_warnings(StatusCode::CREATED, &warnings));
     }
@@ -147,7 +147,7 @@ pub(crate) async fn delete_tenant_config(
 ) -> Result<Response, ApiError> {
     let (tenant, key) = resolve_tenant(&state, &request)?;
     let editor = Editor::of_request(&state, &request, &Params::from_url(&request.uri)?)?;
-    if editor.is_shared(&key)? {
+    if editor.deletes_shared(&key).await? {
         let warnings = editor.delete(key).await?.unwrap_or_default();
         return Ok(response_with_warnings(StatusCode::OK, &warnings));
     }

@@ -9,7 +9,7 @@ use definitions::{Content, Edit, Kind, Peers, Request};
 use http::request::Parts;
 use http::{Method, StatusCode, header};
 use model::seam::BoxFuture;
-use model::{Failure, TenantId};
+use model::{Code, Failure, TenantId};
 
 use crate::endpoints::{POST, ResponseMedia, RouteTable};
 use crate::error::{ApiError, ErrorKind};
@@ -37,7 +37,7 @@ const ALERTMANAGER_EDITS: &str = "/api/v1/region/edits/alertmanager";
 fn path_of(request: &Request) -> &'static str {
     match request {
         // A report can wait for these, so they must not queue behind reports.
-        Request::Head | Request::Index | Request::Contents(_) => CATALOG,
+        Request::Head | Request::Index | Request::Contents(_) | Request::Entry(_) => CATALOG,
         Request::Report { .. } | Request::Read { .. } => DEFINITIONS,
         Request::Edit(edit) => match edit.key.kind() {
             Some(Kind::RuleGroup | Kind::Slo) => RULE_EDITS,
@@ -108,9 +108,6 @@ pub(super) fn add_routes(table: RouteTable) -> RouteTable {
 async fn serve(state: &ApiState, path: &str, request: HttpRequest) -> Result<Vec<u8>, ApiError> {
     let (mut parts, body) = request.into_parts();
     let params = Params::from_url(&parts.uri)?;
-    if params.parse_bool_flag("nested")? {
-        return Err(ApiError::bad_data("it is a nested federation"));
-    }
     select_query_frontend_for_federated_request(state, &params)?;
     let sharing = super::require_sharing(state)?;
 
@@ -132,8 +129,8 @@ async fn serve(state: &ApiState, path: &str, request: HttpRequest) -> Result<Vec
             }
             check_tenants(state, &parts, tenants.as_deref())?;
         }
-        Request::Read { pattern, .. } => {
-            check_tenants(state, &parts, Some(std::slice::from_ref(&pattern.tenant)))?;
+        Request::Entry(key) | Request::Read { pattern: key, .. } => {
+            check_tenants(state, &parts, Some(std::slice::from_ref(&key.tenant)))?;
         }
         Request::Edit(edit) => check_edit(state, &parts, edit)?,
     }
@@ -209,6 +206,9 @@ impl Peers for RegionPeers {
         Box::pin(async move {
             let region = self.0.regions().into_iter().find(|it| it.name == region);
             let region = region.ok_or_else(|| Failure::invalid("it is not listed"))?;
+            if region.is_federation {
+                return Err(Failure::invalid("it is a nested federation"));
+            }
             let tenant = match request {
                 Request::Edit(edit) => Some(TenantId::new(&edit.key.tenant)),
                 _ => None,
@@ -222,6 +222,12 @@ impl Peers for RegionPeers {
             let (head, body) = response.await?.into_parts();
             match head.status {
                 StatusCode::OK => Ok(body),
+                // That says nothing about the region behind it.
+                status if !head.headers.contains_key(query::headers::CLUSTER) => {
+                    let message =
+                        format!("HTTP status {status} from a server that is no Isobar cluster");
+                    Err(Failure::new(Code::Unavailable, message))
+                }
                 StatusCode::NOT_FOUND => Err(Failure::invalid(
                     "its version of Isobar cannot share definitions",
                 )),

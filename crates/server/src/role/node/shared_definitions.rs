@@ -1,7 +1,7 @@
 //! Connects the definitions that regions share to this cluster's stores of each kind.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use api::{AlertmanagerConfigStore as _, SavedRecords as _};
@@ -151,6 +151,12 @@ impl Store for ClusterStore {
             plan.transaction.writes.extend(writes);
         }
         Ok(plan)
+    }
+
+    fn receiver_networks(&self, tenant: &str) -> BTreeSet<String> {
+        let limits = self.frontend.tenant_limit_table();
+        let networks = limits.for_tenant(tenant).allowed_receiver_networks.iter();
+        (networks.map(|(address, bits)| format!("{address}/{bits}"))).collect()
     }
 
     fn routes(&self, tenant: &str) -> Result<Routes, Failure> {
