@@ -964,14 +964,12 @@ fn a_backfill_larger_than_the_out_of_order_buffer_is_fully_stored() -> Result<()
         node.query_value("sum(count_over_time(past[1d]))", Some(now as f64 / 1e3))?
             == Some(1_300_130.0)
     );
-    ensure!(
-        !node
-            .http_get("/metrics")?
-            .1
-            .contains("isobar_replication_flushes_total 0\n"),
-        "a flush made room"
-    );
-    Ok(())
+    // A flush makes room when it begins, and is counted when it ends.
+    testkit::eventually("a flush has made room", || {
+        let metrics = node.http_get("/metrics")?.1;
+        ensure!(!metrics.contains("isobar_replication_flushes_total 0\n"));
+        Ok(())
+    })
 }
 
 /// Every shard has one replica, so each node needs the others for most requests.
