@@ -6,7 +6,7 @@ use definitions::{Key, Kind};
 use http::request::Parts;
 use serde_json::{Value, json};
 
-use super::definitions::{Editor, no_store_error, read_shared};
+use super::definitions::{Editor, no_store_error, read_shared, shares};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{success_response, success_with_warnings};
 use crate::params::Params;
@@ -52,6 +52,9 @@ pub(crate) async fn store_slo(
         Editor::of_request(&state, &request, &params)?,
         params.tenant(),
     );
+    if !shares(&state, Kind::Slo) {
+        require_rules(&state)?;
+    }
     let slo = super::rules_preview::parse_single_slo(&state, &params)?;
     let id = slo.id();
     let respond = |warnings: &[String]| {

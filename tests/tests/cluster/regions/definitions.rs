@@ -431,8 +431,10 @@ fn regions_keep_their_alerts_while_the_home_is_lost_replaced_or_empty() -> Resul
     )?;
     fleet.wait_for_alerts("us", &["A0"])?;
 
+    // Those that have seen eu's other cluster would take its endpoint for a load balancer.
     fleet.kill("us")?;
     fleet.restart("eu", "eu")?;
+    fleet.restart(FRONTEND, FRONTEND)?;
     let warnings = fleet.store_group("eu", "all", &group("OnlyInEu", 1))?;
     ensure!(warnings.contains("not in force in region us"), "{warnings}");
     fleet.kill("eu")?;
