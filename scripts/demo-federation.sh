@@ -62,7 +62,7 @@ scrape_configs: [{job_name: isobar, static_configs: [{targets: ['127.0.0.1:${web
 rule_files: [$name-local.yml]
 isobar:
   alertmanager_file: $name-alertmanager.yml
-  federation: {$federation, rule_files: [$([ "$name" = ap ] || echo global.yml)]}
+  federation: {$federation, rule_files: [$([ "$name" = ap ] || echo "{path: global.yml, partial_response: true}")]}
 EOF
     region "$name"
 done

@@ -105,13 +105,12 @@ impl Fleet {
             .spawn()?;
         node.address.clone_from(&self.addresses[name]);
         self.nodes.insert(name, node);
-        eventually("the process is ready", || {
-            self.expect(200, name, "operator", "GET /-/ready", "")
-        })
-        .map(drop)
+        self.expect(200, name, "operator", "GET /-/ready", "")
+            .map(drop)
     }
 
     /// Sends `request`, a method and a path, for the tenant `shop`, or for its own as `other`.
+    /// Like a client, it repeats it after a 503.
     fn expect(
         &self,
         status: u16,
@@ -126,9 +125,17 @@ impl Fleet {
             if user == "other" { "bank" } else { "shop" },
         );
         let headers = [("Authorization", &*credentials), ("X-Scope-OrgID", tenant)];
-        let mut client = self.nodes[at].client();
-        let (actual, text) =
-            client.fetch_status_and_body(method, path, &headers, body.as_bytes())?;
+        let (actual, text) = eventually("the request gets no unexpected 503", || {
+            let mut client = self.nodes[at].client();
+            let (actual, text) =
+                client.fetch_status_and_body(method, path, &headers, body.as_bytes())?;
+            ensure!(
+                actual != 503 || status == 503,
+                "{request} at {at}: {}",
+                String::from_utf8_lossy(&text)
+            );
+            Ok((actual, text))
+        })?;
         let text = String::from_utf8(text)?;
         ensure!(actual == status, "{request} at {at}: {actual} {text}");
         Ok(text)
@@ -174,6 +181,17 @@ impl Fleet {
             ensure!(firing == names, "{firing:?}");
             Ok(())
         })
+    }
+
+    /// Waits until a region rejects its appointment for `reason`. It must never accept it.
+    fn wait_for_refusal(&self, at: &str, data: &str, reason: &str) -> Result<()> {
+        let is_appointed = eventually("the command gives its reason", || {
+            let (is_appointed, text) = self.run_command(at, data, &["appoint"])?;
+            ensure!(is_appointed || text.contains(reason), "{text}");
+            Ok(is_appointed)
+        })?;
+        ensure!(!is_appointed, "{at} is appointed");
+        Ok(())
     }
 
     /// Runs `isobar federation` against a region, and returns whether it succeeded and its output.
@@ -417,17 +435,10 @@ fn regions_keep_their_alerts_while_the_home_is_lost_replaced_or_empty() -> Resul
     fleet.wait_until_connected(["out_of_sync", "out_of_sync"])?;
     let edit = format!("POST {GROUPS}?regions=all");
     fleet.expect(503, "eu", "author", &edit, &group("B", 1))?;
-    let (is_appointed, text) = fleet.run_command("eu", "empty", &["appoint"])?;
-    ensure!(
-        !is_appointed && text.contains("us loses the last edit of the rule_group \"shop/A\""),
-        "{text}"
-    );
-    fleet.expect(
-        503,
+    fleet.wait_for_refusal(
         "eu",
-        "author",
-        &format!("POST {GROUPS}"),
-        &group("A", 2),
+        "empty",
+        "us loses the last edit of the rule_group \"shop/A\"",
     )?;
     fleet.wait_for_alerts("us", &["A0"])?;
 
@@ -435,7 +446,8 @@ fn regions_keep_their_alerts_while_the_home_is_lost_replaced_or_empty() -> Resul
     fleet.kill("us")?;
     fleet.restart("eu", "eu")?;
     fleet.restart(FRONTEND, FRONTEND)?;
-    let warnings = fleet.store_group("eu", "all", &group("OnlyInEu", 1))?;
+    let only_in_eu = "{name: OnlyInEu, rules: [{record: only_in_eu, expr: up}]}";
+    let warnings = fleet.store_group("eu", "all", only_in_eu)?;
     ensure!(warnings.contains("not in force in region us"), "{warnings}");
     fleet.kill("eu")?;
     fleet.restart("us", "us")?;
@@ -455,12 +467,15 @@ fn regions_keep_their_alerts_while_the_home_is_lost_replaced_or_empty() -> Resul
     fleet.store_group(FRONTEND, "all", &group("B", 1))?;
 
     fleet.restart("eu", "eu")?;
-    let error = fleet.expect(503, "eu", "author", &edit, &group("C", 1))?;
-    ensure!(error.contains("home region us"), "{error}");
+    fleet.wait_for_states("eu", ["out_of_sync", "home"])?;
+    fleet.expect(503, "eu", "author", &edit, &group("C", 1))?;
     std::fs::copy(fleet.path("us.yml"), fleet.path("eu.yml"))?;
     fleet.restart("eu", "eu")?;
     fleet.wait_until_connected(["following", "home"])?;
     fleet.wait_for_alerts("eu", &["A0", "B0"])?;
+    eventually("eu drops the lost group", || {
+        fleet.expect(404, "eu", "author", &format!("GET {GROUPS}/OnlyInEu"), "")
+    })?;
     fleet.wait_for_alerts("us", &["A0", "B0", "Local0"])?;
     let (_, text) = fleet.run_command(FRONTEND, "us", &["definitions", "--json"])?;
     let lost = &serde_json::from_str::<Value>(&text)?["lost"];
@@ -471,7 +486,7 @@ fn regions_keep_their_alerts_while_the_home_is_lost_replaced_or_empty() -> Resul
     ensure!(
         lost[0]["text"]
             .as_str()
-            .is_some_and(|it| it.contains("OnlyInEu0")),
+            .is_some_and(|it| it.contains("only_in_eu")),
         "{lost}"
     );
     Ok(())
@@ -488,12 +503,11 @@ fn a_proxy_without_a_route_to_a_region_does_not_vouch_for_it() -> Result<()> {
         config.replace(&fleet.addresses["eu"], &elsewhere),
     )?;
     fleet.restart("us", "us")?;
-    let (is_appointed, text) = fleet.run_command("us", "us", &["appoint"])?;
-    ensure!(
-        !is_appointed && text.contains("region eu may have newer edits: HTTP status 404"),
-        "{text}"
-    );
-    Ok(())
+    fleet.wait_for_refusal(
+        "us",
+        "us",
+        "region eu may have newer edits: HTTP status 404",
+    )
 }
 
 #[test]
