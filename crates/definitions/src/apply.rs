@@ -132,7 +132,10 @@ impl Region {
         }
         match self.content(&slot.key)? {
             Some(_) => Ok(Step::Store),
-            None => rest(State::Pending, "no other region has sent its content yet"),
+            None => rest(
+                State::Pending,
+                "no other region has sent its content; if the home has lost it, store it again",
+            ),
         }
     }
 

@@ -5,6 +5,7 @@ use model::{Code, Failure};
 use crate::catalog::{Head, Index};
 use crate::peers::heads_of;
 use crate::records::conflict;
+use crate::status::REPORT_TIMEOUT;
 use crate::{Request, Sharing};
 
 const MAX_LISTED_EDITS: usize = 20;
@@ -76,6 +77,15 @@ impl Sharing {
         let committed = region.commit_head(own.bytes, &head, Vec::new()).await?;
         committed.ok_or_else(conflict)?;
         tracing::warn!(?losses, "this region is now the home of shared definitions");
+
+        for (name, theirs) in self.request_all(&Request::Sync, REPORT_TIMEOUT).await {
+            let has_seen = |theirs: &Head| theirs.covers(&head) || theirs.behind.is_some();
+            if region.config.homes.contains(&name) && !theirs.as_ref().is_ok_and(has_seen) {
+                losses.push(format!(
+                    "region {name} has not seen the appointment; until it does, it may accept edits that will be lost"
+                ));
+            }
+        }
         Ok(losses)
     }
 }

@@ -1,6 +1,8 @@
 //! Keeps a region's copy of the catalog up to date.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use model::Failure;
 
@@ -11,9 +13,21 @@ use crate::{Content, Key, Kind, Region, Request, Sharing, Stamp, Transaction, Wr
 
 /// How long a lost edit is listed.
 const LOST_RETENTION_MS: i64 = 30 * 24 * 3_600_000;
+const BRIEF_SYNC_TIMEOUT: Duration = Duration::from_secs(6);
 const KEYS_PER_REQUEST: usize = 500;
 
 impl Sharing {
+    /// Syncs for a request, whose response shows how far it has got. It goes on in the background.
+    pub(crate) async fn sync_briefly(
+        self: &Arc<Self>,
+        region: &Region,
+        edit: Option<(Key, Stamp)>,
+    ) {
+        let (this, region) = (Arc::clone(self), region.clone());
+        let sync = tokio::spawn(async move { this.sync(&region, edit.as_ref()).await });
+        let _ = tokio::time::timeout(BRIEF_SYNC_TIMEOUT, sync).await;
+    }
+
     /// Updates the catalog, and puts it in force. After an `edit`, only that must be in force.
     /// Returns whether the region is in sync, and the number of definitions that are not in force.
     pub(crate) async fn sync(&self, region: &Region, edit: Option<&(Key, Stamp)>) -> (bool, usize) {

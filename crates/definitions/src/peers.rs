@@ -36,6 +36,8 @@ pub trait Peers: Send + Sync {
 pub enum Request {
     /// Returns the home and the version of the region's catalog, without data of tenants.
     Head,
+    /// Makes the region sync now, and then returns the same as `Head`.
+    Sync,
     /// Returns the catalog of all tenants, without contents.
     Index,
     /// Returns the contents of the first of these definitions, as many as fit in a response.
@@ -101,6 +103,10 @@ impl Sharing {
         let region = self.region()?;
         Ok(match request {
             Request::Head => encode(&region.head()?.value),
+            Request::Sync => {
+                self.sync_briefly(&region, None).await;
+                encode(&region.head()?.value)
+            }
             Request::Index => encode(&region.index().await?.value),
             Request::Contents(keys) => encode(&region.contents_for_other_region(&keys)?),
             Request::Entry(key) => encode(&region.read::<Entry>(&Table::Entry.key(&key))?.value),
@@ -167,10 +173,10 @@ impl Region {
 }
 
 impl Request {
-    /// Whether the response can have secrets of a tenant.
-    pub fn reads_secrets(&self) -> bool {
+    /// Whether only an administrator may send it, as when the response can have secrets.
+    pub fn requires_admin(&self) -> bool {
         match self {
-            Self::Index | Self::Contents(_) => true,
+            Self::Sync | Self::Index | Self::Contents(_) => true,
             Self::Read { pattern, .. } => pattern.kind() == Some(Kind::AlertmanagerConfig),
             Self::Head | Self::Entry(_) | Self::Report { .. } | Self::Edit(_) => false,
         }

@@ -43,7 +43,7 @@ struct Run {
     random: Random,
     edits: Vec<SentEdit>,
     backups: Vec<(&'static str, Records)>,
-    /// Whether data was destroyed, or an operator has accepted a loss.
+    /// Whether data was destroyed, or an operator has accepted a loss or was warned of one.
     may_have_lost: bool,
     has_appointed: bool,
     /// How often each kind of fault has happened.
@@ -78,7 +78,9 @@ impl Run {
         };
         self.has_appointed = true;
         self.may_have_lost |= accept_loss;
-        node.appoint(accept_loss).await.is_ok()
+        let warnings = node.appoint(accept_loss).await;
+        self.may_have_lost |= warnings.as_ref().is_ok_and(|it| !it.is_empty());
+        warnings.is_ok()
     }
 
     async fn cause_fault(&mut self, is_destructive: bool) {
@@ -177,6 +179,21 @@ impl Run {
         assert!(!states.contains(&State::OutOfSync), "{:?}", status.regions);
 
         for key in BTreeSet::from_iter(self.edits.iter().map(|it| &it.key)) {
+            let listed = status.definitions.iter().find(|it| it.key == *key);
+            let has_content =
+                |it: &&str| self.world.backup(it).contains_key(&Table::Content.key(key));
+            // The only region with the content was restored before another had copied it.
+            if let Some(listed) = listed.filter(|_| !REGIONS.iter().any(has_content)) {
+                assert!(self.may_have_lost);
+                assert!(
+                    listed
+                        .placements
+                        .iter()
+                        .all(|it| it.state == State::Pending)
+                );
+                continue;
+            }
+
             let in_force = REGIONS.map(|region| self.world.store(region).in_force(key));
             let result_of = |(at, edit): (usize, &SentEdit)| {
                 REGIONS.map(|region| edit.is_for(region).then(|| at.to_string()))
@@ -192,7 +209,6 @@ impl Run {
                 "{key}: {in_force:?} is not in {possible:?}"
             );
 
-            let listed = status.definitions.iter().find(|it| it.key == *key);
             let placements = listed.iter().flat_map(|it| &it.placements);
             let shown = Vec::from_iter(placements.map(|it| (it.region.as_str(), it.state)));
             let actual = REGIONS.iter().zip(&in_force).filter(|it| it.1.is_some());

@@ -11,9 +11,8 @@ use crate::catalog::{Entry, Head};
 use crate::records::{Lost, PROBLEM, Table};
 use crate::{Content, Key, Kind, Region, Regions, Request, Routes, Sharing, Stamp, unavailable};
 
-/// How long the report about an edit waits for the region to sync.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
-const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than a region syncs for a request.
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a definition in a region, or that of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,11 +119,8 @@ impl Sharing {
         with_contents: bool,
     ) -> Result<Report, Failure> {
         let region = self.region()?;
-        if let Some(edit) = edit.clone() {
-            let (this, region) = (Arc::clone(self), region.clone());
-            let sync = tokio::spawn(async move { this.sync(&region, Some(&edit)).await });
-            // The report shows how far it has got, and it continues in the background.
-            let _ = tokio::time::timeout(SYNC_TIMEOUT, sync).await;
+        if edit.is_some() {
+            self.sync_briefly(&region, edit.clone()).await;
         }
         let only = edit.map(|(key, _)| key);
         let report = move |it: &Region| it.report(tenants.as_deref(), only.as_ref(), with_contents);

@@ -393,3 +393,11 @@ async fn a_stream_of_edits_puts_no_region_out_of_sync() {
     });
     futures::future::join_all(writers).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_former_home_knows_of_its_successor_once_that_is_appointed() {
+    let world = world_with_group(&["eu", "us"]).await;
+    assert_eq!(world.node("us").appoint(false).await, Ok(Vec::new()));
+    world.isolated.lock().insert("eu");
+    assert_edits_are_unavailable(&world, "eu", "home region us").await;
+}

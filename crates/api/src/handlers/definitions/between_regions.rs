@@ -37,7 +37,11 @@ const ALERTMANAGER_EDITS: &str = "/api/v1/region/edits/alertmanager";
 fn path_of(request: &Request) -> &'static str {
     match request {
         // A report can wait for these, so they must not queue behind reports.
-        Request::Head | Request::Index | Request::Contents(_) | Request::Entry(_) => CATALOG,
+        Request::Head
+        | Request::Sync
+        | Request::Index
+        | Request::Contents(_)
+        | Request::Entry(_) => CATALOG,
         Request::Report { .. } | Request::Read { .. } => DEFINITIONS,
         Request::Edit(edit) => match edit.key.kind() {
             Some(Kind::RuleGroup | Kind::Slo) => RULE_EDITS,
@@ -117,12 +121,14 @@ async fn serve(state: &ApiState, path: &str, request: HttpRequest) -> Result<Vec
     if path_of(&request) != path {
         return Err(ApiError::bad_data("the request is for another path"));
     }
-    if request.reads_secrets() {
+    if request.requires_admin() {
         require_role(&mut parts, Role::Admin)?;
     }
     match &mut request {
         Request::Head => {}
-        Request::Index | Request::Contents(_) => check_tenants(state, &parts, None)?,
+        Request::Sync | Request::Index | Request::Contents(_) => {
+            check_tenants(state, &parts, None)?
+        }
         Request::Report { tenants, edit, .. } => {
             if let Some((key, _)) = edit {
                 *tenants = Some(vec![key.tenant.clone()]);
