@@ -57,7 +57,7 @@ impl Cause {
     pub fn of_response(status: u16, code: &str) -> Self {
         if status == 429 || BUSY_CODES.contains(&code) {
             Self::Busy
-        } else if matches!(status, 408 | 500 | 502..=504) || TRANSIENT_CODES.contains(&code) {
+        } else if is_transient_status(status) || TRANSIENT_CODES.contains(&code) {
             Self::Transient
         } else if status == 401 || CREDENTIALS_CODES.contains(&code) {
             Self::Credentials
@@ -70,6 +70,12 @@ impl Cause {
     pub fn is_transient(self) -> bool {
         matches!(self, Self::Busy | Self::Transient)
     }
+}
+
+/// Proxies have statuses of their own, such as 499 of nginx and 520 to 527 of Cloudflare. Of the
+/// server errors, only 501 and 505 concern the request itself.
+fn is_transient_status(status: u16) -> bool {
+    matches!(status, 408 | 499 | 500 | 502..=504 | 506..=599)
 }
 
 /// Returns the error code of a response of AWS, Azure Storage or Google Cloud Storage, or an empty

@@ -27,7 +27,9 @@ fn the_error_code_of_a_response_overrides_its_status() {
     assert_eq!(cause(400, "ExpiredToken{} is too old"), Cause::Permanent);
     assert_eq!(cause(401, ""), Cause::Credentials);
     assert_eq!(cause(501, ""), Cause::Permanent);
-    assert_eq!(cause(502, "<html>"), Cause::Transient);
+    for status in [499, 502, 520, 524] {
+        assert_eq!(cause(status, "<html>"), Cause::Transient);
+    }
 
     let mut headers = HeaderMap::new();
     let value = "ExpiredTokenException:http://example.org/#a";
