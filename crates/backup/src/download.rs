@@ -33,8 +33,8 @@ const OPEN_ATTEMPTS: usize = 5;
 pub struct RestoreOptions<'a> {
     /// The backup's name; `None` selects the newest.
     pub backup: Option<&'a str>,
-    /// Whether to skip samples whose objects are corrupt or missing. [`BackupProgress::skipped`]
-    /// lists the affected days.
+    /// Whether to skip samples whose objects are corrupt, missing or archived.
+    /// [`BackupProgress::skipped`] lists the affected days.
     pub skip_corrupt: bool,
     /// What the restore creates.
     pub target: RestoreTarget<'a>,
@@ -78,14 +78,14 @@ pub async fn restore_backup(
             options,
             progress,
             on_progress,
-            marker_key: marker.as_ref().ok().map(|marker| marker.key().to_owned()),
+            marker_key: marker.as_ref().ok().map(Marker::key),
             earlier_groups: HashMap::new(),
         };
         let was_found = download.restore_if_manifest_exists(dir).await;
         // The marker protects the pending files until a node has written its own.
         let is_handed_over = options.background.is_some() && matches!(was_found, Ok(true));
         if let Some(marker) = marker.ok().filter(|_| !is_handed_over) {
-            marker.delete_marker().await;
+            marker.finish().await;
         }
 
         if was_found? {
@@ -381,7 +381,7 @@ impl Download<'_, '_> {
         let repository = self.repository;
         let mut objects = stream::iter(objects)
             .map(|(content, key, offset)| async move {
-                (content, offset, repository.get_object(&key).await)
+                (content, offset, repository.get_content(&key).await)
             })
             .buffered(CONCURRENCY);
 
@@ -414,10 +414,10 @@ impl Download<'_, '_> {
         {
             "the backup was deleted during the restore"
         } else if self.options.skip_corrupt {
-            tracing::warn!(object = %content, "an object is corrupt or missing");
+            tracing::warn!(object = %content, "an object is corrupt, missing or archived");
             return Ok(());
         } else {
-            "it is corrupt or missing. If the cluster still runs, `isobar tsdb backup --verify` uploads it again; \
+            "it is corrupt, missing or archived. If the cluster still runs, `isobar tsdb backup --verify` uploads it again; \
              otherwise --skip-corrupt restores the other days"
         };
         Err(self

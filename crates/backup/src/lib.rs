@@ -36,6 +36,7 @@ pub use background::{BackgroundRestore, RestoreSettings};
 pub use bucket::Destination;
 pub use claim::ClaimPolicy;
 pub use download::{RestoreOptions, restore_backup};
+pub use prune::Pruned;
 pub use repair_cold::ColdRepair;
 pub use repository::Repository;
 pub use restored::read_start_of_restored_backup;

@@ -8,9 +8,14 @@
 //! therefore first gets an expiry note (a separate object), and counts as running until it has also
 //! stayed unchanged for a grace period after the note. A single clock jump cannot shorten both
 //! waits.
+//!
+//! In a bucket that forbids overwriting and deleting, a process renews its marker by writing another
+//! one, and ends by writing a note that it has finished.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bucket::ObjectInfo;
@@ -19,6 +24,7 @@ use tokio::task::JoinHandle;
 
 use crate::Repository;
 use crate::manifest::BACKUPS;
+use crate::repository::keys_oldest_first;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a marker may go without renewal before it looks expired and its process is suspected to
@@ -27,10 +33,10 @@ pub(crate) const MARKER_EXPIRY: Duration = Duration::from_secs(900);
 /// A backup, restore or prune process is considered dead if its marker object is not renewed for
 /// this long after the marker was recorded as expired (by an expiry note).
 pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(180);
-const NOTE_SUFFIX: &str = ".expired";
-/// The key of a probe object whose modification time reveals the current time of the storage's
-/// clock.
-const CLOCK_PROBE: &str = "backups/clock-probe";
+const EXPIRED_SUFFIX: &str = ".expired";
+const FINISHED_SUFFIX: &str = ".finished";
+/// Ends the key of an object whose modification time reveals the time of the storage's clock.
+const CLOCK_PROBE_SUFFIX: &str = "clock-probe";
 /// The key suffix of marker objects. Earlier Isobar versions delete no objects while any key has
 /// this suffix.
 const MARKER_SUFFIX: &str = ".running";
@@ -76,12 +82,72 @@ impl Activity {
     }
 }
 
-/// The marker object that announces this process's backup, restore or prune to other processes. It
-/// is renewed until it is released or dropped.
-pub(crate) struct Marker {
+/// Returns the key with which the process of the marker `key` began, and how many others it has used
+/// before `key`. The key `ID.REST` is followed by `ID_1.REST`, and so on.
+fn parse_key(key: &str) -> (String, u32) {
+    let parse = || {
+        let (id, rest) = key.split_once('.')?;
+        let (id, number) = id.rsplit_once('_')?;
+        Some((format!("{id}.{rest}"), number.parse().ok()?))
+    };
+    parse().unwrap_or_else(|| (key.to_owned(), 0))
+}
+
+/// Returns the key that identifies the process of the marker `key`.
+pub(crate) fn first_key(key: &str) -> String {
+    parse_key(key).0
+}
+
+fn numbered_key(first_key: &str, number: u32) -> String {
+    match number {
+        0 => first_key.to_owned(),
+        _ => first_key.replacen('.', &format!("_{number}."), 1),
+    }
+}
+
+struct MarkerWriter {
     repository: Repository,
-    key: String,
+    first_key: String,
+    number: AtomicU32,
     content: Vec<u8>,
+}
+
+impl MarkerWriter {
+    fn key(&self) -> String {
+        numbered_key(&self.first_key, self.number.load(Ordering::SeqCst))
+    }
+
+    async fn write(&self) -> Result<(), Failure> {
+        let content = self.content.clone();
+        self.repository.put_content(&self.key(), content).await
+    }
+
+    async fn renew(&self) -> Result<(), Failure> {
+        let content = self.content.clone();
+        match self.repository.put_object(&self.key(), content).await {
+            Err(failure) if self.repository.store.outage().is_none() => {
+                tracing::debug!(error = %failure, "failed to overwrite a marker; writing another");
+                self.number.fetch_add(1, Ordering::SeqCst);
+                self.write().await
+            }
+            written => written,
+        }
+    }
+
+    async fn renew_periodically(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            if let Err(failure) = self.renew().await {
+                tracing::warn!(error = %failure, "failed to renew a marker");
+            }
+        }
+    }
+}
+
+/// Announces this process's backup, restore or prune to other processes. It is renewed until it is
+/// finished or dropped.
+pub(crate) struct Marker {
+    writer: Arc<MarkerWriter>,
     renewal: JoinHandle<()>,
 }
 
@@ -91,47 +157,37 @@ impl Marker {
         activity: &Activity,
         lines: &[String],
     ) -> Result<Self, Failure> {
-        let key = activity.new_marker_key();
-        let content = (lines.join("\n") + "\n").into_bytes();
-        repository.put_object(&key, content.clone()).await?;
-
-        let renewal = tokio::spawn(renew_marker_periodically(
-            repository.clone(),
-            key.clone(),
-            content.clone(),
-        ));
-        Ok(Self {
+        let writer = Arc::new(MarkerWriter {
             repository: repository.clone(),
-            key,
-            content,
-            renewal,
-        })
+            first_key: activity.new_marker_key(),
+            number: AtomicU32::new(0),
+            content: (lines.join("\n") + "\n").into_bytes(),
+        });
+        writer.write().await?;
+        let renewal = tokio::spawn(Arc::clone(&writer).renew_periodically());
+        Ok(Self { writer, renewal })
     }
 
     /// Writes the marker again, in case it has expired while the process or the storage was
     /// stalled.
-    pub(crate) async fn renew_marker(&self) -> Result<(), Failure> {
-        self.repository
-            .put_object(&self.key, self.content.clone())
-            .await
+    pub(crate) async fn renew(&self) -> Result<(), Failure> {
+        self.writer.renew().await
     }
 
     /// Lists the marker keys and activities of the other running processes.
     pub(crate) async fn list_markers_of_other_processes(
         &self,
     ) -> Result<Vec<(String, Activity)>, Failure> {
-        list_markers_of_running_backup_operations(&self.repository, &self.key).await
+        list_markers_of_running_backup_operations(&self.writer.repository, &self.key()).await
     }
 
-    pub(crate) fn key(&self) -> &str {
-        &self.key
+    pub(crate) fn key(&self) -> String {
+        self.writer.key()
     }
 
-    pub(crate) async fn delete_marker(self) {
+    pub(crate) async fn finish(self) {
         self.renewal.abort();
-        if let Err(failure) = self.repository.delete_object(&self.key).await {
-            tracing::warn!(error = %failure, "unused objects are kept until this marker expires");
-        }
+        finish_markers(&self.writer.repository, &self.key()).await;
     }
 }
 
@@ -141,47 +197,56 @@ impl Drop for Marker {
     }
 }
 
-async fn renew_marker_periodically(repository: Repository, key: String, content: Vec<u8>) {
-    loop {
-        tokio::time::sleep(RENEWAL_INTERVAL).await;
-        if let Err(failure) = repository.put_object(&key, content.clone()).await {
-            tracing::warn!(error = %failure, "failed to renew a marker");
-        }
+/// Deletes the markers of a process up to `latest_key`, or else notes that it has finished.
+pub(crate) async fn finish_markers(repository: &Repository, latest_key: &str) {
+    let (first_key, latest) = parse_key(latest_key);
+    let keys = (0..=latest).map(|number| numbered_key(&first_key, number));
+    if delete_in_order(repository, keys.collect()).await {
+        return;
+    }
+    let note = first_key + FINISHED_SUFFIX;
+    if let Err(failure) = repository.put_content(&note, b"\n".to_vec()).await {
+        tracing::warn!(error = %failure, "unused objects are kept until this marker expires");
     }
 }
 
-/// Lists the markers of running processes, and deletes the markers of dead processes. `recent_key`
-/// is excluded from the result. It names a recently written object, whose modification time serves
-/// as the storage's current time.
+/// Lists the latest marker of each running process, and deletes what the others have left. The
+/// process of `recent_key` is excluded from the result. That key names a recently written object,
+/// whose modification time serves as the storage's current time.
 pub(crate) async fn list_markers_of_running_backup_operations(
     repository: &Repository,
     recent_key: &str,
 ) -> Result<Vec<(String, Activity)>, Failure> {
     let mut objects = repository.list_objects(BACKUPS).await?;
-    let recent_ms = objects.remove(recent_key).map(|object| object.modified_ms);
+    let recent_ms = objects.get(recent_key).map(|object| object.modified_ms);
+    let own = first_key(recent_key);
+    objects.retain(|key, _| first_key(key) != own);
 
-    let mut running = Vec::new();
-    let mut current_notes = Vec::new();
-    for (key, object) in &objects {
-        let Some(activity) = Activity::from_marker_key(key) else {
-            continue;
-        };
-        let looks_expired =
-            recent_ms.is_some_and(|recent_ms| is_backup_marker_expired_at(object, recent_ms));
-        if looks_expired && is_backup_marker_abandoned(repository, key, object, &objects).await? {
-            delete_object_or_warn(repository, key).await;
-        } else {
-            current_notes.push(key_of_backup_marker_expiry_record(key, object));
-            running.push((key.clone(), activity));
+    let mut markers = Vec::from_iter(objects.keys().filter(|key| key.ends_with(MARKER_SUFFIX)));
+    markers.sort_by_cached_key(|key| parse_key(key));
+    let (mut running, mut needed) = (Vec::new(), HashSet::new());
+    for keys in markers.chunk_by(|a, b| first_key(a) == first_key(b)) {
+        let key = keys[keys.len() - 1];
+        let marker = &objects[key];
+        let looks_expired = recent_ms.is_some_and(|ms| is_backup_marker_expired_at(marker, ms));
+        let has_ended = objects.contains_key(&(first_key(key) + FINISHED_SUFFIX))
+            || looks_expired
+                && is_backup_marker_abandoned(repository, key, marker, &objects).await?;
+        if !has_ended {
+            needed.extend(keys.iter().copied().cloned());
+            needed.insert(key_of_backup_marker_expiry_record(key, marker));
+            running.extend(Activity::from_marker_key(key).map(|it| (key.clone(), it)));
         }
     }
 
-    for key in objects
-        .keys()
-        .filter(|key| key.ends_with(NOTE_SUFFIX) && !current_notes.contains(key))
-    {
-        delete_object_or_warn(repository, key).await;
-    }
+    let suffixes = [
+        MARKER_SUFFIX,
+        EXPIRED_SUFFIX,
+        FINISHED_SUFFIX,
+        CLOCK_PROBE_SUFFIX,
+    ];
+    objects.retain(|key, _| suffixes.iter().any(|it| key.ends_with(it)) && !needed.contains(key));
+    delete_in_order(repository, keys_oldest_first(objects)).await;
     Ok(running)
 }
 
@@ -194,7 +259,7 @@ fn is_backup_marker_expired_at(marker: &ObjectInfo, time_ms: i64) -> bool {
 /// Returns the key of the object that records that a marker looks expired (its expiry note). The
 /// key includes the marker's modification time, so that a renewal invalidates the note.
 fn key_of_backup_marker_expiry_record(key: &str, marker: &ObjectInfo) -> String {
-    format!("{key}.{}{NOTE_SUFFIX}", marker.modified_ms)
+    format!("{key}.{}{EXPIRED_SUFFIX}", marker.modified_ms)
 }
 
 /// Returns whether the marker object of a backup operation has looked expired for the whole grace
@@ -213,16 +278,21 @@ async fn is_backup_marker_abandoned(
         // Read the object storage's current time from a newly written probe object. The
         // modification time of an existing object is unreliable, because the storage's clock may
         // have been set back since it was written.
-        repository.put_object(CLOCK_PROBE, b"\n".to_vec()).await?;
+        let random = RandomState::new().hash_one(0);
+        let probe_key = format!("{BACKUPS}/{random:016x}.{CLOCK_PROBE_SUFFIX}");
+        repository.put_content(&probe_key, b"\n".to_vec()).await?;
         let current = repository.list_objects(BACKUPS).await?;
-        delete_object_or_warn(repository, CLOCK_PROBE).await;
+        delete_in_order(repository, vec![probe_key.clone()]).await;
 
-        let is_renewed = current
-            .get(key)
-            .is_some_and(|current| current.modified_ms != marker.modified_ms);
+        let is_renewed = current.iter().any(|(other, object)| {
+            first_key(other) == first_key(key)
+                && listed
+                    .get(other)
+                    .is_none_or(|it| it.modified_ms != object.modified_ms)
+        });
         // Another process may have deleted the clock probe object, in which case the current time
         // is unknown.
-        let Some(probe) = current.get(CLOCK_PROBE) else {
+        let Some(probe) = current.get(&probe_key) else {
             return Ok(false);
         };
         if let Ok(waited_ms) = u64::try_from(probe.modified_ms - note.modified_ms) {
@@ -234,14 +304,18 @@ async fn is_backup_marker_abandoned(
         marker = key,
         "a marker has expired; it is removed unless it is renewed within {GRACE_PERIOD:?}"
     );
-    repository.put_object(&note_key, b"\n".to_vec()).await?;
+    repository.put_content(&note_key, b"\n".to_vec()).await?;
     Ok(false)
 }
 
-/// Deletes an obsolete object from the backup repository. A failure is only logged, since the next
-/// run finds the object obsolete again.
-async fn delete_object_or_warn(repository: &Repository, key: &str) {
-    if let Err(failure) = repository.delete_object(key).await {
-        tracing::warn!(error = %failure, "ignoring an obsolete object");
+/// Deletes obsolete markers and notes, and returns false at the first failure. That is routine in a
+/// locked bucket, and a later run finds them obsolete again.
+async fn delete_in_order(repository: &Repository, keys: Vec<String>) -> bool {
+    for key in keys {
+        if let Err(failure) = repository.delete_object(&key).await {
+            tracing::info!(error = %failure, "keeping obsolete markers");
+            return false;
+        }
     }
+    true
 }

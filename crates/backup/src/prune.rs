@@ -14,45 +14,61 @@ use crate::manifest::{
     BACKUPS, Content, GROUPS, Header, backup_manifest_key, backup_name_from_key,
 };
 use crate::marker::{self, Activity, Marker};
-use crate::repository::StoredManifest;
+use crate::repository::{StoredManifest, keys_oldest_first};
 use crate::{CONCURRENCY, Repository};
 
 /// The number of objects that pruning deletes between two checks for concurrent backups and
 /// restores.
 const DELETE_BATCH_SIZE: usize = 64;
 
+/// The outcome of pruning.
+#[derive(Debug)]
+#[must_use]
+pub struct Pruned {
+    /// The names of the deleted backups.
+    pub deleted: Vec<String>,
+    /// Why older backups or their objects remain, as is usual in a locked bucket.
+    pub failure: Option<Failure>,
+}
+
 impl Repository {
     /// Keeps the newest `keep` backups up to and including `latest` (all if `keep` is 0), and
-    /// deletes the cluster's older backups. Returns the names of the deleted backups.
-    pub async fn prune_backups(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
-        let deleted = if keep == 0 {
-            Vec::new()
-        } else {
-            self.delete_old_manifests(latest, keep).await?
+    /// deletes the cluster's older backups.
+    pub async fn prune_backups(&self, latest: &str, keep: usize) -> Pruned {
+        let mut deleted = Vec::new();
+        let manifests = match keep {
+            0 => Ok(()),
+            _ => self.delete_old_manifests(latest, keep, &mut deleted).await,
         };
+        // A locked bucket may release the oldest backups, and keep the next ones.
+        let objects = self.delete_unused_objects().await;
+        let failure = manifests.and(objects).err();
+        Pruned { deleted, failure }
+    }
 
+    async fn delete_unused_objects(&self) -> Result<(), Failure> {
         let (backups, unused) = self.find_unreferenced_backup_objects().await?;
-        if !unused.is_empty() {
-            let marker =
-                Marker::create_auto_renewed_marker(self, &Activity::Prune, &unused).await?;
-            let result = self
-                .delete_unreferenced_backup_objects(&marker, &backups, &unused)
-                .await;
-            marker.delete_marker().await;
-            result?;
+        if unused.is_empty() {
+            return Ok(());
         }
-        Ok(deleted)
+        let marker = Marker::create_auto_renewed_marker(self, &Activity::Prune, &unused).await?;
+        let result = self
+            .delete_unreferenced_backup_objects(&marker, &backups, &unused)
+            .await;
+        marker.finish().await;
+        result
     }
 
     async fn delete_old_manifests(
         &self,
         latest: &str,
         keep: usize,
-    ) -> Result<Vec<String>, Failure> {
+        deleted: &mut Vec<String>,
+    ) -> Result<(), Failure> {
         let backups = Catalog::read_backup_catalog(self).await?.backups;
         // If the backup `latest` is missing, a newer backup's pruning has already deleted it.
         let Some(position) = backups.iter().position(|entry| entry.name == latest) else {
-            return Ok(Vec::new());
+            return Ok(());
         };
 
         let Header {
@@ -72,7 +88,6 @@ impl Repository {
         let running =
             marker::list_markers_of_running_backup_operations(self, &backup_manifest_key(latest))
                 .await?;
-        let mut deleted = Vec::new();
         for entry in old {
             if running
                 .iter()
@@ -88,7 +103,7 @@ impl Repository {
                 deleted.push(entry.name.clone());
             }
         }
-        Ok(deleted)
+        Ok(())
     }
 
     async fn list_manifest_names(&self) -> Result<Vec<String>, Failure> {
@@ -129,11 +144,11 @@ impl Repository {
             backups.insert(name);
         }
 
-        let mut unused: Vec<String> = self.list_objects(GROUPS).await?.into_keys().collect();
-        unused.retain(|key| {
+        let mut unused = self.list_objects(GROUPS).await?;
+        unused.retain(|key, _| {
             Content::from_object_key(key).is_some_and(|(content, _)| !used.contains(&content))
         });
-        Ok((backups, unused))
+        Ok((backups, keys_oldest_first(unused)))
     }
 
     async fn delete_unreferenced_backup_objects(

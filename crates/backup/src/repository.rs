@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bucket::{Destination, ObjectInfo, Store};
+use bucket::{Destination, ObjectInfo, Store, archive_error_code};
 use bytes::Bytes;
 use model::Failure;
 
@@ -90,6 +90,31 @@ impl Repository {
             .map_err(|error| self.operation_error("read", key, &error))
     }
 
+    /// Reads a part of a backup for a restore. Returns `None` if the bucket says that it is missing or
+    /// archived. Any other error says nothing about the object, so it is no reason to skip it.
+    pub(crate) async fn get_content(&self, key: &str) -> Result<Option<Bytes>, Failure> {
+        match self.get_object(key).await {
+            Err(failure) if archive_error_code(&failure.message).is_some() => {
+                tracing::warn!(error = %failure, "an object is archived");
+                Ok(None)
+            }
+            read => read,
+        }
+    }
+
+    /// Writes an object that may exist already, after an interrupted backup or a lost response. A
+    /// bucket that forbids overwriting then rejects the write.
+    pub(crate) async fn put_content(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
+        let bytes = Bytes::from(bytes);
+        let Err(error) = self.store.put(key, bytes.clone()).await else {
+            return Ok(());
+        };
+        if self.store.outage().is_none() && self.store.get(key).await == Ok(Some(bytes)) {
+            return Ok(());
+        }
+        Err(self.operation_error("write", key, &error))
+    }
+
     pub(crate) async fn put_object(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
         self.store
             .put(key, bytes.into())
@@ -108,8 +133,16 @@ impl Repository {
     /// then cannot tell which stored objects the backup needs, so it must not prune any.
     pub(crate) async fn read_manifest(&self, name: &str) -> Result<StoredManifest, Failure> {
         let key = backup_manifest_key(name);
-        let Some(bytes) = self.get_object(&key).await? else {
-            return Ok(StoredManifest::Missing);
+        let bytes = match self.get_object(&key).await {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => return Ok(StoredManifest::Missing),
+            Err(failure) => {
+                let code = archive_error_code(&failure.message).ok_or(failure)?;
+                return Ok(StoredManifest::Corrupt {
+                    reason: format!("it is archived ({code})"),
+                    cluster_id: None,
+                });
+            }
         };
         let text = String::from_utf8_lossy(&bytes);
 
@@ -137,4 +170,11 @@ fn extract_cluster_id_from_corrupt_manifest(manifest: &str) -> Option<String> {
     id.bytes()
         .all(|byte| byte.is_ascii_hexdigit())
         .then(|| id.to_owned())
+}
+
+/// Orders objects for deletion. A locked bucket releases the oldest first.
+pub(crate) fn keys_oldest_first(objects: BTreeMap<String, ObjectInfo>) -> Vec<String> {
+    let mut objects = Vec::from_iter(objects);
+    objects.sort_by_key(|(_, object)| object.modified_ms);
+    objects.into_iter().map(|(key, _)| key).collect()
 }

@@ -266,11 +266,13 @@ impl BackupScheduler {
             .record_backup(BackupTrigger::Schedule)
             .await?;
 
-        for name in repository
-            .prune_backups(&done.progress.name, schedule.keep)
-            .await?
-        {
+        let pruned = (repository.prune_backups(&done.progress.name, schedule.keep)).await;
+        for name in pruned.deleted {
             tracing::info!(backup = name, "deleted an old backup");
+        }
+        if let Some(failure) = pruned.failure {
+            tracing::warn!(error = %failure, "failed to delete old backups; the next backup tries again");
+            self.metrics.failures.inc();
         }
 
         for problem in done

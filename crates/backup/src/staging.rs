@@ -36,7 +36,7 @@ pub(crate) fn stage_part_if_intact(
 }
 
 /// Stages the day file `id` from the directory of `group`, unless it is staged. Returns false if it is
-/// corrupt or missing.
+/// corrupt, missing or archived.
 pub(crate) async fn stage_day_file(
     repository: &Repository,
     (id, group): (FileId, u64),
@@ -46,7 +46,7 @@ pub(crate) async fn stage_day_file(
         return Ok(true);
     }
     for (key, offset) in Content::DayFile(group, id).object_keys_and_offsets() {
-        let bytes = repository.get_object(&key).await?.unwrap_or_default();
+        let bytes = repository.get_content(&key).await?.unwrap_or_default();
         let staging = Arc::clone(staging);
         if !run_blocking(move || stage_part_if_intact(&mut staging.lock(), (id, offset), &bytes))
             .await??

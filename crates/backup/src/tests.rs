@@ -1,6 +1,8 @@
 //! Tests of concurrent backups, restores and pruning in one repository, with seeded latencies in
 //! virtual time.
 
+mod restrictions;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -180,10 +182,8 @@ async fn back_up_and_prune(
     )
     .await
     .unwrap();
-    repository
-        .prune_backups(&backup.progress.name, keep)
-        .await
-        .unwrap();
+    let pruned = repository.prune_backups(&backup.progress.name, keep).await;
+    assert_eq!(pruned.failure, None);
     backup
 }
 
@@ -345,7 +345,7 @@ async fn backup_is_not_pruned_until_its_restores_finish_or_expire() {
     Marker::create_auto_renewed_marker(&repository, &restore, &[])
         .await
         .unwrap()
-        .delete_marker()
+        .finish()
         .await;
 
     sleep(2 * MARKER_EXPIRY).await;
@@ -537,7 +537,7 @@ async fn slow_backup_with_future_timestamp_does_not_supersede_later_backup() {
             .unwrap()
             .progress
             .name;
-        repository.prune_backups(&name, 1).await.unwrap();
+        assert_eq!(repository.prune_backups(&name, 1).await.failure, None);
     };
     let later = async {
         sleep(Duration::from_secs(20)).await;

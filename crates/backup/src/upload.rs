@@ -126,7 +126,7 @@ pub async fn create_backup(
         })
     });
     let result = backup.await;
-    marker.delete_marker().await;
+    marker.finish().await;
     result
 }
 
@@ -239,7 +239,8 @@ impl Upload<'_, '_> {
                 break;
             };
             if attempt == REPAIR_ATTEMPTS {
-                let reason = "it is still corrupt or missing after it was uploaded again";
+                let reason =
+                    "it is still corrupt, missing or unreadable after it was uploaded again";
                 return Err(self
                     .repository
                     .operation_error("store", &first.to_string(), &reason));
@@ -280,7 +281,7 @@ impl Upload<'_, '_> {
         let json = manifest
             .encode()
             .map_err(|error| Failure::internal(error.to_string()))?;
-        self.repository.put_object(&key, json.clone()).await?;
+        self.repository.put_content(&key, json.clone()).await?;
         match self.repository.get_object(&key).await? {
             Some(stored) if stored != json => Err(self.repository.operation_error(
                 "store",
@@ -298,7 +299,7 @@ impl Upload<'_, '_> {
         manifest: &Manifest,
     ) -> Result<HashSet<Content>, Failure> {
         let contents = manifest.day_files_and_snapshot_records();
-        self.marker.renew_marker().await?;
+        self.marker.renew().await?;
         self.wait_for_concurrent_backup_pruning(&contents).await?;
 
         let stored = self.repository.list_objects(GROUPS).await?;
@@ -345,7 +346,7 @@ impl Upload<'_, '_> {
                 .list_markers_of_other_processes()
                 .await?
                 .iter()
-                .any(|(other, _)| *other == key)
+                .any(|(other, _)| marker::first_key(other) == marker::first_key(&key))
             {
                 if tokio::time::Instant::now() > deadline {
                     return Err(self.repository.operation_error(
@@ -365,7 +366,7 @@ impl Upload<'_, '_> {
         manifest: &mut Manifest,
     ) -> Result<(), Failure> {
         for content in &self.corrupt {
-            tracing::warn!(object = %content, "an object is corrupt or missing; exporting its group again");
+            tracing::warn!(object = %content, "an object is corrupt, missing or unreadable; exporting its group again");
             self.progress.corrupt_objects += 1;
             self.verifier.force_object_verification(*content);
         }
@@ -510,7 +511,7 @@ impl Upload<'_, '_> {
         let repository = self.repository.clone();
         let size = bytes.len() as u64;
         self.requests
-            .spawn(async move { repository.put_object(&key, bytes).await.map(|()| size) });
+            .spawn(async move { repository.put_content(&key, bytes).await.map(|()| size) });
         Ok(())
     }
 

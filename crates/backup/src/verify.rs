@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bucket::ObjectInfo;
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use model::Failure;
 use storage::transfer::Piece;
@@ -133,7 +134,7 @@ impl Verifier {
             {
                 let count = corrupt.len();
                 problems.push(format!(
-                    "backup {name} has {count} corrupt or missing objects, such as {first}"
+                    "backup {name} has {count} corrupt, missing or unreadable objects, such as {first}"
                 ));
             }
         }
@@ -146,7 +147,7 @@ pub(crate) fn is_intact_backup_record_batch(bytes: &[u8], hash: u128) -> bool {
 }
 
 /// Reads a backed-up day file or batch of database records back from the repository. Returns its
-/// size, or `None` if it is missing or corrupt.
+/// size, or `None` if it is missing, corrupt or unreadable.
 async fn verify_stored_content_hash(
     repository: &Repository,
     content: Content,
@@ -154,7 +155,7 @@ async fn verify_stored_content_hash(
     let mut hasher = Box::new(Xxh3::new());
     let mut size = 0;
     for (key, _) in content.object_keys_and_offsets() {
-        let Some(bytes) = repository.get_object(&key).await? else {
+        let Some(bytes) = read_if_readable(repository, &key).await? else {
             return Ok(None);
         };
         size += bytes.len() as u64;
@@ -166,4 +167,16 @@ async fn verify_stored_content_hash(
         }
     }
     Ok((hasher.digest128() == content.content_hash()).then_some(size))
+}
+
+/// Returns `None` if the object cannot be read although the repository responds. Otherwise a lasting
+/// error of one object would fail every backup, while the cluster can still upload it again.
+async fn read_if_readable(repository: &Repository, key: &str) -> Result<Option<Bytes>, Failure> {
+    match repository.get_object(key).await {
+        Err(failure) if repository.list_objects(BACKUPS).await.is_ok() => {
+            tracing::warn!(error = %failure, "an object is unreadable");
+            Ok(None)
+        }
+        read => read,
+    }
 }

@@ -25,7 +25,7 @@ pub use check::{BucketCheck, CheckOutcome, CheckStop};
 pub use cloud::{CloudConfig, CloudCredentials, CloudProvider};
 pub use destination::{ChecksumAlgorithm, Destination, Encryption, LoadDestination, S3Config};
 pub use http_client::retry::Outage;
-pub use store::{ObjectInfo, Store};
+pub use store::{ObjectInfo, Store, archive_error_code};
 
 impl Destination {
     /// Opens an existing destination, without sending any request.

@@ -51,6 +51,13 @@ pub trait Store: Send + Sync {
     async fn delete(&self, key: &str) -> Result<(), String>;
 }
 
+/// Returns the code in the `error` of a read if S3 or Azure has archived the object. Google Cloud
+/// Storage serves archived objects.
+pub fn archive_error_code(error: &str) -> Option<&'static str> {
+    let codes = ["InvalidObjectState", "BlobArchived"];
+    codes.into_iter().find(|code| error.contains(code))
+}
+
 pub(crate) fn slice_within(bytes: &Bytes, range: Range<u64>) -> Bytes {
     let clamp = |offset: u64| offset.min(bytes.len() as u64) as usize;
     bytes.slice(clamp(range.start)..clamp(range.end))

@@ -29,8 +29,6 @@ use crate::{run_blocking, unavailable};
 const CONCURRENT_PARTS: usize = 2;
 /// For how long all attempts must have failed before requests fail at once.
 const OUTAGE_AFTER: Duration = Duration::from_secs(20);
-/// The error codes of S3 and Azure for an object that is archived.
-const ARCHIVED_CODES: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 /// Begins the problem of an object that exists, but that the bucket does not return.
 pub(crate) const UNREADABLE: &str = "is unreadable";
 
@@ -219,7 +217,7 @@ impl BucketClient {
     async fn reason_for_unreadable_object(&self, key: &str, error: &str) -> Option<&'static str> {
         const DENIED: &str = "AccessDenied";
         if !error.contains(DENIED) {
-            return ARCHIVED_CODES.into_iter().find(|code| error.contains(code));
+            return bucket::archive_error_code(error);
         }
         let marker = self.get(Operation::Probe, &marker_key_beside(key)).await;
         marker.is_ok().then_some(DENIED)

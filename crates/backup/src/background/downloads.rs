@@ -184,7 +184,7 @@ impl BackgroundRestore {
             .await?;
         let reason = match manifest {
             Some(_) if source.settings.skip_corrupt => return Ok(()),
-            Some(_) => "it is corrupt or missing; put it back, or give the day up with isobar.restore.skip_corrupt".to_owned(),
+            Some(_) => "it is corrupt, missing or archived; put it back, or give the day up with isobar.restore.skip_corrupt".to_owned(),
             None => format!("the backup {} is not there; name its location in isobar.restore", source.backup),
         };
         Err(repository.operation_error("restore", &content.to_string(), &reason))

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{BackgroundRestore, CHECK_INTERVAL, Overrides, REOPEN_INTERVAL, RestoreSource};
-use crate::marker::{Activity, Marker};
+use crate::marker::{Activity, Marker, finish_markers};
 use crate::staging::run_blocking;
 
 const REQUEST: &str = "restore-progress";
@@ -169,7 +169,7 @@ impl BackgroundRestore {
                 }
                 Ok(None) => {
                     if let Some(marker) = marker.take() {
-                        marker.delete_marker().await;
+                        marker.finish().await;
                     }
                 }
                 // The report of the progress has the error.
@@ -184,7 +184,7 @@ impl BackgroundRestore {
         let activity = Activity::Restore(source.backup);
         let marker = Marker::create_auto_renewed_marker(&repository, &activity, &[]).await?;
         if let Some(key) = source.marker_key {
-            repository.delete_object(&key).await?;
+            finish_markers(&repository, &key).await;
         }
         Ok(marker)
     }

@@ -1,4 +1,5 @@
-//! `isobar tsdb backup` and `isobar tsdb restore`. Exit codes: 0 success, 1 failure, 2 usage error.
+//! `isobar tsdb backup` and `isobar tsdb restore`. Exit codes: 0 success, 1 failure, 2 usage error,
+//! 4 a restore has skipped samples.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -69,6 +70,7 @@ struct BackupCommand {
 #[command(
     name = "isobar tsdb restore",
     about = "Restore a backup into a data directory that starts as a single node",
+    after_help = "Exit codes: 0 restored, 1 failure, 2 usage error, 4 restored without the samples that --skip-corrupt has skipped.",
     disable_version_flag = true
 )]
 struct RestoreCommand {
@@ -82,7 +84,7 @@ struct RestoreCommand {
     /// The backup to restore [default: the newest].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Skip and name the days whose objects are corrupt or missing, instead of failing.
+    /// Skip and name the days whose objects are corrupt, missing or archived, instead of failing.
     #[arg(long = "skip-corrupt", conflicts_with = "list")]
     skip_corrupt: bool,
     /// Restore only part K of N of the shards. The nodes of all parts form one cluster.
@@ -174,11 +176,13 @@ pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
         );
         server.record_manual_backup().await?;
 
-        for name in repository
-            .prune_backups(&result.progress.name, command.keep)
-            .await?
-        {
-            println!("deleted backup {}", escape_for_terminal(&name));
+        let pruned = (repository.prune_backups(&result.progress.name, command.keep)).await;
+        for name in &pruned.deleted {
+            println!("deleted backup {}", escape_for_terminal(name));
+        }
+        if let Some(failure) = pruned.failure {
+            let reason = escape_for_terminal(&failure.message);
+            eprintln!("warning: old backups or unused objects are kept: {reason}");
         }
 
         if command.verify {
@@ -263,7 +267,8 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    run_with_backup_location(&command.source, async |source| {
+    let mut has_skipped = false;
+    let code = run_with_backup_location(&command.source, async |source| {
         let claim = match check_other_pods(&command).await? {
             Verdict::Restore(claim) => claim,
             Verdict::LeaveToCluster(other) => {
@@ -329,11 +334,8 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         let result =
             backup::restore_backup(&repository, options, dir, &mut new_progress_printer()).await?;
 
-        let extent = if result.skipped.is_empty() {
-            ""
-        } else {
-            " IN PART"
-        };
+        has_skipped = !result.skipped.is_empty();
+        let extent = if has_skipped { " IN PART" } else { "" };
         println!(
             "backup {} is restored{extent}: {result}",
             escape_for_terminal(&result.name)
@@ -349,6 +351,9 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         } else if let Some(ColdRestore { bucket, .. }) = &cold {
             println!("old days are in {bucket:?}; isobar.cold_storage must name the same bucket");
         }
+        println!(
+            "warning: samples that were deleted after this backup began are back; repeat those deletions"
+        );
         println!("retention-size, if it is set, deletes nothing until every node is within it");
         let join_hint = if part.restore_directory_count() > 1 {
             "with --cluster.join of the other parts"
@@ -360,7 +365,8 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
             dir.display()
         );
         Ok(())
-    })
+    });
+    if has_skipped { ExitCode::from(4) } else { code }
 }
 
 async fn repair_cold_objects(

@@ -39,7 +39,8 @@ const DRILL_BANNER: &str = "This cluster is a restore drill: it sends no notific
 /// The web UI banner shown while notifications are held after a restore. It names no tenants,
 /// because all tenants see it.
 const HOLD_BANNER: &str = "This cluster was restored: each tenant's notifications are held until its samples arrive again \
-                    (isobar_restore_notifications_held). `isobar cluster settings restore-mode=off` releases them all.";
+                    (isobar_restore_notifications_held). `isobar cluster settings restore-mode=off` releases them all. \
+                    Samples that were deleted after the backup or snapshot are back; repeat those deletions.";
 
 /// Enforces the restrictions of a restored cluster on one node. In other clusters it restricts
 /// nothing.

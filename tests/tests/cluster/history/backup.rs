@@ -59,6 +59,20 @@ pub(crate) fn run_tsdb_restore_command(data: &Path, source: &[&str]) -> Result<S
     )
 }
 
+/// Restores with `--skip-corrupt`, and fails unless the exit code says that samples were skipped.
+fn restore_in_part(data: &Path, location: &str) -> Result<String> {
+    let path = format!("--storage.tsdb.path={}", data.display());
+    let args = ["restore", &path, "--skip-corrupt", location];
+    let output = build_isobar_tsdb_command().args(args).output()?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.code() == Some(4),
+        "{}: {error}",
+        output.status
+    );
+    Ok(String::from_utf8(output.stdout)?)
+}
+
 #[test]
 fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> {
     let weed = tests::peer::seaweedfs_binary();
@@ -335,7 +349,7 @@ fn corrupt_day_file_can_be_skipped_on_restore_and_is_repaired_by_backup_verify()
         run_tsdb_restore_command(&partial, &[&location]),
         "--skip-corrupt",
     )?;
-    let output = run_tsdb_restore_command(&partial, &["--skip-corrupt", &location])?;
+    let output = restore_in_part(&partial, &location)?;
     let lost = days_with_different_sample_counts(
         &history,
         [&node, &Node::start(&partial, &[NO_CONFIG])?],
@@ -382,7 +396,7 @@ fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_r
     for object in list_backup_files_of_one_shard_by_size(&backups, "records")? {
         let restored = tempfile::tempdir()?;
         flip_bit_in_middle_of_file(&object)?;
-        match run_tsdb_restore_command(restored.path(), &["--skip-corrupt", &location]) {
+        match restore_in_part(restored.path(), &location) {
             Ok(output) => {
                 let lost = days_with_different_sample_counts(
                     &history,
