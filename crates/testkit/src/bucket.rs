@@ -83,6 +83,7 @@ struct State {
     is_unreachable: bool,
     fault: Option<(Operation, Fault)>,
     victim: Option<String>,
+    read_errors: BTreeMap<String, (u16, &'static str)>,
 }
 
 /// A handle of a mock bucket, which serves until the process exits.
@@ -171,6 +172,13 @@ impl MockBucket {
         })
     }
 
+    /// Sets the status and the error code with which reads of the object `key` fail.
+    pub fn set_read_error(&self, key: &str, error: Option<(u16, &'static str)>) {
+        let errors = &mut self.state().read_errors;
+        errors.remove(key);
+        errors.extend(error.map(|error| (key.to_owned(), error)));
+    }
+
     /// Sets whether the bucket closes connections instead of serving their requests.
     pub fn set_unreachable(&self, is_unreachable: bool) {
         self.state().is_unreachable = is_unreachable;
@@ -234,6 +242,11 @@ impl MockBucket {
         let exists = self.state().objects.contains(&key);
         let (delay, admission) = self.state().gate.admit(request, &key, exists);
         std::thread::sleep(delay);
+        let read_error = self.state().read_errors.get(&key).copied();
+        let admission = (read_error.filter(|_| request.method == "GET"))
+            .map_or(admission, |(status, code)| {
+                Admission::Rejected(status, code)
+            });
 
         let response = match admission {
             Admission::Served => self.apply_with_fault(request, &key)?,

@@ -3,6 +3,7 @@
 mod buckets;
 mod from_bucket;
 mod history;
+mod repeated;
 mod size_limit;
 mod support;
 mod thanos;
@@ -78,12 +79,10 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
         ))
     };
     let position = || -> Option<i64> {
-        std::fs::read_to_string(dir.path().join("progress"))
-            .ok()?
-            .split_whitespace()
-            .last()?
-            .parse()
-            .ok()
+        let text = std::fs::read_to_string(dir.path().join("progress")).ok()?;
+        let days: Value = serde_json::from_str(text.lines().last()?).ok()?;
+        let days = days.as_object()?.values();
+        days.filter_map(|day| day["sent_until"].as_i64()).max()
     };
 
     // Throttle the importer's connection, and block it as soon as one more time window is imported,

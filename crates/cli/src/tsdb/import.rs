@@ -3,12 +3,12 @@
 //!
 //! A `source` (`blocks` or `remote`) is read in windows of two hours, oldest first, and target by
 //! target within a window. Memory use therefore does not depend on the size of the source, the
-//! samples of a series arrive in order, and one timestamp is enough to resume. `dry_run`, `send`
+//! samples of a series arrive in order, and one timestamp for each day is enough to resume. `dry_run`, `send`
 //! and `verify` all read the source this way, and `jobs` alternates between the last two. Blocks are
 //! `files` in a directory or a `bucket`.
 //!
 //! Before anything is written, a planning pass rejects label `collisions` and samples that the
-//! `retention` would drop, and a second pass rejects corrupt samples.
+//! `retention` would drop, and a second pass finds corrupt blocks, which are skipped.
 
 #![allow(
     clippy::print_stdout,
@@ -35,6 +35,7 @@ mod merge_check;
 mod prepare;
 mod progress;
 mod remote;
+mod replaced;
 mod retention;
 mod selection;
 mod send;
@@ -140,7 +141,7 @@ struct Import {
     /// Requests in flight.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
     concurrency: u8,
-    /// How long a request is retried while a server is unavailable.
+    /// How long a request is retried while a server or the bucket is unavailable.
     #[arg(long = "retry-timeout", value_name = "DURATION", default_value = "30m", value_parser = parse_duration_flag)]
     retry_timeout: Duration,
     /// As --header, for the remote read endpoint.

@@ -383,7 +383,7 @@ fn importing_ha_replicas_duplicates_no_sparse_samples_for_any_block_length() -> 
 }
 
 #[test]
-fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Result<()> {
+fn a_block_with_a_corrupt_chunk_is_skipped_unless_that_series_is_left_out() -> Result<()> {
     let migration = Migration::new("")?;
     let series =
         ["intact", "broken"].map(|name| (name, migration.evenly_spaced_samples(0, MINUTE, 360)));
@@ -397,13 +397,14 @@ fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Re
     *bytes.last_mut().context("an empty segment")? ^= 1;
     std::fs::write(&segment, bytes)?;
 
-    migration.import_and_check_series("a", &[], 1, "in the series broken{} from", &[])?;
+    let others = [("broken", 240), ("intact", 240)];
+    migration.import_and_check_series("a", &[], 4, "in the series broken{} from", &others)?;
     migration.import_and_check_series(
         "a",
         &["--match=intact"],
         0,
         "selected by --match",
-        &[("intact", 360)],
+        &[("broken", 240), ("intact", 360)],
     )
 }
 

@@ -70,6 +70,7 @@ fn all_tenants_are_imported_from_a_bucket_and_each_day_moves_once() -> Result<()
     let texts = [
         "All 5 tenants are verified",
         "deleted: it is marked for deletion",
+        "the blocks of all tenants with samples of",
     ];
     import("--source.buffer-size=20KiB", 0, &texts)?;
     ensure!(mimir.take_requests().iter().all(|it| it.method == "GET"));

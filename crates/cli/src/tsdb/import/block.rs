@@ -12,7 +12,7 @@ use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
 
 use super::catalog::{Block, prefix_error_with_path};
-use super::files::{Files, OpenFile};
+use super::files::{Files, OpenFile, ReadError};
 use super::label_policy::LabelPolicy;
 use super::merge::SeriesReplicas;
 use super::selection::{Relabeled, Selection, format_series};
@@ -39,16 +39,16 @@ pub(super) fn chunk_overlap(chunk: &ChunkMeta, range: TimeRange) -> Option<TimeR
 }
 
 impl OpenBlock {
-    pub(super) fn new(block: &Block) -> Result<Self, String> {
+    pub(super) fn new(block: &Block) -> Result<Self, ReadError> {
         let index_path = block.dir.join("index");
         let path = block.dir.join("tombstones");
         let file = block.files.open(&index_path)?;
-        let index = Index::open(file).map_err(prefix_error_with_path(&index_path))?;
+        let index = Index::open(file).map_err(ReadError::of_file(&index_path))?;
         let tombstones = match block.files.read(&path) {
-            Ok(bytes) => Tombstones::parse(&bytes).map_err(prefix_error_with_path(&path))?,
+            Ok(bytes) => Tombstones::parse(&bytes).map_err(ReadError::of_file(&path))?,
             // Thanos and Mimir do not upload the tombstones file, so it may be missing.
             Err(error) if error.kind() == ErrorKind::NotFound => Tombstones::default(),
-            Err(error) => return Err(prefix_error_with_path(&path)(error)),
+            Err(error) => return Err(ReadError::of_file(&path)(error)),
         };
         Ok(Self {
             block: block.clone(),
@@ -76,7 +76,7 @@ impl OpenBlock {
         range: TimeRange,
         selection: &Selection,
         mut visit: impl FnMut(&SeriesEntry, &Relabeled) -> Result<(), String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReadError> {
         let mut position = 0;
         while let Some(series) = self.next_selected_series(&mut position, range, selection)? {
             visit(&self.entry, &series).map_err(prefix_error_with_path(&self.index_path))?;
@@ -91,11 +91,11 @@ impl OpenBlock {
         position: &mut u64,
         range: TimeRange,
         selection: &Selection,
-    ) -> Result<Option<Relabeled>, String> {
+    ) -> Result<Option<Relabeled>, ReadError> {
         while self
             .index
             .next_series(position, &mut self.entry)
-            .map_err(prefix_error_with_path(&self.index_path))?
+            .map_err(ReadError::of_file(&self.index_path))?
         {
             if self
                 .entry
@@ -119,7 +119,7 @@ impl OpenBlock {
         series: &Relabeled,
         range: TimeRange,
         mut visit: impl FnMut(&SeriesData) -> Result<(), String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReadError> {
         let keep = self.tombstones.timestamp_filter(self.entry.id, range);
         let mut data = SeriesData::default();
         for chunk in self
@@ -136,16 +136,16 @@ impl OpenBlock {
         Ok(())
     }
 
-    fn relabel_current_series(&mut self, selection: &Selection) -> Result<Relabeled, String> {
+    fn relabel_current_series(&mut self, selection: &Selection) -> Result<Relabeled, ReadError> {
         let original = self
             .index
             .resolve_labels(&self.entry)
-            .map_err(prefix_error_with_path(&self.index_path))?;
-        selection.relabel_series(
+            .map_err(ReadError::of_file(&self.index_path))?;
+        Ok(selection.relabel_series(
             original,
             &self.block.external,
             &self.block.series_replica_labels,
-        )
+        )?)
     }
 
     /// Returns the labels and chunks of series `id`.
@@ -153,10 +153,10 @@ impl OpenBlock {
         &mut self,
         id: u64,
         selection: &Selection,
-    ) -> Result<(Relabeled, &[ChunkMeta]), String> {
+    ) -> Result<(Relabeled, &[ChunkMeta]), ReadError> {
         self.index
             .read_series(id, &mut self.entry)
-            .map_err(prefix_error_with_path(&self.index_path))?;
+            .map_err(ReadError::of_file(&self.index_path))?;
         Ok((self.relabel_current_series(selection)?, &self.entry.chunks))
     }
 
@@ -168,7 +168,7 @@ impl OpenBlock {
         range: TimeRange,
         selection: &Selection,
         replicas: &mut SeriesReplicas,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReadError> {
         let (series, _) = self.look_up_series(id, selection)?;
         let mut data = SeriesData {
             labels: series.labels,
@@ -222,7 +222,7 @@ impl Segments {
         series: &Labels,
         keep: &dyn Fn(i64) -> bool,
         into: &mut SeriesData,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReadError> {
         if self.open.len() >= MAX_OPEN_SEGMENTS && !self.open.contains_key(&chunk.segment) {
             self.open.pop_first();
         }
@@ -233,7 +233,7 @@ impl Segments {
                     .directory
                     .join(format!("{:06}", u64::from(chunk.segment) + 1));
                 let file = self.files.open(&path)?;
-                let segment = Segment::open(file).map_err(prefix_error_with_path(&path))?;
+                let segment = Segment::open(file).map_err(ReadError::of_file(&path))?;
                 vacant.insert((path, segment))
             }
         };
@@ -241,13 +241,12 @@ impl Segments {
         segment
             .read_chunk(chunk.offset, MAX_DECODED_CHUNK, keep, into)
             .map_err(|error| {
-                format!(
-                    "{}: {error}, in the series {} from {} to {}",
-                    path.display(),
+                ReadError::of_file(path)(error).with_suffix(&format!(
+                    ", in the series {} from {} to {}",
                     format_series(series),
                     format_rfc3339(chunk.min_time),
                     format_rfc3339(chunk.max_time)
-                )
+                ))
             })
     }
 }

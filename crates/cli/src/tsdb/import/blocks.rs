@@ -6,12 +6,17 @@
 //! series. If there are too many entries to sort at once, the indexes are scanned again for each
 //! range of keys.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
 use model::TimeRange;
 
 use super::block::{OpenBlock, chunk_overlap};
 use super::catalog::Block;
+use super::checkpoint::short_hash;
 use super::collisions::{self, CollisionCandidates, ScannedBlock};
 use super::entries::{Entry, MAX_ENTRIES, SmallestEntries};
+use super::files::ReadError;
 use super::isolated_samples::{IsolatedSampleFinder, IsolatedSamples};
 use super::label_policy::AMBIGUOUS_LABEL;
 use super::merge::{MergeReport, SeriesReplicas};
@@ -19,7 +24,7 @@ use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, format_series};
 use super::source::{
-    EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, intersect_ranges,
+    DAY_MS, EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, intersect_ranges,
     time_range_covering_both,
 };
 use super::target_replicas::TargetReplicaCheck;
@@ -38,10 +43,20 @@ pub(super) struct BlockSource {
     /// replicas. Filled by `check_samples_are_decodable`.
     isolated_samples: IsolatedSamples,
     report: MergeReport,
+    omissions: Vec<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Usage {
+    Needed,
+    /// An earlier run has finished all its days.
+    Finished,
+    Skipped,
 }
 
 struct BlockState {
     block: Block,
+    usage: Usage,
     /// The time range of the block's selected chunks. Set by `plan_import_time_windows`.
     range: Option<TimeRange>,
     /// Whether the block or any of its series has a replica label. The series are taken into
@@ -50,11 +65,26 @@ struct BlockState {
     open: Option<OpenBlock>,
 }
 
+impl BlockState {
+    fn days(&self) -> RangeInclusive<i64> {
+        let meta = &self.block.meta;
+        let last = meta.max_time.saturating_sub(1).max(meta.min_time);
+        meta.min_time.div_euclid(DAY_MS)..=last.div_euclid(DAY_MS)
+    }
+
+    /// Continues without the block if `error` allows that, and returns the omission.
+    fn skip(&mut self, error: ReadError) -> Result<String, String> {
+        (self.usage, self.range) = (Usage::Skipped, None);
+        error.into_omission(&self.block.dir)
+    }
+}
+
 impl BlockSource {
     pub(super) fn new(blocks: Vec<Block>, selection: Selection) -> Self {
         let initial_state = |block: Block| BlockState {
             has_replicas: !block.replica.is_empty(),
             block,
+            usage: Usage::Needed,
             range: None,
             open: None,
         };
@@ -63,6 +93,7 @@ impl BlockSource {
             selection,
             isolated_samples: IsolatedSamples::default(),
             report: MergeReport::default(),
+            omissions: Vec::new(),
         }
     }
 
@@ -80,14 +111,33 @@ impl BlockSource {
 }
 
 impl Source for BlockSource {
-    fn source_id_for_progress_file(&self) -> String {
+    fn fingerprint_of_day(&self, day: i64) -> String {
+        let used = (self.blocks.iter())
+            .filter(|it| it.usage != Usage::Skipped && it.days().contains(&day));
         let describe = |BlockState { block, .. }: &BlockState| {
             format!(
                 "{} {:?} {:?};",
                 block.meta.ulid, block.external, block.replica
             )
         };
-        self.blocks.iter().map(describe).collect()
+        short_hash(&String::from_iter(used.map(describe)))
+    }
+
+    fn leave_out_finished_days(&mut self, days: &BTreeMap<i64, bool>) {
+        for state in &mut self.blocks {
+            let mut earlier = days.range(state.days()).peekable();
+            if earlier.peek().is_some() && earlier.all(|(_, is_finished)| *is_finished) {
+                state.usage = Usage::Finished;
+            }
+        }
+    }
+
+    fn take_omissions(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.omissions)
+    }
+
+    fn isolated_samples(&mut self) -> Option<&mut IsolatedSamples> {
+        Some(&mut self.isolated_samples)
     }
 
     fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
@@ -100,40 +150,38 @@ impl Source for BlockSource {
         let steps = self.build_progress_plan_with_one_step_per_block();
         let mut progress = Progress::new("reading indexes", &steps);
 
-        for (
-            BlockState {
-                block,
-                range: selected,
-                has_replicas,
-                ..
-            },
-            step,
-        ) in self.blocks.iter_mut().zip(&steps.windows)
-        {
+        for (state, step) in self.blocks.iter_mut().zip(&steps.windows) {
             progress.begin_import_time_window(step);
-            let block = &*block;
-            let mut has_candidates = false;
-            let mut open = OpenBlock::new(block)?;
-            open.reset_caches(SYMBOL_CACHE_BYTES);
-            open.scan_series(selection.range, selection, |entry, series| {
-                if block.is_replica_ambiguous && series.original.get(AMBIGUOUS_LABEL).is_some() {
-                    return Err(format!(
-                        "the label {AMBIGUOUS_LABEL} of {} may name a replica of an HA pair. Nothing was written. Pass \
-                         --replica-label for each --query.replica-label of Thanos; other labels are kept",
-                        format_series(&series.original)
-                    ));
-                }
-                *has_replicas |= !series.replica.is_empty();
-                has_candidates = has_candidates || candidates.may_collide_after_relabeling(block, series, selection);
+            if state.usage != Usage::Needed {
+                continue;
+            }
+            let (block, mut has_candidates) = (&state.block, false);
+            let scanned = OpenBlock::new(block).and_then(|mut open| {
+                open.reset_caches(SYMBOL_CACHE_BYTES);
+                open.scan_series(selection.range, selection, |entry, series| {
+                    if block.is_replica_ambiguous && series.original.get(AMBIGUOUS_LABEL).is_some() {
+                        return Err(format!(
+                            "the label {AMBIGUOUS_LABEL} of {} may name a replica of an HA pair. Nothing was written. Pass \
+                             --replica-label for each --query.replica-label of Thanos; other labels are kept",
+                            format_series(&series.original)
+                        ));
+                    }
+                    state.has_replicas |= !series.replica.is_empty();
+                    has_candidates = has_candidates || candidates.may_collide_after_relabeling(block, series, selection);
 
-                for range in entry.chunks.iter().filter_map(|chunk| chunk_overlap(chunk, selection.range)) {
-                    plan_builder.add_sample_time_range(range)?;
-                    retention.check_series_against_retention(&series.labels, range);
-                    *selected = Some(selected.map_or(range, |so_far| time_range_covering_both(so_far, range)));
-                }
-                Ok(())
-            })?;
-            scanned_blocks.extend(selected.map(|range| ScannedBlock {
+                    for range in entry.chunks.iter().filter_map(|chunk| chunk_overlap(chunk, selection.range)) {
+                        plan_builder.add_sample_time_range(range)?;
+                        retention.check_series_against_retention(&series.labels, range);
+                        state.range = Some(state.range.map_or(range, |so_far| time_range_covering_both(so_far, range)));
+                    }
+                    Ok(())
+                })
+            });
+            if let Err(error) = scanned {
+                self.omissions.push(state.skip(error)?);
+            }
+            let block = &state.block;
+            scanned_blocks.extend(state.range.map(|range| ScannedBlock {
                 block,
                 range,
                 has_candidates,
@@ -143,7 +191,7 @@ impl Source for BlockSource {
         progress.finish_progress_report();
 
         collisions::fail_if_imported_series_collide(&scanned_blocks, &candidates, selection)?;
-        plan_builder.build_import_plan()
+        Ok(plan_builder.build_import_plan())
     }
 
     fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String> {
@@ -153,19 +201,19 @@ impl Source for BlockSource {
 
         for group in self
             .blocks
-            .chunk_by(|a, b| a.block.external == b.block.external)
+            .chunk_by_mut(|a, b| a.block.external == b.block.external)
         {
             let has_replicas = group.iter().any(|state| state.has_replicas);
-            for (state, step) in group.iter().zip(&mut steps) {
+            for (state, step) in group.iter_mut().zip(&mut steps) {
                 progress.begin_import_time_window(step);
                 if state.range.is_some() && (has_replicas || purpose == Purpose::Write) {
-                    let isolated_samples = has_replicas.then_some(&mut self.isolated_samples);
-                    check_block_chunks(
-                        &state.block,
-                        &self.selection,
-                        isolated_samples,
-                        &mut progress,
-                    )?;
+                    let mut found = IsolatedSamples::default();
+                    let isolated = has_replicas.then_some(&mut found);
+                    match check_block_chunks(&state.block, &self.selection, isolated, &mut progress)
+                    {
+                        Ok(()) => self.isolated_samples.append(found),
+                        Err(error) => self.omissions.push(state.skip(error)?),
+                    }
                 }
             }
         }
@@ -256,7 +304,7 @@ fn check_block_chunks(
     selection: &Selection,
     mut isolated_samples: Option<&mut IsolatedSamples>,
     progress: &mut Progress,
-) -> Result<(), String> {
+) -> Result<(), ReadError> {
     let mut open = OpenBlock::new(block)?;
     open.reset_caches(SYMBOL_CACHE_BYTES);
 

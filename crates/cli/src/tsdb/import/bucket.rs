@@ -9,21 +9,26 @@ use std::io::{self, Write as _};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
-use bucket::{Destination, Store};
+use bucket::{Destination, Store, archive_error_code};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use model::time::format_rfc3339;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 use super::catalog::{Block, DELETION_MARK, META};
 
 const RANGE_BYTES: u64 = 8 << 20;
 const CONCURRENT_RANGES: usize = 8;
 const CONCURRENT_SMALL_FILES: usize = 32;
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The objects of a bucket, as files below the path `root`.
 pub(super) struct BucketFiles {
     store: Arc<dyn Store>,
+    retry_timeout: Duration,
     runtime: Handle,
     pub(super) root: PathBuf,
     sizes: BTreeMap<PathBuf, u64>,
@@ -46,6 +51,7 @@ impl BucketFiles {
     pub(super) fn list(
         (destination, directory): (&Destination, &str),
         (buffer_dir, buffer_bytes): (PathBuf, u64),
+        retry_timeout: Duration,
         runtime: Handle,
     ) -> Result<Self, String> {
         let failed = |error| format!("failed to read {destination}: {error}");
@@ -55,9 +61,12 @@ impl BucketFiles {
 
         let is_small = |key: &&String| key.ends_with(META) || key.ends_with(DELETION_MARK);
         let reads = objects.keys().filter(is_small).map(async |key| {
-            // A block that was deleted since the listing has no metadata.
-            let bytes = store.get(key).await?;
-            Ok::<_, String>(bytes.map(|bytes| (root.join(key), bytes)))
+            match read_through_outage(&*store, retry_timeout, || store.get(key)).await {
+                // The block is skipped when the file is read again.
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
+                Err(error) => Err(error.to_string()),
+                Ok(bytes) => Ok(Some((root.join(key), bytes))),
+            }
         });
         let reads = stream::iter(reads).buffer_unordered(CONCURRENT_SMALL_FILES);
         let small_files: Vec<_> = runtime.block_on(reads.try_collect()).map_err(failed)?;
@@ -69,6 +78,7 @@ impl BucketFiles {
                 .collect(),
             small_files: small_files.into_iter().flatten().collect(),
             store,
+            retry_timeout,
             runtime,
             root,
             buffer_dir,
@@ -88,6 +98,27 @@ impl BucketFiles {
 
     /// Fails unless the buffer has room for all `blocks` that overlap at any time.
     pub(super) fn check_buffer_fits(&self, blocks: &[Block]) -> Result<(), String> {
+        self.find_buffer_overflow(blocks).map_or(Ok(()), |(time, mib)| {
+            Err(format!(
+                "the blocks with samples of {time} do not fit into the buffer. Nothing was written. Pass --source.buffer-size={mib}MiB \
+                 or more, and a --source.buffer-dir with that much room"
+            ))
+        })
+    }
+
+    /// The tenants take turns with each day, so each evicts the `blocks` of the others.
+    pub(super) fn warn_unless_buffer_fits_all_tenants(&self, blocks: &[Block]) {
+        if let Some((time, mib)) = self.find_buffer_overflow(blocks) {
+            eprintln!(
+                "warning: the blocks of all tenants with samples of {time} do not fit into the buffer, so a block may be downloaded \
+                 again for each of its days. --source.buffer-size={mib}MiB avoids that"
+            );
+        }
+    }
+
+    /// Returns the time at which the overlapping `blocks` are largest, and their size in MiB, if that
+    /// exceeds the buffer.
+    fn find_buffer_overflow(&self, blocks: &[Block]) -> Option<(String, i128)> {
         let mut changes = Vec::new();
         for block in blocks {
             let bytes = self
@@ -101,15 +132,8 @@ impl BucketFiles {
             *total += bytes;
             Some((*total, time))
         });
-        match totals.max() {
-            Some((bytes, time)) if bytes > self.buffer_bytes.into() => Err(format!(
-                "the blocks with samples of {} do not fit into the buffer. Nothing was written. Pass --source.buffer-size={}MiB \
-                 or more, and a --source.buffer-dir with that much room",
-                model::time::format_rfc3339(time),
-                (bytes >> 20) + 1
-            )),
-            _ => Ok(()),
-        }
+        let (bytes, time) = totals.max()?;
+        (bytes > self.buffer_bytes.into()).then(|| (format_rfc3339(time), (bytes >> 20) + 1))
     }
 
     fn key_and_size(&self, path: &Path) -> io::Result<(String, u64)> {
@@ -123,11 +147,8 @@ impl BucketFiles {
             return Ok(bytes.to_vec());
         }
         let (key, _) = self.key_and_size(path)?;
-        let bytes = self.runtime.block_on(self.store.get(&key));
-        Ok(bytes
-            .map_err(io::Error::other)?
-            .ok_or_else(deleted_error)?
-            .to_vec())
+        let read = read_through_outage(&*self.store, self.retry_timeout, || self.store.get(&key));
+        Ok(self.runtime.block_on(read)?.to_vec())
     }
 
     pub(super) fn open(&self, path: &Path) -> io::Result<Arc<File>> {
@@ -181,13 +202,15 @@ impl BucketFiles {
         let mut file = tempfile::tempfile_in(&self.buffer_dir).map_err(in_buffer)?;
         let starts = (0..size).step_by(RANGE_BYTES as usize);
         let ranges = starts.map(|start| {
-            self.store
-                .get_range(key, start..size.min(start + RANGE_BYTES))
+            let read = move || {
+                self.store
+                    .get_range(key, start..size.min(start + RANGE_BYTES))
+            };
+            read_through_outage(&*self.store, self.retry_timeout, read)
         });
         let mut ranges = stream::iter(ranges).buffered(CONCURRENT_RANGES);
         while let Some(bytes) = ranges.next().await {
-            let bytes = bytes.map_err(io::Error::other)?.ok_or_else(deleted_error)?;
-            file.write_all(&bytes).map_err(in_buffer)?;
+            file.write_all(&bytes?).map_err(in_buffer)?;
         }
         match file.metadata()?.len() == size {
             true => Ok(file),
@@ -196,8 +219,31 @@ impl BucketFiles {
     }
 }
 
-fn deleted_error() -> io::Error {
-    io::Error::other(
-        "it was deleted during the import; stop the compactor, and run the command again",
-    )
+/// Repeats `read` while the bucket is unavailable, for up to `timeout`. The error is of the kind
+/// `InvalidData` if a listed object is missing or archived.
+async fn read_through_outage<F: Future<Output = Result<Option<Bytes>, String>>>(
+    store: &dyn Store,
+    timeout: Duration,
+    read: impl Fn() -> F,
+) -> io::Result<Bytes> {
+    let started = Instant::now();
+    let unusable = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
+    loop {
+        let error = match read().await {
+            Ok(Some(bytes)) => return Ok(bytes),
+            Ok(None) => {
+                let reason = "it was deleted during the import; stop the compactor, and run the command again";
+                return Err(unusable(reason.to_owned()));
+            }
+            Err(error) => error,
+        };
+        if let Some(code) = archive_error_code(&error) {
+            return Err(unusable(format!("it is archived ({code})")));
+        }
+        // The store has logged its failed attempts.
+        if store.outage().is_none() || started.elapsed() >= timeout {
+            return Err(io::Error::other(error));
+        }
+        tokio::time::sleep(OUTAGE_RETRY_DELAY).await;
+    }
 }

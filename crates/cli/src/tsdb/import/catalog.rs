@@ -10,8 +10,9 @@ use formats::tsdb::Meta;
 use model::time::{format_duration, format_rfc3339};
 use model::{Labels, TimeRange};
 
-use super::files::Files;
+use super::files::{Files, ReadError};
 use super::label_policy::{LabelPolicy, REPLICA_LABELS};
+use super::replaced::is_replaced_by;
 use super::selection::format_series;
 use super::source::intersect_ranges;
 
@@ -61,12 +62,18 @@ pub(super) fn file_name_of_path(path: &Path) -> String {
         .into_owned()
 }
 
-/// Whether `dir` is a block. Unfinished blocks, which have a suffix such as `.tmp-for-creation`
-/// after their ID, do not count.
+/// Whether `dir` is a block, or was one before it was renamed. Unfinished blocks, which have a suffix
+/// such as `.tmp-for-creation` after their ID, do not count.
 fn is_block_dir(files: &Files, dir: &Path) -> Result<bool, String> {
     let name = file_name_of_path(dir);
     Ok(files.is_dir(dir)
         && (is_block_id(&name) || !name.contains(".tmp") && files.exists(&dir.join(META))?))
+}
+
+/// Whether Prometheus, Thanos and Mimir would ignore the block `dir` of `source`. Mimir's runbook
+/// hides a corrupt block as `corrupted-ULID`.
+pub(super) fn is_renamed(source: &Path, dir: &Path) -> bool {
+    dir != source && !is_block_id(&file_name_of_path(dir))
 }
 
 fn is_block_id(name: &str) -> bool {
@@ -103,7 +110,20 @@ pub(super) fn find_blocks(
 
     let dirs = list_block_dirs(files, source)?;
     for dir in &dirs {
-        let mark = read_deletion_mark(files, source, dir)?;
+        if is_renamed(source, dir) {
+            catalog.omissions.push(format!(
+                "skipping block {}: its name is no ULID, so its server ignores it too. To import it, name it as the source",
+                file_name_of_path(dir)
+            ));
+            continue;
+        }
+        let mark = match read_deletion_mark(files, source, dir) {
+            Ok(mark) => mark,
+            Err(error) => {
+                catalog.omissions.push(error.into_omission(dir)?);
+                continue;
+            }
+        };
         // Deleting a block removes its `meta.json` first, so a marked block without that file is
         // partly deleted.
         if mark.is_some() && !files.exists(&dir.join(META))? {
@@ -121,7 +141,13 @@ pub(super) fn find_blocks(
             ));
             continue;
         }
-        let block = read_block_meta(files, dir, policy)?;
+        let block = match read_block_meta(files, dir, policy) {
+            Ok(block) => block,
+            Err(error) => {
+                catalog.omissions.push(error.into_omission(dir)?);
+                continue;
+            }
+        };
         if !policy.is_tenant_selected(&block.meta) {
             has_other_tenants = true;
             continue;
@@ -194,7 +220,11 @@ pub(super) fn find_blocks(
 }
 
 /// Returns the text of the block's deletion mark, if it has one.
-fn read_deletion_mark(files: &Files, source: &Path, dir: &Path) -> Result<Option<String>, String> {
+fn read_deletion_mark(
+    files: &Files,
+    source: &Path,
+    dir: &Path,
+) -> Result<Option<String>, ReadError> {
     // Mimir also keeps a copy of each deletion mark in the `markers` directory.
     let global_mark = source
         .join("markers")
@@ -203,7 +233,7 @@ fn read_deletion_mark(files: &Files, source: &Path, dir: &Path) -> Result<Option
         if files.exists(&path)? {
             return (files.read(&path))
                 .map(|text| Some(String::from_utf8_lossy(&text).into_owned()))
-                .map_err(prefix_error_with_path(&path));
+                .map_err(ReadError::of_file(&path));
         }
     }
     Ok(None)
@@ -213,15 +243,10 @@ pub(super) fn read_block_meta(
     files: &Files,
     dir: &Path,
     policy: &LabelPolicy,
-) -> Result<Block, String> {
+) -> Result<Block, ReadError> {
     let path = dir.join(META);
-    let json = files.read(&path).map_err(|error| {
-        format!(
-            "{}: {error}; if the block is an unfinished upload, move it out of the directory",
-            path.display()
-        )
-    })?;
-    let meta = Meta::parse(&json).map_err(prefix_error_with_path(&path))?;
+    let json = files.read(&path).map_err(ReadError::of_file(&path))?;
+    let meta = Meta::parse(&json).map_err(ReadError::of_file(&path))?;
     let labels = Labels::from_pairs(&meta.labels).map_err(prefix_error_with_path(&path))?;
 
     Ok(Block {
@@ -237,44 +262,6 @@ pub(super) fn read_block_meta(
 }
 
 impl Catalog {
-    /// Whether every original block that was compacted into `block` is also contained in one of the
-    /// blocks to import.
-    fn includes_compaction_sources_of(&self, block: &Block) -> bool {
-        let mut missing: BTreeSet<&String> = block.meta.sources.iter().collect();
-        for source in self
-            .blocks
-            .iter()
-            .flat_map(|imported| &imported.meta.sources)
-        {
-            missing.remove(source);
-        }
-        missing.is_empty()
-    }
-
-    /// Whether the imported blocks cover the time range of `block`. Blocks of another replica do
-    /// not count, because that replica may have had an outage.
-    fn covers_time_range_of_block(&self, block: &Block) -> bool {
-        let is_same_sender = |raw: &&Block| {
-            raw.external == block.external
-                && (raw.replica == block.replica || raw.replica.is_empty())
-        };
-        let mut raw: Vec<&Meta> = self
-            .blocks
-            .iter()
-            .filter(is_same_sender)
-            .map(|raw| &raw.meta)
-            .collect();
-        raw.sort_by_key(|meta| meta.min_time);
-
-        // Tolerate small gaps between blocks, because a block begins with its first sample, which
-        // is a little after the end of the block before.
-        let extend = |covered: i64, meta: &&Meta| match meta.min_time.saturating_sub(covered) {
-            ..=formats::import::LOOKBACK_MS => covered.max(meta.max_time),
-            _ => covered,
-        };
-        raw.iter().fold(block.meta.min_time, extend) >= block.meta.max_time
-    }
-
     /// Records that a block with a deletion mark is skipped. Unless other blocks replace it, this
     /// is reported as omitted data: a copy of the directory made during a compaction can have the
     /// mark but lack the replacement block.
@@ -284,10 +271,7 @@ impl Catalog {
             file_name_of_path(&block.dir)
         );
         let was_compacted = mark.contains("compacted block");
-        if block.meta.resolution != 0
-            || self.includes_compaction_sources_of(block)
-            || !was_compacted && self.covers_time_range_of_block(block)
-        {
+        if block.meta.resolution != 0 || is_replaced_by(block, &self.blocks, !was_compacted) {
             self.notes.push(skipping);
         } else {
             self.omissions.push(format!(
@@ -308,7 +292,7 @@ impl Catalog {
             file_name_of_path(&block.dir),
             format_duration(resolution)
         );
-        if self.includes_compaction_sources_of(block) || self.covers_time_range_of_block(block) {
+        if is_replaced_by(block, &self.blocks, true) {
             self.notes
                 .push(format!("{skipping}, and raw blocks cover its time range"));
         } else {

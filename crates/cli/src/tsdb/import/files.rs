@@ -6,16 +6,80 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use formats::tsdb::ReadAt;
+use formats::tsdb::{BlockError, ReadAt};
 
 use super::bucket::BucketFiles;
-use super::catalog::prefix_error_with_path;
+use super::catalog::{file_name_of_path, prefix_error_with_path};
 
 /// Where the paths of an import point to.
 #[derive(Clone, Debug)]
 pub(super) enum Files {
     Local,
     Bucket(Arc<BucketFiles>),
+}
+
+/// Why a block cannot be read.
+#[derive(Debug)]
+pub(super) enum ReadError {
+    /// One of its files is corrupt, missing or archived. The import continues without the block.
+    Unusable(String),
+    /// Any other error, such as denied access or an outage, which says nothing about the block.
+    Other(String),
+}
+
+impl ReadError {
+    /// Returns a function that classifies an error of the file `path`.
+    pub(super) fn of_file<E: Into<BlockError>>(path: &Path) -> impl Fn(E) -> Self + '_ {
+        move |error| {
+            let error = error.into();
+            let is_unusable = match &error {
+                BlockError::Io(error) => {
+                    matches!(
+                        error.kind(),
+                        io::ErrorKind::NotFound | io::ErrorKind::InvalidData
+                    )
+                }
+                BlockError::Corrupt { .. } | BlockError::Meta(_) => true,
+                BlockError::Unsupported { .. } => false,
+            };
+            let kind = if is_unusable {
+                Self::Unusable
+            } else {
+                Self::Other
+            };
+            kind(prefix_error_with_path(path)(error))
+        }
+    }
+
+    pub(super) fn with_suffix(mut self, suffix: &str) -> Self {
+        let (Self::Unusable(message) | Self::Other(message)) = &mut self;
+        message.push_str(suffix);
+        self
+    }
+
+    /// Returns the message with which the block in `dir` is skipped, or else the error that ends the
+    /// import.
+    pub(super) fn into_omission(self, dir: &Path) -> Result<String, String> {
+        match self {
+            Self::Unusable(reason) => Ok(format!(
+                "skipping block {}: {reason}",
+                file_name_of_path(dir)
+            )),
+            Self::Other(error) => Err(error),
+        }
+    }
+}
+
+impl From<String> for ReadError {
+    fn from(message: String) -> Self {
+        Self::Other(message)
+    }
+}
+
+impl From<ReadError> for String {
+    fn from((ReadError::Unusable(message) | ReadError::Other(message)): ReadError) -> Self {
+        message
+    }
 }
 
 /// An open file. While one from a bucket is open, it keeps its room in the buffer.
@@ -72,11 +136,11 @@ impl Files {
         }
     }
 
-    pub(super) fn open(&self, path: &Path) -> Result<OpenFile, String> {
+    pub(super) fn open(&self, path: &Path) -> Result<OpenFile, ReadError> {
         let file = match self {
             Self::Local => File::open(path).map(Arc::new),
             Self::Bucket(bucket) => bucket.open(path),
         };
-        file.map(OpenFile).map_err(prefix_error_with_path(path))
+        file.map(OpenFile).map_err(ReadError::of_file(path))
     }
 }

@@ -75,14 +75,7 @@ impl IsolatedSamples {
         }
 
         let series_hash = labels.hash128() as u64;
-        let replica = self
-            .replicas
-            .iter()
-            .position(|existing| *existing == name)
-            .unwrap_or_else(|| {
-                self.replicas.push(name);
-                self.replicas.len() - 1
-            });
+        let replica = self.number_of_replica(name);
         for (timestamp, value) in finder.found {
             self.samples.push(IsolatedSample {
                 series_hash,
@@ -91,6 +84,66 @@ impl IsolatedSamples {
                 value_bits: value.to_bits(),
             });
         }
+    }
+
+    fn number_of_replica(&mut self, name: ReplicaName) -> usize {
+        let known = self.replicas.iter().position(|existing| *existing == name);
+        known.unwrap_or_else(|| {
+            self.replicas.push(name);
+            self.replicas.len() - 1
+        })
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        let names = other.replicas.into_iter();
+        let numbers = Vec::from_iter(names.map(|name| self.number_of_replica(name)));
+        let renumbered = other.samples.into_iter().map(|sample| IsolatedSample {
+            replica: numbers[sample.replica],
+            ..sample
+        });
+        self.samples.extend(renumbered);
+    }
+
+    /// Returns a line of JSON with the replicas, followed by the samples. `None` if there are none.
+    pub(super) fn encode(&self) -> Option<Vec<u8>> {
+        self.samples.first()?;
+        let names = self.replicas.iter();
+        let names = names.map(|(a, b)| [a, b].map(|labels| Vec::from_iter(labels.iter())));
+        let mut out = format!("{}\n", serde_json::json!(Vec::from_iter(names))).into_bytes();
+        for it in &self.samples {
+            let fields = [
+                it.series_hash,
+                it.replica as u64,
+                it.timestamp.cast_unsigned(),
+                it.value_bits,
+            ];
+            out.extend(fields.into_iter().flat_map(u64::to_le_bytes));
+        }
+        Some(out)
+    }
+
+    /// Decodes the samples whose timestamp `keep` accepts.
+    pub(super) fn decode(bytes: &[u8], keep: impl Fn(i64) -> bool) -> Option<Self> {
+        let (names, records) = bytes.split_at(bytes.iter().position(|it| *it == b'\n')? + 1);
+        let names: Vec<[Vec<(String, String)>; 2]> = serde_json::from_slice(names).ok()?;
+        let mut decoded = Self::default();
+        for [a, b] in names {
+            (decoded.replicas).push((Labels::from_pairs(a).ok()?, Labels::from_pairs(b).ok()?));
+        }
+        for fields in records.as_chunks::<8>().0.as_chunks::<4>().0 {
+            let [series_hash, replica, timestamp, value_bits] = fields.map(u64::from_le_bytes);
+            let (replica, timestamp) = (usize::try_from(replica).ok()?, timestamp.cast_signed());
+            decoded.replicas.get(replica)?;
+            decoded
+                .samples
+                .extend(keep(timestamp).then_some(IsolatedSample {
+                    series_hash,
+                    replica,
+                    timestamp,
+                    value_bits,
+                }));
+        }
+        Some(decoded)
     }
 
     /// Sorts and deduplicates the samples. Must be called before

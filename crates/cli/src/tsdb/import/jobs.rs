@@ -27,9 +27,8 @@ pub(super) struct Job {
     pub(super) client: Arc<Client>,
     pub(super) retention: Retention,
     pub(super) scope: VerificationScope,
-    /// The progress file, and the time until which earlier runs have sent the samples. `None` if the
-    /// job only verifies.
-    pub(super) checkpoint: Option<(Checkpoint, i64)>,
+    /// `None` if the job only verifies.
+    pub(super) checkpoint: Option<Checkpoint>,
 }
 
 /// Prefixes an error with the tenant that it concerns.
@@ -42,11 +41,7 @@ pub(super) fn name_tenant(tenant: Option<&str>) -> impl Fn(String) -> String {
 
 impl Job {
     fn unsent_windows(&self) -> impl Iterator<Item = Window> {
-        let sent_until = self
-            .checkpoint
-            .as_ref()
-            .map_or(i64::MAX, |(_, until)| *until);
-        (self.plan.windows.iter()).filter_map(move |window| window.after(sent_until))
+        (self.plan.windows.iter()).filter_map(|it| self.checkpoint.as_ref()?.unsent_part(*it))
     }
 
     fn send_day(
@@ -59,8 +54,8 @@ impl Job {
             progress.begin_import_time_window(&window);
             let source = (&mut *self.source as _, window.range);
             sent.send_window(source, (pipeline, &self.client), &self.retention, progress)?;
-            if let Some((checkpoint, _)) = &self.checkpoint {
-                checkpoint.save_imported_until(window.range.until)?;
+            if let Some(checkpoint) = &mut self.checkpoint {
+                checkpoint.record_sent(window)?;
             }
         }
         Ok(())
@@ -72,39 +67,45 @@ impl Job {
         verified: &mut Verified,
         (pipeline, progress): (&BatchPipeline<'_>, &mut Progress),
     ) -> Result<(), String> {
-        for window in self.plan.windows.iter().filter(|it| it.day() == day) {
+        let windows = Vec::from_iter(self.plan.windows.iter().filter(|it| it.day() == day));
+        for window in &windows {
             progress.begin_import_time_window(window);
             let source = (&mut *self.source as _, window.range);
             verified.verify_window(source, (pipeline, &self.client), progress)?;
         }
-        Ok(())
+        let outcome = verified.outcome_of_day(day).filter(|_| !windows.is_empty());
+        match self.checkpoint.as_mut().zip(outcome) {
+            Some((checkpoint, outcome)) => checkpoint.record_verified(day, outcome),
+            None => Ok(()),
+        }
     }
 
-    fn finish(self, sent: &Sent, verified: Verified) -> Result<Verdict, String> {
+    fn print_result(self, sent: &Sent, verified: Verified) -> Result<Verdict, String> {
         if let Some(tenant) = &self.tenant {
             println!("tenant {}", escape_for_terminal(tenant));
         }
         sent.print_summary();
-        let verdict = verified.print_verdict(self.scope)?;
-        // Keep the progress file if the server has samples from another sender, so that a rerun with
-        // --live-since only has to verify. If samples are missing, remove it, because a rerun has to
-        // send them again.
-        if let Some((checkpoint, _)) = self.checkpoint.filter(|_| verdict != Verdict::OtherSender) {
-            checkpoint.remove_progress_file()?;
+        verified.print_verdict(self.scope)
+    }
+
+    fn verified_by_earlier_runs(&self) -> Verified {
+        let mut verified = Verified::default();
+        for (day, finished) in self.checkpoint.iter().flat_map(Checkpoint::finished_days) {
+            verified.add_finished_day(day, finished);
         }
-        Ok(verdict)
+        verified
     }
 }
 
 /// Returns the worst result of all `jobs`.
-pub(super) fn run_jobs(jobs: Vec<Job>, pipeline: &BatchPipeline<'_>) -> Result<Verdict, String> {
+pub(super) fn run_jobs(
+    mut jobs: Vec<Job>,
+    pipeline: &BatchPipeline<'_>,
+) -> Result<Verdict, String> {
     let mut windows = Vec::new();
-    for job in &jobs {
-        // The import fails before anything is sent if a progress file is not writable.
-        if let Some(((checkpoint, _), first)) =
-            job.checkpoint.as_ref().zip(job.unsent_windows().next())
-        {
-            checkpoint.save_imported_until(first.range.after)?;
+    for job in &mut jobs {
+        if let Some(checkpoint) = &job.checkpoint {
+            checkpoint.create_files(&mut *job.source)?;
         }
         windows.extend(job.unsent_windows().chain(job.plan.windows.iter().copied()));
     }
@@ -113,10 +114,10 @@ pub(super) fn run_jobs(jobs: Vec<Job>, pipeline: &BatchPipeline<'_>) -> Result<V
     let activity = if is_writing { "importing" } else { "verifying" };
     let mut progress = Progress::new(activity, &Plan { windows });
 
-    let mut jobs = Vec::from_iter(
-        jobs.into_iter()
-            .map(|job| (job, Sent::default(), Verified::default())),
-    );
+    let mut jobs = Vec::from_iter(jobs.into_iter().map(|job| {
+        let verified = job.verified_by_earlier_runs();
+        (job, Sent::default(), verified)
+    }));
     for day in days {
         for (job, sent, _) in &mut jobs {
             let result = job.send_day(day, sent, (pipeline, &mut progress));
@@ -133,11 +134,12 @@ pub(super) fn run_jobs(jobs: Vec<Job>, pipeline: &BatchPipeline<'_>) -> Result<V
     progress.finish_progress_report();
 
     let (count, mut worst) = (jobs.len(), Verdict::Equal);
-    let mut unverified = Vec::new();
-    for (job, sent, verified) in jobs {
+    let (mut unverified, mut checkpoints) = (Vec::new(), Vec::new());
+    for (mut job, sent, verified) in jobs {
         let tenant = job.tenant.clone();
+        checkpoints.extend(job.checkpoint.take());
         let verdict = job
-            .finish(&sent, verified)
+            .print_result(&sent, verified)
             .map_err(name_tenant(tenant.as_deref()))?;
         unverified.extend(tenant.filter(|_| verdict != Verdict::Equal));
         worst = worst.max(verdict);
@@ -149,6 +151,10 @@ pub(super) fn run_jobs(jobs: Vec<Job>, pipeline: &BatchPipeline<'_>) -> Result<V
             "NOT verified: the tenants {}",
             escape_for_terminal(&names.join(", "))
         ),
+    }
+    // After any other result, the command may be repeated for what is left.
+    if worst == Verdict::Equal {
+        checkpoints.iter().try_for_each(Checkpoint::remove_files)?;
     }
     Ok(worst)
 }

@@ -10,30 +10,37 @@ use formats::import::{
 };
 use model::seam::SeriesData;
 use model::{Labels, TimeRange};
+use serde::{Deserialize, Serialize};
 
 use super::isolated_samples::IsolatedSamples;
 use super::merge_check;
 use super::selection::format_series;
 
 /// Statistics about the samples that merging has left out.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct MergeReport {
     /// The number of samples that were dropped because another replica's samples were used instead.
     pub(super) deduplicated: u64,
     /// The number of samples that have a different value at the same timestamp in the same replica.
     conflicts: u64,
-    conflict_example: Option<Labels>,
+    conflict_example: Option<String>,
     audit_error: Option<String>,
 }
 
 impl MergeReport {
+    pub(super) fn add(&mut self, other: Self) {
+        self.deduplicated += other.deduplicated;
+        self.conflicts += other.conflicts;
+        self.conflict_example = self.conflict_example.take().or(other.conflict_example);
+        self.audit_error = self.audit_error.take().or(other.audit_error);
+    }
+
     /// Returns the reasons why the merged result is not equivalent to the source.
     pub(super) fn into_omission_messages(self) -> impl Iterator<Item = String> {
-        let conflicts = self.conflict_example.map(|labels| {
+        let conflicts = self.conflict_example.map(|series| {
             format!(
-                "{} samples have another value in an overlapping block or chunk, which was imported instead; the first is of {}",
-                self.conflicts,
-                format_series(&labels)
+                "{} samples have another value in an overlapping block or chunk, which was imported instead; the first is of {series}",
+                self.conflicts
             )
         });
         conflicts.into_iter().chain(self.audit_error)
@@ -121,7 +128,7 @@ impl SeriesReplicas {
             report.conflicts += self.conflicts;
             report
                 .conflict_example
-                .get_or_insert_with(|| merged.labels.clone());
+                .get_or_insert_with(|| format_series(&merged.labels));
         }
         let within = sample_positions_in_time_range(&merged, range);
         report.deduplicated += (samples_read - within.len()) as u64;

@@ -10,6 +10,7 @@ use tokio::runtime::Runtime;
 
 use super::batches::BatchPipeline;
 use super::bucket::BucketFiles;
+use super::catalog::Block;
 use super::checkpoint::Checkpoint;
 use super::client::{Client, Endpoint, Limits};
 use super::files::Files;
@@ -40,6 +41,7 @@ pub(super) fn import_and_verify_samples(
     };
 
     let (mut jobs, mut max_request_bytes, mut has_samples) = (Vec::new(), usize::MAX, false);
+    let mut all_blocks = Vec::new();
     for tenant in &tenants {
         let name = tenant.as_ref().map(|tenant| tenant.name.as_str());
         name.inspect(|name| eprintln!("tenant {}", escape_for_terminal(name)));
@@ -53,7 +55,7 @@ pub(super) fn import_and_verify_samples(
         };
         let prepared = match command.dry_run {
             true => part.run_dry(),
-            false => part.prepare_job().map(|(job, limits)| {
+            false => part.prepare_job(&mut all_blocks).map(|(job, limits)| {
                 max_request_bytes = max_request_bytes.min(limits.max_request_bytes);
                 jobs.push(job);
             }),
@@ -68,6 +70,9 @@ pub(super) fn import_and_verify_samples(
     }
     if !has_samples {
         return Err(NOTHING_SELECTED.to_owned());
+    }
+    if let Files::Bucket(bucket) = &files {
+        bucket.warn_unless_buffer_fits_all_tenants(&all_blocks);
     }
     run_jobs(
         jobs,
@@ -94,9 +99,16 @@ fn open_files(command: &Import, runtime: &Runtime) -> Result<(Files, PathBuf), S
     // The client of the bucket logs its retries.
     crate::logging::init_logging("warn", "logfmt");
     let buffer = (command.buffer_dir.clone(), command.buffer_bytes);
-    let bucket = BucketFiles::list((&destination, directory), buffer, runtime.handle().clone())?;
+    let (location, runtime) = ((&destination, directory), runtime.handle().clone());
+    let bucket = BucketFiles::list(location, buffer, command.retry_timeout, runtime)?;
     let root = bucket.root.join(directory);
     Ok((Files::Bucket(Arc::new(bucket)), root))
+}
+
+fn warn_about(omissions: &[String]) {
+    for omission in omissions {
+        eprintln!("warning: {}", escape_for_terminal(omission));
+    }
 }
 
 /// The whole source, or one of its tenants.
@@ -118,9 +130,13 @@ impl Part<'_> {
     }
 
     fn run_dry(&self) -> Result<(), String> {
-        let (mut source, _) = self.open_source(&self.label_policy(None))?;
+        let (mut source, _) = self.open_source(&self.label_policy(None), &mut Vec::new())?;
         let plan = source.plan_import_time_windows(&mut RetentionCheck::default())?;
         source.check_samples_are_decodable(Purpose::Read)?;
+        warn_about(&source.take_omissions());
+        if plan.windows.is_empty() {
+            return Err(NOTHING_SELECTED.to_owned());
+        }
         (self.tenant).inspect(|tenant| println!("tenant {}", escape_for_terminal(&tenant.name)));
         dry_run::run_tsdb_import_dry_run(&mut *source, &plan)
     }
@@ -145,7 +161,7 @@ impl Part<'_> {
         }
     }
 
-    fn prepare_job(&self) -> Result<(Job, Limits), String> {
+    fn prepare_job(&self, all_blocks: &mut Vec<Block>) -> Result<(Job, Limits), String> {
         let command = self.command;
         let mut headers = command.headers.clone();
         headers.extend((self.tenant).map(|it| format!("{}={}", command.tenant_header, it.name)));
@@ -159,25 +175,25 @@ impl Part<'_> {
         self.check_tenant(&headers, &limits)?;
 
         let policy = self.label_policy(Some(&limits));
-        let (mut source, omissions) = self.open_source(&policy)?;
+        let (mut source, mut omissions) = self.open_source(&policy, all_blocks)?;
         let identity = format!(
             "{} {headers:?} {} {} {} {}",
             command.server,
-            command.skip_expired,
+            self.blocks.1.display(),
             self.selection.import_checkpoint_identity(),
             policy.progress_file_identity(),
             source.source_id_for_progress_file()
         );
-        let checkpoint = (!command.verify_only).then(|| self.load_checkpoint(&identity));
-        let checkpoint = checkpoint.transpose()?;
-
-        let mut retention_check = match &checkpoint {
-            Some((_, until)) if !command.skip_expired => {
-                RetentionCheck::new(limits.retention.clone(), *until)
+        let (mut checkpoint, mut retention_check) = (None, RetentionCheck::default());
+        if !command.verify_only {
+            let (loaded, sent_until) = self.load_checkpoint(&identity, &client)?;
+            let earlier_days = loaded.resume(&mut *source)?;
+            checkpoint = Some((loaded, earlier_days));
+            if !command.skip_expired {
+                retention_check = RetentionCheck::new(limits.retention.clone(), sent_until);
             }
-            _ => RetentionCheck::default(),
-        };
-        let plan = source.plan_import_time_windows(&mut retention_check)?;
+        }
+        let mut plan = source.plan_import_time_windows(&mut retention_check)?;
         retention_check.fail_if_retention_drops_samples()?;
         if command.verify_only {
             source.check_samples_are_decodable(Purpose::Read)?;
@@ -189,6 +205,21 @@ impl Part<'_> {
                 )
             })?;
         }
+        let skipped = source.take_omissions();
+        warn_about(&skipped);
+        omissions.extend(skipped);
+        let checkpoint = checkpoint.map(|(mut checkpoint, earlier_days)| {
+            checkpoint.begin(&*source, &mut plan, &earlier_days);
+            checkpoint
+        });
+        // A tenant without samples is passed over, unless that would hide what it leaves out.
+        let has_result = checkpoint
+            .iter()
+            .any(|it| it.finished_days().next().is_some())
+            || self.tenant.is_some() && !omissions.is_empty();
+        if plan.windows.is_empty() && !has_result {
+            return Err(NOTHING_SELECTED.to_owned());
+        }
         let job = Job {
             tenant: self.tenant.map(|tenant| tenant.name.clone()),
             source,
@@ -196,27 +227,44 @@ impl Part<'_> {
             client,
             retention: limits.retention.clone(),
             scope: command.build_import_verification_scope(omissions),
-            checkpoint: checkpoint.map(|(file, until)| (file, until.unwrap_or(i64::MIN))),
+            checkpoint,
         };
         Ok((job, limits))
     }
 
-    fn load_checkpoint(&self, identity: &str) -> Result<(Checkpoint, Option<i64>), String> {
+    /// Also returns the time until which earlier runs have sent all samples.
+    fn load_checkpoint(
+        &self,
+        identity: &str,
+        client: &Client,
+    ) -> Result<(Checkpoint, Option<i64>), String> {
         let mut path = self.command.progress_file.clone();
         if let Some((path, tenant)) = path.as_mut().zip(self.tenant) {
             path.as_mut_os_string().push(format!(".{}", tenant.name));
         }
-        let checkpoint = Checkpoint::new(path, identity);
-        let imported_until = checkpoint.load_imported_until()?;
-        if let Some(until) = imported_until.map(format_rfc3339) {
+        let mut checkpoint = Checkpoint::load(path, identity)?;
+        let sent_until = checkpoint.sent_until();
+        if let Some(until) = sent_until.map(format_rfc3339) {
             eprintln!("resuming after {until}, as recorded in {checkpoint}");
         }
-        Ok((checkpoint, imported_until))
+        match checkpoint
+            .forget_lost_days(|day| self.runtime.block_on(day.is_still_stored(client)))?
+        {
+            0 => {}
+            lost => eprintln!(
+                "warning: the server no longer has {lost} finished days; importing them again"
+            ),
+        }
+        Ok((checkpoint, sent_until))
     }
 
     /// Opens the TSDB blocks or the remote read endpoint. Also returns descriptions of the source data
-    /// that will not be imported.
-    fn open_source(&self, policy: &LabelPolicy) -> Result<(Box<dyn Source>, Vec<String>), String> {
+    /// that will not be imported. Adds the blocks to `all_blocks`.
+    fn open_source(
+        &self,
+        policy: &LabelPolicy,
+        all_blocks: &mut Vec<Block>,
+    ) -> Result<(Box<dyn Source>, Vec<String>), String> {
         let (command, selection) = (self.command, self.selection.clone());
         if command.is_remote_read_source() {
             let config = command.source_http_config.as_deref();
@@ -241,15 +289,8 @@ impl Part<'_> {
         for note in &catalog.notes {
             eprintln!("{}", escape_for_terminal(note));
         }
-        for omission in &catalog.omissions {
-            eprintln!("warning: {}", escape_for_terminal(omission));
-        }
-        // A tenant without blocks is passed over, which must not hide that its samples are left out.
-        if let (Some(_), [], [first, ..]) =
-            (self.tenant, &catalog.blocks[..], &catalog.omissions[..])
-        {
-            return Err(format!("none of its blocks can be imported: {first}"));
-        }
+        warn_about(&catalog.omissions);
+        all_blocks.extend_from_slice(&catalog.blocks);
         Ok((
             Box::new(blocks::BlockSource::new(catalog.blocks, selection)),
             catalog.omissions,

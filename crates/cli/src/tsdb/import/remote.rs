@@ -1,7 +1,7 @@
 //! Reads a remote read endpoint as an import source, with one request for each time window and
 //! selector.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use formats::remote_read::{self, ChunkedSeries};
@@ -41,6 +41,8 @@ pub(super) struct RemoteRead {
     /// The time windows that import planning did not have to read from the endpoint, so their
     /// samples have not been validated yet.
     unchecked_windows: Vec<Window>,
+    /// The days of an earlier run, each with whether it is finished.
+    earlier_days: BTreeMap<i64, bool>,
 }
 
 impl RemoteRead {
@@ -60,6 +62,7 @@ impl RemoteRead {
             has_warned: false,
             origins: None,
             unchecked_windows: Vec::new(),
+            earlier_days: BTreeMap::new(),
         }
     }
 
@@ -327,10 +330,15 @@ impl Source for RemoteRead {
         format!("{} {}", self.url, self.endpoint.progress_file_identity())
     }
 
+    fn leave_out_finished_days(&mut self, days: &BTreeMap<i64, bool>) {
+        self.earlier_days.clone_from(days);
+    }
+
     fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
         let mut plan_builder = PlanBuilder::default();
         plan_builder.add_sample_time_range(self.selection.range)?;
-        let plan = plan_builder.build_import_plan()?;
+        let mut plan = plan_builder.build_import_plan();
+        (plan.windows).retain(|window| self.earlier_days.get(&window.day()) != Some(&true));
 
         // Remote read offers no index of series, so the import has to read the samples to check for
         // colliding labels and for samples outside the retention.

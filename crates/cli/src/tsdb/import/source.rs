@@ -7,6 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use model::seam::SeriesData;
 use model::{Labels, TimeRange};
 
+use super::isolated_samples::IsolatedSamples;
 use super::merge::MergeReport;
 use super::retention::RetentionCheck;
 
@@ -36,16 +37,37 @@ pub(super) enum Purpose {
 }
 
 pub(super) trait Source {
-    /// Returns a string that identifies this import source, for the ID of the progress file.
-    fn source_id_for_progress_file(&self) -> String;
+    /// Returns what identifies this source besides its path or URL, for the ID of the progress file.
+    fn source_id_for_progress_file(&self) -> String {
+        String::new()
+    }
+
+    /// Returns a text that changes with the blocks from which `day` is imported.
+    fn fingerprint_of_day(&self, _day: i64) -> String {
+        String::new()
+    }
+
+    /// Keeps the following calls from reading what only finished days need. `days` has the days of an
+    /// earlier run, each with whether it is finished.
+    fn leave_out_finished_days(&mut self, days: &BTreeMap<i64, bool>);
+
+    /// Returns the descriptions of the blocks that planning and checking have skipped.
+    fn take_omissions(&mut self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns the samples that merging needs from other days, which the check collects.
+    fn isolated_samples(&mut self) -> Option<&mut IsolatedSamples> {
+        None
+    }
 
     /// Finds the time windows that may have samples to import, and passes their series to the
     /// `retention` check. Fails if different source series would be imported with the same labels.
     /// Must be called before any samples are read.
     fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
 
-    /// Checks the samples of the source, after `plan_import_time_windows`. For a write, fails
-    /// unless every selected sample can be decoded.
+    /// Checks the samples of the source, after `plan_import_time_windows`. For a write, every
+    /// selected sample that is left can then be decoded.
     fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String>;
 
     /// Exchanges the statistics about samples that were dropped while merging replicas and
@@ -119,19 +141,18 @@ impl PlanBuilder {
         Ok(())
     }
 
-    pub(super) fn build_import_plan(self) -> Result<Plan, String> {
-        let total_range = self.range.ok_or(NOTHING_SELECTED)?;
+    pub(super) fn build_import_plan(self) -> Plan {
         let window = |(number, work): (i64, u64)| {
             let start = number.saturating_mul(WINDOW_MS);
             let range = intersect_ranges(
-                total_range,
+                self.range?,
                 TimeRange::from_inclusive_bounds(start, start.saturating_add(WINDOW_MS - 1)),
             )?;
             Some(Window { range, work })
         };
-        Ok(Plan {
+        Plan {
             windows: self.work.into_iter().filter_map(window).collect(),
-        })
+        }
     }
 }
 

@@ -8,9 +8,10 @@ use model::TenantId;
 use promql::quote::escape_for_terminal;
 
 use super::catalog::{
-    MAX_PREFIX_DEPTH, META, contains_blocks, file_name_of_path, list_block_dirs, read_block_meta,
+    MAX_PREFIX_DEPTH, contains_blocks, file_name_of_path, is_renamed, list_block_dirs,
+    read_block_meta,
 };
-use super::files::Files;
+use super::files::{Files, ReadError};
 use super::label_policy::LabelPolicy;
 
 /// Mimir marks a tenant so while it deletes all of its blocks.
@@ -33,9 +34,14 @@ pub(super) fn find_tenants(
     let blocks = list_block_dirs(files, source)?;
     let mut labelled = BTreeSet::new();
     for dir in &blocks {
-        if files.exists(&dir.join(META))? {
-            let block = read_block_meta(files, dir, policy)?;
-            labelled.insert(policy.tenant_of_block(&block.meta).to_owned());
+        if is_renamed(source, dir) {
+            continue;
+        }
+        match read_block_meta(files, dir, policy) {
+            Ok(block) => _ = labelled.insert(policy.tenant_of_block(&block.meta).to_owned()),
+            // The import of each tenant lists the block.
+            Err(ReadError::Unusable(_)) => {}
+            Err(ReadError::Other(error)) => return Err(error),
         }
     }
     if labelled.contains("") {

@@ -13,6 +13,7 @@ use model::seam::SeriesData;
 use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
 use promql::quote::escape_for_terminal;
+use serde::{Deserialize, Serialize};
 
 use super::batches::BatchPipeline;
 use super::client::Client;
@@ -56,6 +57,56 @@ struct VerificationTotals {
     /// (`comparison.first_other`).
     missing_example: Labels,
     other_example: Labels,
+    witness: Option<Witness>,
+}
+
+/// One series of a day, and the checksum that the server had for it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Witness {
+    labels: Vec<(String, String)>,
+    after: i64,
+    until: i64,
+    checksum: u64,
+}
+
+/// A day that the server has exactly as the source does.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct FinishedDay {
+    samples: u64,
+    checksum: u64,
+    merge_report: MergeReport,
+    witness: Option<Witness>,
+}
+
+impl FinishedDay {
+    /// Compares one series with the server, whose data may have been deleted or replaced since.
+    pub(super) async fn is_still_stored(&self, client: &Client) -> Result<bool, String> {
+        let Some(Witness {
+            labels,
+            after,
+            until,
+            checksum,
+        }) = self.witness.clone()
+        else {
+            return Ok(true);
+        };
+        let data = SeriesData {
+            labels: Labels::from_pairs(labels).map_err(|error| error.to_string())?,
+            ..SeriesData::default()
+        };
+        let range = TimeRange { after, until };
+        let stored = client.fetch_checksums(&[Series { range, data }]).await?;
+        Ok(stored.first().is_some_and(|it| it.checksum == checksum))
+    }
+}
+
+/// What a later run has to do for a day that was verified.
+pub(super) enum DayOutcome {
+    Finished(FinishedDay),
+    /// The server has kept another sender's samples, which `--live-since` may accept.
+    VerifyAgain,
+    /// Samples are missing, or were beyond the retention.
+    SendAgain,
 }
 
 impl VerificationTotals {
@@ -64,6 +115,7 @@ impl VerificationTotals {
         self.source += other.source;
         self.server += other.server;
         self.comparison += other.comparison;
+        self.witness = self.witness.take().or_else(|| other.witness.clone());
         if self.comparison.first_missing != before.first_missing {
             self.missing_example = other.missing_example.clone();
         }
@@ -81,12 +133,19 @@ impl VerificationTotals {
     }
 }
 
+#[derive(Debug, Default)]
+struct VerifiedDay {
+    totals: VerificationTotals,
+    expired: u64,
+    merge_report: MergeReport,
+}
+
 /// What an import has verified so far.
 #[derive(Debug, Default)]
 pub(super) struct Verified {
-    days: BTreeMap<i64, VerificationTotals>,
-    expired: u64,
-    merge_report: MergeReport,
+    days: BTreeMap<i64, VerifiedDay>,
+    /// How many of them an earlier run has verified.
+    earlier_days: usize,
 }
 
 impl Verified {
@@ -99,29 +158,71 @@ impl Verified {
         // Fetch the server's retention cutoff again for each time window, because retention keeps
         // deleting samples during a long import.
         let retention = pipeline.runtime.block_on(client.fetch_limits())?.retention;
-        let day = range.until.div_euclid(DAY_MS);
+        let day = self.days.entry(range.until.div_euclid(DAY_MS)).or_default();
         let request = |batch| verify_imported_series_batch(Arc::clone(client), batch);
-        let days = &mut self.days;
-        let on_result = |tally| days.entry(day).or_default().add_verification_totals(&tally);
+        let on_result = |tally| day.totals.add_verification_totals(&tally);
 
         // Only this pass counts the merged samples, because the one that sends sees the same ones.
-        source.replace_merge_report(std::mem::take(&mut self.merge_report));
-        self.expired += pipeline
+        source.replace_merge_report(std::mem::take(&mut day.merge_report));
+        day.expired += pipeline
             .send_time_window_in_batches(source, range, &retention, progress, request, on_result)?;
-        self.merge_report = source.replace_merge_report(MergeReport::default());
+        day.merge_report = source.replace_merge_report(MergeReport::default());
         Ok(())
     }
 
-    pub(super) fn print_verdict(self, mut scope: VerificationScope) -> Result<Verdict, String> {
-        let Self {
-            days,
+    /// Returns `None` if no window of `day` was verified.
+    pub(super) fn outcome_of_day(&self, day: i64) -> Option<DayOutcome> {
+        let VerifiedDay {
+            totals,
             expired,
             merge_report,
-        } = self;
-        if days.is_empty() && expired == 0 {
+        } = self.days.get(&day)?;
+        Some(if totals.comparison.missing > 0 || *expired > 0 {
+            DayOutcome::SendAgain
+        } else if totals.source != totals.server {
+            DayOutcome::VerifyAgain
+        } else {
+            DayOutcome::Finished(FinishedDay {
+                samples: totals.source.samples,
+                checksum: totals.source.checksum,
+                merge_report: merge_report.clone(),
+                witness: totals.witness.clone(),
+            })
+        })
+    }
+
+    pub(super) fn add_finished_day(&mut self, day: i64, finished: &FinishedDay) {
+        let FinishedDay {
+            samples, checksum, ..
+        } = *finished;
+        let verified = self.days.entry(day).or_default();
+        verified.totals.source = Digest { samples, checksum };
+        verified.totals.server = verified.totals.source;
+        verified.totals.comparison.identical = samples;
+        verified.merge_report = finished.merge_report.clone();
+        self.earlier_days += 1;
+    }
+
+    pub(super) fn print_verdict(self, mut scope: VerificationScope) -> Result<Verdict, String> {
+        let (mut days, mut expired, mut merge_report) =
+            (BTreeMap::new(), 0, MergeReport::default());
+        for (day, verified) in self.days {
+            expired += verified.expired;
+            merge_report.add(verified.merge_report);
+            if verified.totals.source.samples > 0 {
+                days.insert(day, verified.totals);
+            }
+        }
+        if days.is_empty() && expired == 0 && scope.omissions.is_empty() {
             return Err(NOTHING_SELECTED.to_owned());
         }
         let total = print_daily_verification_results(&days, scope.live_since);
+        if self.earlier_days > 0 {
+            println!(
+                "An earlier run has verified {} of these days; --verify-only compares them again.",
+                self.earlier_days
+            );
+        }
         if merge_report.deduplicated > 0 {
             println!(
                 "{} samples were left out in favour of another replica's.",
@@ -167,6 +268,18 @@ async fn verify_imported_series_batch(
         let expected = Digest::from_samples(&series.data, series.range);
         tally.source += expected;
         tally.server += stored;
+        tally.witness.get_or_insert_with(|| {
+            let labels = series.data.labels.iter();
+            let TimeRange { after, until } = without_samples(&series).range;
+            Witness {
+                labels: labels
+                    .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                    .collect(),
+                after,
+                until,
+                checksum: stored.checksum,
+            }
+        });
         if stored == expected {
             tally.comparison.identical += expected.samples;
         } else {
