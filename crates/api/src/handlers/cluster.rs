@@ -189,9 +189,6 @@ pub(crate) async fn get_cluster_status(State(state): SharedState) -> Response {
     success_response(|out| push_cluster_status_json(out, &status, &notes, &capacity))
 }
 
-/// The settings that cannot delete samples.
-const OPERATIONAL_SETTINGS: [&str; 3] = ["replication-factor", "shards", "maintenance-until"];
-
 /// `POST cluster/settings?KEY=VALUE&…`: changes settings that must be equal on all nodes.
 pub(crate) async fn change_cluster_settings(
     State(state): SharedState,
@@ -202,7 +199,7 @@ pub(crate) async fn change_cluster_settings(
     if changes.is_empty() {
         return Err(Failure::invalid("no setting provided: cluster/settings?KEY=VALUE").into());
     }
-    if (changes.iter()).any(|(key, _)| !OPERATIONAL_SETTINGS.contains(&key.as_str())) {
+    if state.cluster.may_settings_delete_samples(&changes)? {
         access.require_admin_api()?;
     }
     state.cluster.change_cluster_settings(changes).await?;

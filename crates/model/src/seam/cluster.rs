@@ -200,6 +200,11 @@ pub trait ClusterView: Send + Sync {
         changes: Vec<(String, String)>,
     ) -> BoxFuture<'_, Result<(), Failure>>;
 
+    /// Returns whether the cluster may keep fewer samples after these changes of its settings.
+    fn may_settings_delete_samples(&self, changes: &[(String, String)]) -> Result<bool, Failure> {
+        Ok(changes.iter().any(|(key, _)| key.starts_with("retention")))
+    }
+
     /// Transfers the leadership of a shard to `node` (a name or id). Returns `Ok` once another node
     /// leads.
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>>;

@@ -226,6 +226,25 @@ impl ClusterSettings {
         configured.unwrap_or(RETENTION_DELAY_MS)
     }
 
+    /// Returns whether these settings may delete samples that `old` keeps, or delete them sooner. A
+    /// return to `limit_in_force` only cancels a pending deletion.
+    pub(crate) fn may_keep_less_than(&self, old: &Self, limit_in_force: Option<SizeLimit>) -> bool {
+        let retention = |settings: &Self| match settings.retention_or_default() {
+            0 => i64::MAX,
+            ms => ms,
+        };
+        let keeps_size = match (self.size_limit(), old.size_limit()) {
+            (SizeLimit::None, _) => true,
+            (SizeLimit::Bytes(new), SizeLimit::Bytes(old)) => new >= old,
+            (SizeLimit::Percent(new), SizeLimit::Percent(old)) => new >= old,
+            // The disks differ, so bytes and percentages cannot be compared.
+            (new, _) => Some(new) == limit_in_force,
+        };
+        !keeps_size
+            || retention(self) < retention(old)
+            || self.retention_delay_ms() < old.retention_delay_ms()
+    }
+
     /// Returns the time, in ms, until which replicas are neither moved nor rebuilt automatically; 0
     /// if it is not set.
     pub fn maintenance_until(&self) -> i64 {
@@ -468,6 +487,35 @@ mod tests {
             initial_cluster_settings_with_change("colour", "red"),
             Err(SettingError::Unknown("colour".into()))
         );
+    }
+
+    #[test]
+    fn a_change_is_judged_by_its_direction() {
+        for (key, old, new, keeps_less) in [
+            ("retention", "2d", "15d", false),
+            ("retention", "2d", "0s", false),
+            ("retention", "2d", "2d", false),
+            ("retention", "15d", "2d", true),
+            ("retention", "0s", "9y", true),
+            ("retention-delay", "1m", "1d", false),
+            ("retention-delay", "1d", "0s", true),
+            ("retention-size", "1GiB", "2GiB", false),
+            ("retention-size", "1GiB", "0", false),
+            ("retention-size", "1GiB", "80%", false),
+            ("retention-size", "1GiB", "90%", true),
+            ("retention-size", "0", "9TiB", true),
+            ("retention-size", "90%", "80%", true),
+            ("restore-mode", "off", "off", false),
+        ] {
+            let [old, new] =
+                [old, new].map(|it| initial_cluster_settings_with_change(key, it).unwrap());
+            let in_force = Some(SizeLimit::Percent(80.0));
+            assert_eq!(
+                new.may_keep_less_than(&old, in_force),
+                keeps_less,
+                "{old}{new}"
+            );
+        }
     }
 
     #[test]

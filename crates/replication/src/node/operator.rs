@@ -8,6 +8,7 @@ use model::seam::{BoxFuture, ClusterStatus, ClusterView, Rebalancing};
 use model::{Failure, ShardId};
 
 use crate::error::RETRY_AFTER;
+use crate::maintenance::retention_record::load_retention_record;
 use crate::maintenance::retention_report::retention_status_messages;
 use crate::node::{Replication, snapshot_pins};
 
@@ -70,6 +71,15 @@ impl ClusterView for Operator {
         changes: Vec<(String, String)>,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         self.0.change_cluster_settings(changes)
+    }
+
+    fn may_settings_delete_samples(&self, changes: &[(String, String)]) -> Result<bool, Failure> {
+        let context = &self.0.parts.context;
+        let settings = &context.cluster_state()?.settings;
+        let new = settings.with_changes(changes);
+        let new = new.map_err(|error| Failure::invalid(error.to_string()))?;
+        let limit_in_force = load_retention_record(context).map(|(_, state)| state.limit.value);
+        Ok(new.may_keep_less_than(settings, limit_in_force))
     }
 
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>> {
