@@ -4,6 +4,7 @@
 mod backup;
 mod cold;
 mod deletion;
+mod paused_follower;
 mod restored;
 mod s3;
 mod split;

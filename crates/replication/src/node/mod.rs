@@ -487,6 +487,7 @@ impl Replication {
     /// compacts. Replicas on other nodes do this periodically, see `maintenance`.
     pub async fn reclaim_space_of_deleted_samples(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
+        local.wait_for_acknowledged_entries().await?;
         let cleaned = tokio::task::spawn_blocking(move || {
             local.flush_all_shards()?;
             let mut cold_files = 0;

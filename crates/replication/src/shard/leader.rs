@@ -266,7 +266,12 @@ pub(crate) async fn route_request_to_shard_leader(
                 );
                 AttemptOutcome::Done(Err(Failure::internal(reason)))
             }
-            Err(failure) if failure.code == Code::Invalid => AttemptOutcome::Done(Err(failure)),
+            // Another attempt would end the same way.
+            Err(failure)
+                if failure.code == Code::Invalid || failure.is_from_incomplete_restore() =>
+            {
+                AttemptOutcome::Done(Err(failure))
+            }
             Err(failure) => AttemptOutcome::Retry(None, failure),
         }
     });

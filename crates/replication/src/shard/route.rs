@@ -492,6 +492,20 @@ impl LocalShards {
         .await
     }
 
+    /// Succeeds once every replica on this node has applied all entries that were acknowledged before.
+    pub(crate) async fn wait_for_acknowledged_entries(self: &Arc<Self>) -> Result<(), Failure> {
+        let cluster = self.context.cluster_state()?;
+        for (shard, ..) in cluster.replicas_on(self.context.node) {
+            let handle = self.ready_replica(shard).ok_or_else(|| {
+                let reason = format!("this node's replica of shard {shard} is not ready");
+                Failure::unavailable(reason, RETRY_AFTER)
+            })?;
+            let index = self.request_raft_read_index(shard).await?;
+            (handle.group.wait_applied(index, self.context.leader_wait())).await?;
+        }
+        Ok(())
+    }
+
     /// Requests the read index of a shard from `node`, batched with the other reads that wait for
     /// that node.
     async fn request_remote_read_index(
