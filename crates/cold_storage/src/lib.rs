@@ -291,6 +291,8 @@ impl ColdStorage {
         });
         self.set_problem(Activity::Configuration, problem);
         self.set_problem(Activity::Ownership, self.describe_foreign_objects(&objects));
+        let adopted = self.describe_adopted_objects(&objects);
+        self.replication.set_cold_storage_note(adopted.as_deref());
         (self.metrics.cache_bytes).set(access.cache.used_bytes().cast_signed());
 
         let status = ColdStorageStatus {
@@ -319,6 +321,22 @@ impl ColdStorage {
         );
         Some(format!(
             "{count} day files are still read from {prefix}, which belongs to an earlier cluster id; do not delete it"
+        ))
+    }
+
+    /// After a recovery from the bucket, the objects stay below the ids of the lost clusters.
+    fn describe_adopted_objects(&self, objects: &[ColdObject]) -> Option<String> {
+        let adopted = Catalog::open(&self.replication)
+            .ok()?
+            .adopted_owners()
+            .ok()?;
+        let mut owners = Vec::from_iter(objects.iter().map(|object| object.owner));
+        owners.retain(|owner| adopted.contains(owner));
+        let count = Some(owners.len()).filter(|count| *count > 0)?;
+        let prefixes = BTreeSet::from_iter(owners.into_iter().map(ColdObject::key_prefix));
+        Some(format!(
+            "Cold storage: {count} day files of this node were adopted, and are read from {}. Do not delete them, and copy them too if the bucket moves.",
+            Vec::from_iter(prefixes).join(" and ")
         ))
     }
 

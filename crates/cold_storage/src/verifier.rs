@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::convert::Infallible;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -35,15 +36,25 @@ pub(crate) fn describe_bad_parts(cold: &ColdStorage, objects: &[ColdObject]) -> 
     })
 }
 
-/// Checks each object of this node once a week, and all of them as soon as a read finds a bad one.
-/// All replicas do so, which covers their restarts.
+/// Checks each object of this node once a week, and all of them as soon as a read finds a bad one, or
+/// the bucket may be another. All replicas do so, which covers their restarts.
 pub(crate) async fn verify_objects_periodically(cold: &ColdStorage) -> Infallible {
     let current_hour = || cold.now_ms().unsigned_abs() / HOUR.as_millis() as u64;
     let has_bad_parts = || !cold.replication.cold_access().bad_parts.lock().is_empty();
     let (mut last_hour, mut had_bad_parts) = (current_hour(), false);
     let mut unchecked = HashSet::new();
+    let mut listed_bucket = Weak::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        if let Some(client) = cold.client()
+            && !listed_bucket.ptr_eq(&Arc::downgrade(&client))
+            && cold.replication.is_caught_up()
+            && !client.is_failing()
+        {
+            listed_bucket = Arc::downgrade(&client);
+            unchecked.extend(verify_objects(cold, |_| true, Depth::Listing).await);
+        }
+
         let is_first_bad = has_bad_parts() && !had_bad_parts;
         had_bad_parts = is_first_bad || had_bad_parts && has_bad_parts();
         let hour = current_hour();
@@ -57,16 +68,29 @@ pub(crate) async fn verify_objects_periodically(cold: &ColdStorage) -> Infallibl
             let slot = object.owner.wrapping_add(object.shard.0.into()) % CHECK_HOURS;
             is_first_bad || slots.contains(&slot) || unchecked.contains(object)
         };
-        unchecked = verify_objects(cold, is_due, !slots.is_empty()).await;
+        let depth = match slots.is_empty() {
+            true => Depth::OldestObject,
+            false => Depth::BadObjects,
+        };
+        unchecked = verify_objects(cold, is_due, depth).await;
     }
 }
 
-/// Checks the due objects. With `reads_bad`, also reads those that are known to be bad, so that their
-/// alert lasts until they are repaired. Returns those that failed.
+/// What a check reads besides the objects that the listing does not confirm. Each includes the former.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Depth {
+    Listing,
+    /// The oldest object of each shard, which a lifecycle rule archives first.
+    OldestObject,
+    /// The objects that are known to be bad, so that their alert lasts until they are repaired.
+    BadObjects,
+}
+
+/// Checks the due objects. Returns those that failed.
 async fn verify_objects(
     cold: &ColdStorage,
     is_due: impl Fn(&ColdObject) -> bool,
-    reads_bad: bool,
+    depth: Depth,
 ) -> HashSet<ColdObject> {
     let bad_parts = cold.replication.cold_access().bad_parts.lock().clone();
     let mut by_directory = BTreeMap::<String, Vec<ColdFile>>::new();
@@ -77,7 +101,7 @@ async fn verify_objects(
             continue;
         };
         if object.part_keys().any(|key| bad_parts.contains_key(&key)) {
-            checks.extend(reads_bad.then_some(((file, object), true)));
+            checks.extend((depth == Depth::BadObjects).then_some(((file, object), true)));
         } else if is_due(&object) {
             let directory = format!("{}{}/", ColdObject::key_prefix(object.owner), object.shard);
             by_directory
@@ -91,7 +115,7 @@ async fn verify_objects(
     let probes_all = (bad_parts.values()).any(|problem| problem.starts_with(UNREADABLE));
     for (directory, mut files) in by_directory {
         if !probes_all {
-            retain_suspects(cold, &directory, &mut files).await;
+            retain_suspects(cold, &directory, &mut files, depth).await;
         }
         checks.extend(files.into_iter().map(|file| (file, false)));
     }
@@ -104,9 +128,13 @@ async fn verify_objects(
     HashSet::from_iter(results.collect::<Vec<_>>().await.into_iter().flatten())
 }
 
-/// Keeps the files that the listing of `directory` does not confirm, and the oldest one, which a
-/// lifecycle rule archives first.
-async fn retain_suspects(cold: &ColdStorage, directory: &str, files: &mut Vec<ColdFile>) {
+/// Keeps the files that the listing of `directory` does not confirm, and those of `depth`.
+async fn retain_suspects(
+    cold: &ColdStorage,
+    directory: &str,
+    files: &mut Vec<ColdFile>,
+    depth: Depth,
+) {
     let Some(client) = cold.client() else { return };
     match client.list(directory).await {
         Ok(listing) => {
@@ -114,6 +142,7 @@ async fn retain_suspects(cold: &ColdStorage, directory: &str, files: &mut Vec<Co
                 |object: &ColdObject| listing.0.get(&object.part_key(0)).map(|it| it.modified_ms);
             let listed = files.iter().filter(|(_, it)| uploaded(it).is_some());
             let oldest = listed.map(|(_, object)| *object).min_by_key(uploaded);
+            let oldest = oldest.filter(|_| depth >= Depth::OldestObject);
             files.retain(|(_, it)| Some(*it) == oldest || listing.part_sizes(it).is_err());
         }
         Err(failure) => {

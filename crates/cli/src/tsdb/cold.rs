@@ -157,12 +157,18 @@ fn new_progress_printer(activity: &'static str) -> impl FnMut(usize, usize) {
     }
 }
 
+fn format_prefixes(cluster: &StoredCluster<'_>) -> String {
+    let owners = cluster.owners().into_iter();
+    Vec::from_iter(owners.map(|owner| format!("cold/{owner:016x}/"))).join(" and ")
+}
+
 async fn verify(
     (bucket, cluster): (&OfflineBucket, &StoredCluster<'_>),
     reads_all: bool,
     backups: Option<&Repository>,
 ) -> Result<(), Failure> {
     println!("{}", escape_for_terminal(&cluster.describe()));
+    println!("its objects are below {}", format_prefixes(cluster));
     let mut on_progress = new_progress_printer("checked");
     let (total, bad) = cluster.find_bad_files(reads_all, &mut on_progress).await?;
     for BadFile { problem, .. } in &bad {
@@ -237,9 +243,7 @@ async fn recover(
         "start one node with --storage.tsdb.path={} and the cluster's configuration, without --cluster.join",
         dir.display()
     );
-    let prefixes = cluster.owners().into_iter();
-    let prefixes =
-        Vec::from_iter(prefixes.map(|owner| format!("cold/{owner:016x}/"))).join(" and ");
+    let prefixes = format_prefixes(cluster);
     println!(
         "the new cluster {new_id:016x} reads its days from {prefixes}, so delete nothing there"
     );

@@ -199,6 +199,11 @@ impl Replication {
         *self.parts.context.cold.warnings.lock() = warnings;
     }
 
+    /// Sets a note on cold storage that the status shows, but that is no problem.
+    pub fn set_cold_storage_note(&self, note: Option<&str>) {
+        self.parts.context.set_note("cold storage", note);
+    }
+
     /// Sets what the cluster status shows about the cold storage of this node.
     pub fn set_cold_storage_status(&self, status: Option<ColdStorageStatus>) {
         *self.parts.context.cold.status.lock() = status;
