@@ -65,7 +65,14 @@ pub(crate) async fn recover_lost_nodes(
     membership: Arc<Membership>,
     options: RecoveryOptions,
 ) -> Result<Vec<String>, Failure> {
-    let cluster = membership.context.cluster_state()?;
+    let cluster = membership.context.cluster_state().map_err(|mut failure| {
+        failure.message = format!(
+            "this node has not finished starting ({}). Start the other survivors. If too few are left, stop them all, \
+             and run `isobar cluster recover --storage.tsdb.path=DIR --accept-data-loss` on the one that ran last",
+            failure.message
+        );
+        failure
+    })?;
     let lost = resolve_lost_node_ids(&membership, &cluster, &options.lost).await?;
     let mut recovery = Recovery {
         membership,

@@ -27,6 +27,8 @@ pub(crate) struct Deployment {
     /// The peer address of each node that may be started. A single node has none.
     peers: BTreeMap<&'static str, String>,
     pub(crate) environment: Vec<(String, String)>,
+    /// Whether the nodes that start from now on have the admin API.
+    pub(crate) has_admin_api: bool,
     /// The running nodes.
     pub(crate) nodes: BTreeMap<&'static str, Node>,
 }
@@ -54,6 +56,7 @@ impl Deployment {
             dir: dir.to_owned(),
             peers: BTreeMap::new(),
             environment: vec![("AWS_EC2_METADATA_DISABLED".to_owned(), "true".to_owned())],
+            has_admin_api: true,
             nodes: BTreeMap::new(),
         };
         deployment.set_bucket(bucket)?;
@@ -129,7 +132,8 @@ impl Deployment {
             flags.extend(["--cluster.name=eu", "--cluster.bootstrap-expect=3"].map(str::to_owned));
         }
         let mut flags = Vec::from_iter(flags.iter().map(String::as_str));
-        flags.extend([ADMIN, TWO_SHARDS, "--web.enable-lifecycle"]);
+        flags.extend(self.has_admin_api.then_some(ADMIN));
+        flags.extend([TWO_SHARDS, "--web.enable-lifecycle"]);
         flags.extend([QUICK_SEALING, QUICK_MAINTENANCE]);
         flags.extend(extra_flags);
         let options = LaunchOptions {

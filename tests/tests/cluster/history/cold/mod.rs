@@ -8,6 +8,7 @@ mod conditions;
 mod crashes;
 pub(crate) mod deployment;
 mod lifecycle;
+mod manual;
 mod mock;
 pub(crate) mod objects;
 mod ownership;
