@@ -69,7 +69,7 @@ test-kubernetes: image ## the chart and the release image on a one-node Kubernet
 compare-discovery: $(if $(ISOBAR_BIN),deps,quick) ## service discovery beside Prometheus, on the same mocks (MECHANISMS="ec2 consul" selects)
 	@prometheus=$$(scripts/prometheus3.sh prometheus-all-sd) && python3 -B tests/discovery/compare.py "$$prometheus" "$${ISOBAR_BIN:-$${CARGO_TARGET_DIR:-target}/quick/isobar}" $(MECHANISMS)
 
-soak: deps ## long fault runs and a week of churn (MINUTES=30 SEED=N), and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production, failover or churn selects one
+soak: deps ## long fault runs and a week of churn (MINUTES=30 SEED=N), and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production, failover, churn or operations selects one
 	@scripts/deps.sh test-slow
 	@scripts/soak.sh $(what)
 

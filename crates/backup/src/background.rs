@@ -1,7 +1,10 @@
 //! Completes a restore while the cluster runs. Each replica downloads its pending day files from the
-//! backup (`downloads`), and each node watches for the moment when none is left (`progress`).
+//! backup (`downloads`) or else from another replica (`peers`). All replicas give up a file, or none
+//! does (`outcomes`). Each node watches for the moment when none is left (`progress`).
 
 mod downloads;
+mod outcomes;
+mod peers;
 mod progress;
 
 use std::convert::Infallible;
@@ -34,7 +37,8 @@ pub struct RestoreSettings {
     pub source: Option<String>,
     /// The object storage configuration file.
     pub objstore_config_file: Option<PathBuf>,
-    /// Whether the days whose objects are corrupt or missing are given up.
+    /// Whether the days whose objects are corrupt, missing or archived are given up, unless a replica
+    /// has them.
     pub skip_corrupt: bool,
 }
 
@@ -89,6 +93,7 @@ impl BackgroundRestore {
         let help = "Day files that were given up because the backup has lost them";
         registry.register("skipped_files", help, restore.skipped_files.clone());
         progress::respond_to_peers(&restore);
+        peers::respond_to_peers(&restore);
         restore
     }
 

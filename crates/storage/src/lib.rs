@@ -93,8 +93,8 @@ pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::memory_need::memory_need_of_series;
 pub use shard::{
     CheckedUpTo, ChildShard, ChildStart, CleanupStats, ColdFile, ColdInventory, CorruptDayFile,
-    DayFileHandle, Digest, DigestBuilder, FlushStats, MaintenanceProgress, Plan, PlannedBatch,
-    Shard,
+    DayFileHandle, Digest, DigestBuilder, FileVersion, FlushStats, MaintenanceProgress, Plan,
+    PlannedBatch, Shard,
 };
 pub use status::StatusSum;
 pub use store::{Store, StoreConfig};

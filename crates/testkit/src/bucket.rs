@@ -84,6 +84,7 @@ struct State {
     fault: Option<(Operation, Fault)>,
     victim: Option<String>,
     read_errors: BTreeMap<String, (u16, &'static str)>,
+    deleted_after_read: Option<String>,
 }
 
 /// A handle of a mock bucket, which serves until the process exits.
@@ -140,6 +141,16 @@ impl MockBucket {
     /// Stores an object.
     pub fn insert(&self, key: &str, bytes: Vec<u8>) -> Result<()> {
         self.state().objects.insert(key, bytes)
+    }
+
+    /// Returns the contents of an object, if it exists.
+    pub fn read(&self, key: &str) -> Result<Option<Vec<u8>>> {
+        self.state().objects.read(key)
+    }
+
+    /// Makes the object `key` disappear once it has been served.
+    pub fn delete_after_next_read(&self, key: &str) {
+        self.state().deleted_after_read = Some(key.to_owned());
     }
 
     /// Stores the files below `dir` under `prefix`.
@@ -271,7 +282,11 @@ impl MockBucket {
         let active = state.fault;
         let operation = Operation::of_request(request, key);
         let Some((_, fault)) = active.filter(|(kind, _)| operation == Some(*kind)) else {
-            return state.objects.apply(request, key);
+            let response = state.objects.apply(request, key);
+            if state.deleted_after_read.take_if(|it| it == key).is_some() {
+                state.objects.remove(key)?;
+            }
+            return response;
         };
 
         state.victim.get_or_insert_with(|| access_key(request));

@@ -4,6 +4,7 @@
 mod backup;
 mod cold;
 mod deletion;
+mod operations;
 mod paused_follower;
 mod restored;
 mod s3;

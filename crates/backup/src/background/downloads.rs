@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::Failure;
-use storage::{DayFileHandle, FileId, IncomingState, Shard, Subject};
+use storage::{DayFileHandle, FileId, FileVersion, IncomingState, Shard, Subject};
 use tokio::time::Instant;
 
+use super::outcomes::{KeyRange, Outcome};
+use super::peers::Survey;
 use super::{BackgroundRestore, CHECK_INTERVAL, Overrides, RestoreSource};
 use crate::CONCURRENCY;
 use crate::manifest::{Content, backup_manifest_key};
@@ -27,12 +29,18 @@ pub(super) struct Downloads {
     running: HashSet<FileId>,
     /// The time of the latest attempt at each file that has failed, and the error.
     failed: HashMap<FileId, (Instant, String)>,
+    /// The files that the latest attempt has found corrupt, missing or archived in the backup.
+    missing: HashSet<FileId>,
     lacks_space: bool,
     /// Whether a crash could make completed files pending again.
     pub(super) needs_flush: bool,
 }
 
 impl Downloads {
+    pub(super) fn is_missing(&self, id: FileId) -> bool {
+        self.missing.contains(&id)
+    }
+
     pub(super) fn problem(&self) -> Option<String> {
         let latest = self.failed.values().max().map(|(_, error)| error.clone());
         latest.or_else(|| (self.lacks_space).then(|| "it lacks disk space".to_owned()))
@@ -40,10 +48,18 @@ impl Downloads {
 }
 
 /// A pending file of a replica, and the group in whose directory the backup has it.
+#[derive(Clone)]
 pub(super) struct PendingFile {
-    shard: Arc<Shard>,
+    pub(super) shard: Arc<Shard>,
     pub(super) file: DayFileHandle,
     group: u64,
+}
+
+fn fail_unless_changed(has_changed: bool) -> Result<(), Failure> {
+    let reason = "the replica is behind, or is being split or replaced";
+    has_changed
+        .then_some(())
+        .ok_or_else(|| Failure::internal(reason))
 }
 
 /// Orders days by how soon they are needed. The greatest is downloaded first.
@@ -98,6 +114,7 @@ impl BackgroundRestore {
         let mut downloads = self.downloads.lock();
         let ids = HashSet::<FileId>::from_iter(pending.iter().map(|it| it.file.whole_id()));
         downloads.failed.retain(|id, _| ids.contains(id));
+        downloads.missing.retain(|id| ids.contains(id));
         downloads.lacks_space = false;
         if pending.is_empty() {
             return pending;
@@ -143,49 +160,115 @@ impl BackgroundRestore {
         let incoming = run_blocking(move || IncomingState::open(&dir, subject)).await??;
         let staging: Staging = Arc::new(incoming.into());
 
-        let repository = self.open_repository(&source.settings)?;
-        let is_intact = stage_day_file(&repository, (id, group), &staging).await?;
-        if !is_intact {
-            self.check_may_skip(&source, Content::DayFile(group, id))
-                .await?;
-        }
-        self.downloads.lock().needs_flush = true;
-        let skipped = self.skipped_files.clone();
-        run_blocking(move || {
-            let incoming = staging.lock();
-            for PendingFile { shard, file, .. } in replicas {
-                let is_done = match is_intact {
-                    true => (shard.complete_pending_file(&file, &incoming))
-                        .map_err(|error| Failure::internal(error.to_string()))?,
-                    false => shard.give_up_pending_file(&file)?,
+        let staged = async {
+            let repository = self.open_repository(&source.settings)?;
+            stage_day_file(&repository, (id, group), &staging).await
+        };
+        let staged = staged.await;
+        // One bad response gives nothing up.
+        let was_missing = match staged {
+            Ok(false) => !self.downloads.lock().missing.insert(id),
+            _ => self.downloads.lock().missing.remove(&id),
+        };
+
+        let mut result = Ok(());
+        for pending in &replicas {
+            let completed = async {
+                let outcome = Outcome::read(self.replication.coordinator(), id)?;
+                let keys = KeyRange::of(&pending.shard, &self.replication)?;
+                if outcome.is_lost_in(keys) {
+                    return self.give_up(pending).await;
+                }
+                if staged == Ok(true) {
+                    return self
+                        .install(pending, pending.file.version(), outcome, &staging)
+                        .await;
+                }
+                let survey = self.survey_nodes(pending).await?;
+                if let Survey::Found(node, version) = survey {
+                    self.stage_from_peer((node, version.id), pending, &staging)
+                        .await?;
+                    return self.install(pending, version, outcome, &staging).await;
+                }
+
+                staged.clone()?;
+                self.check_may_skip(&source, overrides, Content::DayFile(group, id))
+                    .await?;
+                let wait = |reason| {
+                    Err(Failure::internal(format!(
+                        "it is not given up yet: {reason}"
+                    )))
                 };
-                if !is_done {
-                    return Err(Failure::internal("the replica is being split or replaced"));
+                match survey {
+                    Survey::Unknown(reason) => wait(reason),
+                    _ if !was_missing => wait("it is read once more".to_owned()),
+                    _ => {
+                        outcome.record_loss_in(keys).await?;
+                        self.give_up(pending).await
+                    }
                 }
-                if !is_intact {
-                    tracing::error!(shard = %shard.id(), day = file.date(), "gave up a day file that the backup has lost");
-                    skipped.inc();
-                }
-            }
-            Ok(incoming.remove_staging_dir()?)
-        })
-        .await?
+            };
+            result = result.and(Box::pin(completed).await);
+        }
+        result?;
+        Ok(run_blocking(move || staging.lock().remove_staging_dir()).await??)
     }
 
-    /// Fails unless the operator accepts the loss of `content`, and this is the right repository.
+    async fn install(
+        &self,
+        pending: &PendingFile,
+        version: FileVersion,
+        outcome: Outcome,
+        staging: &Staging,
+    ) -> Result<(), Failure> {
+        self.downloads
+            .lock()
+            .missing
+            .remove(&pending.file.whole_id());
+        outcome.record_installation().await?;
+        self.downloads.lock().needs_flush = true;
+        let (PendingFile { shard, file, .. }, staging) = (pending.clone(), Arc::clone(staging));
+        let installed =
+            run_blocking(move || shard.complete_pending_file(&file, version, &staging.lock()));
+        fail_unless_changed(
+            installed
+                .await?
+                .map_err(|error| Failure::internal(error.to_string()))?,
+        )
+    }
+
+    async fn give_up(&self, pending: &PendingFile) -> Result<(), Failure> {
+        self.downloads.lock().needs_flush = true;
+        let PendingFile { shard, file, .. } = pending.clone();
+        fail_unless_changed(run_blocking(move || shard.give_up_pending_file(&file)).await??)?;
+        let (shard, day) = (pending.shard.id(), pending.file.date());
+        tracing::error!(%shard, day, "gave up a day file that the backup has lost");
+        self.skipped_files.inc();
+        Ok(())
+    }
+
+    /// Fails unless the operator accepts the loss of `content`. If the whole backup is missing, the
+    /// location may be wrong, so the flag that the restore was run with is not enough.
     async fn check_may_skip(
         &self,
         source: &RestoreSource,
+        overrides: &Overrides<'_>,
         content: Content,
     ) -> Result<(), Failure> {
+        if overrides().is_some_and(|settings| settings.skip_corrupt) {
+            return Ok(());
+        }
         let repository = self.open_repository(&source.settings)?;
         let manifest = repository
-            .get_object(&backup_manifest_key(&source.backup))
+            .get_content(&backup_manifest_key(&source.backup))
             .await?;
         let reason = match manifest {
             Some(_) if source.settings.skip_corrupt => return Ok(()),
             Some(_) => "it is corrupt, missing or archived; put it back, or give the day up with isobar.restore.skip_corrupt".to_owned(),
-            None => format!("the backup {} is not there; name its location in isobar.restore", source.backup),
+            None => format!(
+                "the backup {} is not there; name its location in isobar.restore, or give up the remaining days with isobar.restore.skip_corrupt",
+                source.backup
+            ),
         };
         Err(repository.operation_error("restore", &content.to_string(), &reason))
     }
@@ -193,13 +276,11 @@ impl BackgroundRestore {
     /// Makes the completed files durable once no download is running.
     pub(super) async fn flush_when_idle(&self) -> Result<(), Failure> {
         let is_due = |downloads: &Downloads| downloads.needs_flush && downloads.running.is_empty();
-        let shard = self.replication.ready_shard_storage().pop();
-        let Some(shard) =
-            shard.filter(|_| is_due(&self.downloads.lock()) && self.pending_files().is_empty())
-        else {
+        if !is_due(&self.downloads.lock()) || !self.pending_files().is_empty() {
             return Ok(());
-        };
-        run_blocking(move || shard.flush_completed_files()).await??;
+        }
+        let replication = Arc::clone(&self.replication);
+        run_blocking(move || replication.flush_completed_files()).await??;
         self.downloads.lock().needs_flush = false;
         Ok(())
     }

@@ -10,6 +10,7 @@ use replication::coordination::Responder;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::outcomes::delete_outcomes;
 use super::{BackgroundRestore, CHECK_INTERVAL, Overrides, REOPEN_INTERVAL, RestoreSource};
 use crate::marker::{Activity, Marker, finish_markers};
 use crate::staging::run_blocking;
@@ -142,6 +143,7 @@ impl BackgroundRestore {
         if !is_complete(&nodes, &nodes) || !is_complete(&nodes, &self.query_all_nodes().await?) {
             return Ok(Some(describe(&backup, &nodes)));
         }
+        delete_outcomes(&self.replication.coordinator()).await?;
         self.replication.complete_restore().await?;
         tracing::info!(backup, "the restore is complete");
         Ok(None)

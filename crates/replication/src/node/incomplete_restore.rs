@@ -83,6 +83,11 @@ impl Replication {
         }
     }
 
+    /// Makes the changes of pending files durable, after which the backup may be deleted. Blocks.
+    pub fn flush_completed_files(&self) -> Result<(), Failure> {
+        Ok(self.parts.context.store.flush(&[])?)
+    }
+
     /// Returns the directory for the day files that are being downloaded.
     pub fn restore_download_dir(&self) -> PathBuf {
         self.parts.context.data_dir.dir().join("downloads")

@@ -68,6 +68,7 @@ pub(crate) use keys::{
     PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key,
 };
 pub(crate) use load::scrape_source_id_of_series_record;
+pub use pending::FileVersion;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
 pub use repair::CorruptDayFile;

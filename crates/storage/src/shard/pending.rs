@@ -4,14 +4,36 @@
 use std::sync::Arc;
 
 use model::seam::QueryBudget;
-use model::{Failure, TimeRange};
+use model::{Failure, ShardId, TimeRange};
 
 use super::{DayFileHandle, Shard, day_file_key};
 use crate::StorageError;
 use crate::cold::ColdError;
-use crate::day_file::{DayFile, FileRecord, format_day_as_date, restored_temp_file_name};
+use crate::day_file::{DayFile, FileId, FileRecord, format_day_as_date, restored_temp_file_name};
 use crate::kv::{Batch, Family};
 use crate::transfer::IncomingState;
+
+/// What a replica needs, besides the bytes, to use a whole day file in place of a pending one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileVersion {
+    /// The hash and size of the file.
+    pub id: FileId,
+    /// The log index up to which deletions are applied to it.
+    pub sequence: u64,
+    /// The shard that has handed it down, if it may have series of other shards.
+    pub inherited: Option<ShardId>,
+}
+
+impl DayFileHandle {
+    /// Describes the file with its samples.
+    pub fn version(&self) -> FileVersion {
+        FileVersion {
+            id: self.whole_id(),
+            sequence: self.0.record.sequence,
+            inherited: self.0.record.inherited,
+        }
+    }
+}
 
 impl Shard {
     /// Returns the pending files, oldest first, each with the number of the group in whose directory
@@ -50,21 +72,30 @@ impl Shard {
         Err(Failure::still_being_restored(&subject))
     }
 
-    /// Installs a pending file that `incoming` has received and verified. Returns false if the day's
-    /// file has changed, or must not change now. Blocks.
+    /// Replaces a pending file by `version`, which `incoming` has received and verified: the file
+    /// itself, or what another replica has made of it. Returns false if the day's file has changed, or
+    /// must not change now. Blocks.
     pub fn complete_pending_file(
         &self,
         DayFileHandle(file): &DayFileHandle,
+        version: FileVersion,
         incoming: &IncomingState,
     ) -> Result<bool, ColdError> {
+        // The other replica may have rewritten the file with entries that this one has yet to apply.
+        if version.sequence > self.applied_raft_state().0.0.max(file.record.sequence) {
+            return Ok(false);
+        }
         let _temp_file = self.files.restored_temp_file.lock();
         self.swap_day_file(file, &restored_temp_file_name(self.id), |name| {
-            let path = incoming.staged_day_file_path(file.record.id);
+            let path = incoming.staged_day_file_path(version.id);
             let linked = self.files.files.import_by_hard_link(&path, name);
             linked.map_err(|error| StorageError::from_io_error(format!("link {name}"), &error))?;
             Ok(FileRecord {
+                id: version.id,
+                sequence: version.sequence,
+                cold: None,
+                inherited: version.inherited,
                 pending: None,
-                ..file.record
             })
         })
     }
@@ -85,10 +116,5 @@ impl Shard {
         self.kv.write(batch)?;
         self.days.set_day_file(file.day, None);
         Ok(true)
-    }
-
-    /// Makes the changes of pending files durable, after which the backup may be deleted. Blocks.
-    pub fn flush_completed_files(&self) -> Result<(), StorageError> {
-        self.kv.flush()
     }
 }

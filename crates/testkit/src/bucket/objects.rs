@@ -66,6 +66,13 @@ impl Objects {
         objects.map(|(key, it)| (key.clone(), it.size)).collect()
     }
 
+    pub(super) fn read(&self, key: &str) -> Result<Option<Vec<u8>>> {
+        let object = self.by_key.get(key);
+        object
+            .map(|it| Ok(it.read(0..it.size)?.to_vec()))
+            .transpose()
+    }
+
     pub(super) fn copy_into(&self, other: &mut Self) -> Result<()> {
         let mut objects = self.by_key.iter();
         objects.try_for_each(|(key, it)| other.insert(key, it.read(0..it.size)?.to_vec()))

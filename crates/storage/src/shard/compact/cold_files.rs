@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use model::ShardId;
+use model::seam::SeriesData;
 
 use crate::cold::{ColdError, ColdObject};
-use crate::day_file::{DayFile, FileRecord, cold_temp_file_name, format_day_as_date};
+use crate::day_file::{DayFile, FileRecord, SeriesScan, cold_temp_file_name, format_day_as_date};
 use crate::kv::{Batch, Family};
 use crate::shard::days::Rewrite;
 use crate::shard::{Shard, day_file_key};
@@ -49,6 +50,25 @@ impl DayFileHandle {
     pub fn read_part(&self, part: u64) -> Result<Vec<u8>, StorageError> {
         let range = self.0.part_range(part)?;
         (self.0).read_checksum_verified_bytes(range.start, range.end - range.start)
+    }
+
+    /// Like [`Self::read_part`], but downloads the part if the file is cold.
+    pub fn read_or_download_part(&self, part: u64) -> Result<Vec<u8>, ColdError> {
+        match self.cold_object() {
+            Some(object) => self.0.download_verified_part(&object, part),
+            None => Ok(self.read_part(part)?),
+        }
+    }
+
+    /// Decodes all series of a whole file, whatever deletions hide. Blocks.
+    pub fn decode_series(&self) -> Result<Vec<SeriesData>, StorageError> {
+        let mut scan = SeriesScan::new(&self.0, &self.0.tenant_numbers()?)?;
+        let (mut all, mut data) = (Vec::new(), SeriesData::default());
+        while let Some(series) = scan.next(&mut data)? {
+            data.labels = series.labels;
+            all.push(std::mem::take(&mut data));
+        }
+        Ok(all)
     }
 
     /// Downloads `object`, and fails unless it has the contents of this file. Blocks.

@@ -504,10 +504,16 @@ fn pending_days_fail_their_readers_until_concurrent_downloads_have_completed_the
     assert_eq!(pending.len(), DAYS as usize);
     std::thread::scope(|scope| {
         for (file, _) in &pending {
-            scope.spawn(|| assert!(shard.complete_pending_file(file, &downloads).unwrap()));
+            scope.spawn(|| {
+                assert!(
+                    shard
+                        .complete_pending_file(file, file.version(), &downloads)
+                        .unwrap()
+                )
+            });
         }
     });
-    shard.flush_completed_files().unwrap();
+    shard.kv.flush().unwrap();
     restored.restart();
     assert_eq!(
         restored.try_read_all().unwrap(),

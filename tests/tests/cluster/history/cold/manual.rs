@@ -331,7 +331,12 @@ fn the_commands_of_the_runbooks_work_with_the_flags_that_their_step_names() -> R
     for step in steps.iter().skip(2) {
         for command in block_commands(step).chain(inline_commands(step)) {
             let words = command.split(' ').take_while(|word| *word != "|");
-            let words = words.filter(|word| !word.starts_with("--server=") && *word != "--watch");
+            let words = words.filter(|word| *word != "--watch").map(|word| {
+                match word.starts_with("--server=") {
+                    true => "--server=$ISOBAR_SERVER",
+                    false => word,
+                }
+            });
             let mut command = Vec::from_iter(words).join(" ");
             if NAMES_ONLY.contains(&command.as_str()) {
                 command += " --help";

@@ -1,0 +1,84 @@
+//! Runs sequences of what operators do on real nodes with mock buckets, beside a map of samples.
+//!
+//! `samples` is that model, `cluster` has the nodes, `steps` what is done to them, and `checks` what
+//! must hold afterwards. Every wait is bounded, so an operation that never ends fails too.
+
+mod checks;
+mod cluster;
+mod samples;
+mod steps;
+
+use anyhow::{Context as _, Result, ensure};
+use testkit::Random;
+use testkit::simulation::read_env_var;
+
+use self::steps::{STEPS, World};
+
+const STEPS_PER_SEED: usize = 7;
+
+/// Runs the steps with these names. `seed` decides their details.
+#[allow(clippy::print_stdout, reason = "shows the progress of a long run")]
+fn run_steps(seed: u64, names: &str) -> Result<World> {
+    let mut world = World::start(seed)?;
+    for name in names.split(',') {
+        println!("seed {seed}: {name}");
+        let found = STEPS.iter().find(|(known, _)| *known == name);
+        let (_, step) = found.with_context(|| format!("no step is called {name}"))?;
+        let done = world
+            .write_current_samples()
+            .and_then(|()| step(&mut world));
+        (done.and_then(|()| world.check())).with_context(|| format!("after {name}"))?;
+    }
+    let ended = world.end_faults().and_then(|()| world.check());
+    ended.context("after the faults have ended")?;
+    Ok(world)
+}
+
+/// Each seed uses only some kinds of step, so that the same few meet more often.
+fn choose_steps(seed: u64) -> String {
+    let mut random = Random::new(seed);
+    let mut names = STEPS.map(|(name, _)| name).to_vec();
+    while names.len() > STEPS_PER_SEED {
+        names.remove(random.below(names.len()));
+    }
+    Vec::from_iter((0..STEPS_PER_SEED).map(|_| random.pick(&names))).join(",")
+}
+
+#[test]
+fn random_operations_keep_what_is_kept_and_erase_what_is_deleted() -> Result<()> {
+    let seed = read_env_var("ISOBAR_OPERATIONS_SEED");
+    let missing = seed
+        .is_none()
+        .then(|| "ISOBAR_OPERATIONS_SEED is not set".to_owned());
+    if !testkit::has_test_prerequisites("soak", missing) {
+        return Ok(());
+    }
+    let seed = seed.unwrap_or_default().parse()?;
+    let names = read_env_var("ISOBAR_OPERATIONS").unwrap_or_else(|| choose_steps(seed));
+    let world = run_steps(seed, &names);
+    world
+        .map(drop)
+        .with_context(|| format!("ISOBAR_OPERATIONS_SEED={seed} ISOBAR_OPERATIONS={names}"))
+}
+
+#[test]
+fn a_day_that_the_backup_loses_comes_from_the_replica_that_has_it() -> Result<()> {
+    let world = run_steps(1, "restore-in-background,replicate,late,lose-backup-object")?;
+    ensure!(world.cluster.nodes.len() == 3 && world.model.lost.is_empty());
+    Ok(())
+}
+
+#[test]
+fn all_replicas_give_up_the_days_of_a_lost_backup() -> Result<()> {
+    let world = run_steps(
+        1,
+        "restore-in-background,replicate,split,lose-backup,back-up",
+    )?;
+    ensure!(!world.model.lost.is_empty());
+    Ok(())
+}
+
+#[test]
+fn a_restore_ends_although_a_node_was_drained() -> Result<()> {
+    run_steps(1, "restore-in-background,drain,back-up").map(drop)
+}
