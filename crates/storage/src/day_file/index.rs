@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use roaring::RoaringBitmap;
 
 use super::blocks::BlockWindow;
+use super::inherited::WHOLE_VIEW;
 use super::layout::{INDEX_BLOCK_BYTES, PAGE_SERIES, RecordBlock};
 use super::read::BlockCursor;
 use super::{DayFile, DayReader};
@@ -68,6 +69,23 @@ impl DayFile {
         tenant: u32,
         budget: Option<&Arc<QueryBudget>>,
     ) -> Result<Option<SealedIndex>, StorageError> {
+        self.load_view_of_index(tenant, self.view_id(), budget)
+    }
+
+    /// Like [`Self::load_index`], but an inherited file also shows the series of other shards.
+    pub(crate) fn load_index_of_all_shards(
+        self: &Arc<Self>,
+        tenant: u32,
+    ) -> Result<Option<SealedIndex>, StorageError> {
+        self.load_view_of_index(tenant, WHOLE_VIEW, None)
+    }
+
+    fn load_view_of_index(
+        self: &Arc<Self>,
+        tenant: u32,
+        view: u64,
+        budget: Option<&Arc<QueryBudget>>,
+    ) -> Result<Option<SealedIndex>, StorageError> {
         let directory = self.get_or_load_block_directory()?;
         let Some(records) = directory.index_records(tenant) else {
             return Ok(None);
@@ -78,13 +96,15 @@ impl DayFile {
             let mut index =
                 SealedIndex::open(bytes).map_err(|error| self.report_index_error(error))?;
             let whole = self.add_blocks_to_index(&index, &records, None);
-            if let Some(owned) = self.find_owned_series(&directory, tenant, &whole)? {
+            if view != WHOLE_VIEW
+                && let Some(owned) = self.find_owned_series(&directory, tenant, &whole)?
+            {
                 index.restrict_to_series(owned);
             }
             let bytes = index.memory_bytes();
             Ok((index, bytes))
         };
-        let part = self.view_id() << 32 | u64::from(records.start);
+        let part = view << 32 | u64::from(records.start);
         let index = (self.shard.cache.indexes).get_or_load((self.record.id.hash, part), load)?;
         let charge = budget.map(|budget| MemoryCharge::new(budget, index.memory_bytes() as u64));
         Ok(Some(self.add_blocks_to_index(

@@ -1,6 +1,7 @@
 //! Day files that a split has handed down. Both children link the parent's file, and each hides the
 //! series of the other in its label indexes, through which every read finds series. A child then
-//! *trims* a local file by rewriting it. A cold file stays shared.
+//! *trims* a local file by rewriting it. A cold file stays shared, until samples of either child are
+//! deleted from it.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -14,6 +15,9 @@ use super::{DayFile, ShardFiles};
 use crate::StorageError;
 use crate::head::Head;
 use crate::index::{SealedIndex, SeriesIndex as _};
+
+/// The [`DayFile::view_id`] that shows all series.
+pub(super) const WHOLE_VIEW: u64 = 0;
 
 /// What decides whether a series belongs to a shard.
 #[derive(Debug)]
@@ -47,7 +51,7 @@ impl DayFile {
 
     /// Distinguishes the shards that share this file, in the keys of cached search results.
     pub(crate) fn view_id(&self) -> u64 {
-        (self.record.inherited).map_or(0, |_| self.shard.shard.0.into())
+        (self.record.inherited).map_or(WHOLE_VIEW, |_| self.shard.shard.0.into())
     }
 
     /// Returns `None` unless the file is inherited. An offline tool has no range, and sees all series.

@@ -151,8 +151,8 @@ impl Shard {
     }
 }
 
-/// Returns the ordinals of the expired series in a day file. `tenants` are the shard's tenants,
-/// indexed by number.
+/// Returns the ordinals of the expired series in a day file, including those of other shards.
+/// `tenants` are the shard's tenants, indexed by number.
 pub(super) fn expired_series_in_day_file(
     file: &Arc<DayFile>,
     tenants: &[TenantId],
@@ -161,7 +161,7 @@ pub(super) fn expired_series_in_day_file(
     let mut expired = RoaringBitmap::new();
     for (number, tenant) in (0..).zip(tenants) {
         if file.day < day_number_of_timestamp(floors.highest_retention_floor(tenant))
-            && let Some(index) = file.load_index(number, None)?
+            && let Some(index) = file.load_index_of_all_shards(number)?
         {
             expired |= floors
                 .expired_series(tenant, &index, file.day)

@@ -35,8 +35,9 @@ impl Shard {
     ) -> Result<(), StorageError> {
         // Send the large day files first and only then capture the rest of the shard's state, so
         // that the snapshot's Raft log index is still recent when the transfer ends.
-        let record_of =
-            |file: &DayFile| record_for_receiver(file, self.origin_of(file)?, known_hashes);
+        let record_of = |file: &DayFile| {
+            record_for_receiver(file, self.origin_for_backups(file)?, known_hashes)
+        };
         let mut sent = HashSet::new();
         for file in self
             .stored_days()

@@ -79,6 +79,12 @@ fn all_replicas_give_up_the_days_of_a_lost_backup() -> Result<()> {
 }
 
 #[test]
+fn a_deletion_reaches_the_backups_and_cold_objects_that_a_split_has_shared() -> Result<()> {
+    run_steps(1, "back-up,split,split,delete,back-up")?;
+    run_steps(1, "cold,back-up,split,split,delete,back-up").map(drop)
+}
+
+#[test]
 fn a_restore_ends_although_a_node_was_drained() -> Result<()> {
     run_steps(1, "restore-in-background,drain,back-up").map(drop)
 }

@@ -165,18 +165,19 @@ impl Shard {
         }
     }
 
-    /// Returns whether the file has deleted samples, or is pending and may have some.
+    /// Returns whether the file has deleted samples of any shard. A file that is pending or has to be
+    /// trimmed anyway counts if it may have some.
     pub(super) fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
         let pending = file.record.sequence + 1..=self.durable.lock().0;
         let mut tombstones = Vec::clone(&self.state.read().head.tombstones);
         tombstones.retain(|t| {
             pending.contains(&t.index) && ranges_overlap(t.range, time_range_of_day(file.day))
         });
-        if tombstones.is_empty() || file.is_pending() {
+        if tombstones.is_empty() || file.is_pending() || file.needs_trimming() {
             return Ok(!tombstones.is_empty());
         }
         let mut reader = DayReader::new(file)?;
-        for ordinal in file.owned_ordinals()? {
+        for ordinal in 0..reader.series_count() {
             let (.., series_ref) = reader.locate_series_by_ordinal(ordinal)?;
             if tombstones
                 .iter()

@@ -116,6 +116,9 @@ impl Shard {
         file: &Arc<DayFile>,
         stats: &mut CleanupStats,
     ) -> Result<(), StorageError> {
+        if self.has_deletion_since(file) {
+            self.remove_origin(file.day)?;
+        }
         let Some(rewrite) = self.begin_day_file_rewrite_if_samples_removed(file)? else {
             let is_waiting = !file.has_local_samples() && self.has_deleted_series(file)?;
             stats.cold_files += u64::from(is_waiting);

@@ -134,7 +134,9 @@ impl Shard {
             true => FileLayout::IndexBlocks,
             false => FileLayout::WholeIndexes,
         };
-        let trimmed = file.clone().filter(|_| is_shared && !with_pages);
+        let trimmed = file
+            .clone()
+            .filter(|file| is_shared && !with_pages && !self.has_deletion_since(file));
         let previous = match file {
             Some(file) => Some((
                 SeriesScan::new(&file, &file.tenant_numbers()?)?,

@@ -29,7 +29,7 @@ impl Shard {
 
     /// Builds, on the leader, a log entry that deletes the samples in `range` of the series of
     /// `tenant` that currently match one of `selectors` (each a list of matchers). The entry is
-    /// empty if nothing matches.
+    /// empty if nothing matches, here or in the files that a split has shared.
     pub fn build_delete_samples_entry(
         &self,
         tenant: &TenantId,
@@ -37,7 +37,10 @@ impl Shard {
         range: TimeRange,
         now_ms: i64,
     ) -> Result<Vec<u8>, StorageError> {
-        let refs = self.refs_matching_selectors(tenant, selectors, range)?;
+        let mut refs = self.refs_matching_selectors(tenant, selectors, range)?;
+        refs.extend(self.refs_in_shared_files(tenant, selectors, range)?);
+        refs.sort_unstable();
+        refs.dedup();
         Ok(self.build_leader_decision_entry(now_ms, |_| {
             (!refs.is_empty()).then_some(Decision::Delete {
                 refs,
