@@ -14,6 +14,7 @@
 //! | `mover`, `upload` | upload files, and bring them back |
 //! | `collector` | deletes the objects that no node needs |
 //! | `manifest` | describes the objects in the bucket, so that they outlive the cluster |
+//! | `lost_shards` | gives a shard that has lost all its replicas its cold days |
 //! | `verifier` | finds and reports missing and corrupt objects |
 //! | `offline` | the commands that use the bucket without a node: restore, check and recovery |
 //!
@@ -27,6 +28,7 @@ mod catalog;
 mod client;
 mod collector;
 mod heirs;
+mod lost_shards;
 mod manifest;
 mod marker;
 mod metrics;
@@ -102,10 +104,11 @@ enum Activity {
     Verification,
     Ownership,
     Manifest,
+    Recovery,
 }
 
 impl Activity {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Configuration,
         Self::Bucket,
         Self::Moving,
@@ -114,6 +117,7 @@ impl Activity {
         Self::Verification,
         Self::Ownership,
         Self::Manifest,
+        Self::Recovery,
     ];
 
     fn as_label(self) -> &'static str {
@@ -126,6 +130,7 @@ impl Activity {
             Self::Verification => "verification",
             Self::Ownership => "ownership",
             Self::Manifest => "manifest",
+            Self::Recovery => "recovery",
         }
     }
 }

@@ -136,8 +136,8 @@ pub use maintenance::retention_rules::new_minimum_retention_rule;
 pub use memory::{MemoryLimits, NodeMemory, SeriesRoom};
 pub use meta::settings::{RestoreMode, SizeLimit};
 pub use node::{
-    BackupTrigger, ClusterOutline, ColdUsage, DiskRoom, Operator, Progress, RecoveryOptions,
-    Replication, RestoreDir, RestoreIds, RestorePart, RestoreTarget, SalvageLine,
+    BackupTrigger, ClusterOutline, ColdUsage, DiskRoom, LostShard, Operator, Progress,
+    RecoveryOptions, Replication, RestoreDir, RestoreIds, RestorePart, RestoreTarget, SalvageLine,
 };
 pub use shard::admission::{Exclusions, RejectedSeries, SeriesAdmission};
 pub use storage::scheduling::request_short_time_slices;

@@ -168,6 +168,14 @@ impl Membership {
             let membership = Arc::clone(self);
             self.context.raft.data_runtime.spawn(async move {
                 crate::split::wait_until_replica_is_built(&membership.local, shard, replica).await;
+                if placed.is_initial {
+                    crate::node::lost_shards::wait_for_cold_days(
+                        &membership.context,
+                        shard,
+                        replica,
+                    )
+                    .await;
+                }
                 fetch_state::fetch_shard_snapshot_if_needed(&membership, shard, replica).await;
                 while let Err(error) =
                     start_shard(&membership.local, shard, replica, founders.clone()).await

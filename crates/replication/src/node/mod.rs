@@ -56,6 +56,7 @@ mod hibernate;
 #[doc(hidden)]
 pub mod in_memory;
 pub(crate) mod incomplete_restore;
+pub(crate) mod lost_shards;
 pub(crate) mod moves;
 mod new_cluster;
 mod operator;
@@ -79,6 +80,7 @@ pub(crate) mod write_obstacle;
 
 pub use backup::BackupTrigger;
 pub use cold::{ClusterOutline, ColdUsage, DiskRoom};
+pub use lost_shards::LostShard;
 pub use new_cluster::RestorePart;
 pub use operator::Operator;
 pub use recover_online::RecoveryOptions;

@@ -203,6 +203,13 @@ fn replay_raft_logs_of_local_shards(
             report.push(format!(
                 "shard {shard}: this node had NO REPLICA of it: all its data is missing, and it starts empty"
             ));
+            if super::lost_shards::has_cold_objects(store.meta_table(), cluster)? {
+                report.push(format!(
+                    "shard {shard}: do not delete cold/{0:016x}/, which has its cold days. `isobar tsdb cold recover --cluster={0:016x}` \
+                     makes a second cluster of them, from which you can import",
+                    cluster.id
+                ));
+            }
         }
         survivors.push(survivor);
     }

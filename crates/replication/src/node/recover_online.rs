@@ -28,7 +28,7 @@ use crate::membership::Membership;
 use crate::messages::recovery::{RecoveryRequest, ReplicaLog};
 use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
-use crate::node::Replication;
+use crate::node::{Replication, lost_shards};
 use crate::shard::placement_report::format_shard_list;
 use assess::{Assessment, assess_group_for_recovery, last_raft_log_term_and_index};
 
@@ -244,14 +244,18 @@ impl Recovery {
         let logs = self.fetch_surviving_raft_logs(&cluster).await?;
         let shards = shards_to_recover(&cluster, &logs);
 
-        let mut empty = shards.clone();
-        empty.retain(|shard| {
-            assess_group_for_recovery(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor
-        });
+        let mut empty = Vec::new();
+        for shard in &shards {
+            if assess_group_for_recovery(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor
+                && !self.waits_for_cold_days(&cluster, *shard)?
+            {
+                empty.push(*shard);
+            }
+        }
         if !empty.is_empty() && !self.options.allow_empty_shards {
             return Err(Failure::invalid(format!(
                 "shards {} have no surviving replica: bring a node back, restore a backup, recover a stopped node \
-                 that has a salvaged replica with --storage.tsdb.path, or add --allow-empty-shards to continue without all their data",
+                 that has a salvaged replica with --storage.tsdb.path, or add --allow-empty-shards to continue with only their days in cold storage, if they have any",
                 format_shard_list(&empty)
             )));
         }
@@ -299,26 +303,38 @@ impl Recovery {
             .try_for_each(|probe| probe.map(|_| ()))
     }
 
+    /// Returns whether an earlier step has given `shard` a replica that has yet to start.
+    fn waits_for_cold_days(&self, cluster: &Cluster, shard: ShardId) -> Result<bool, Failure> {
+        for (replica, placed) in cluster.replicas.get(&shard).into_iter().flatten() {
+            if !self.lost.contains(&placed.node)
+                && lost_shards::is_marked(&self.membership.context, *replica)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     async fn remove_lost_nodes(
         &mut self,
         cluster: &Cluster,
         empty: &[ShardId],
     ) -> Result<(), Failure> {
         let context = &self.membership.context;
-        if context
-            .commit_meta_command(&meta::remove_lost_members(cluster, &self.lost, empty))
-            .await?
-        {
+        let mut command = meta::remove_lost_members(cluster, &self.lost, empty);
+        let mut outcome = "has lost all its data and starts empty";
+        if lost_shards::has_cold_objects(context.store.meta_table(), cluster)? {
+            (command.writes).extend(lost_shards::mark_next_replicas(cluster, empty.len()));
+            outcome = "has lost all its data but the days in cold storage, and starts once it has read those";
+        }
+        if context.commit_meta_command(&command).await? {
             let nodes = self.options.lost.join(", ");
             tracing::warn!(%nodes, empty_shards = format_shard_list(empty), "removed lost nodes on an operator's request");
             self.report.push(format!(
                 "removed {nodes}; they can rejoin only with empty data directories"
             ));
-            self.report.extend(
-                empty
-                    .iter()
-                    .map(|shard| format!("shard {shard} has lost all its data and starts empty")),
-            );
+            self.report
+                .extend(empty.iter().map(|shard| format!("shard {shard} {outcome}")));
         }
         Ok(())
     }

@@ -59,6 +59,16 @@ async fn write_pin(context: &Context, name: &str, hashes: Option<Vec<u8>>) -> Re
     (tokio::time::timeout(context.config.leader_wait, applied).await).map_err(lagging)?
 }
 
+/// Keeps the cold objects with these hashes until `name` is released.
+pub(super) async fn pin_hashes(
+    context: &Context,
+    name: &str,
+    hashes: impl Iterator<Item = u128>,
+) -> Result<(), Failure> {
+    let hashes = hashes.flat_map(u128::to_le_bytes).collect();
+    write_pin(context, name, Some(hashes)).await
+}
+
 /// Keeps the cold objects of the new snapshot `name` in `dir`, if it has any.
 pub(super) async fn pin_objects(context: &Context, dir: &Path, name: &str) -> Result<(), Failure> {
     let path = dir.join(OBJECT_LIST_FILE);
@@ -67,8 +77,7 @@ pub(super) async fn pin_objects(context: &Context, dir: &Path, name: &str) -> Re
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         objects => objects.map_err(failed("read"))?,
     };
-    let hashes = objects.iter().flat_map(|it| it.file.hash.to_le_bytes());
-    write_pin(context, name, Some(hashes.collect())).await?;
+    pin_hashes(context, name, objects.iter().map(|it| it.file.hash)).await?;
     tracing::warn!(
         snapshot = name,
         "the snapshot depends on cold storage; its objects are kept until you run isobar cluster release-snapshot"

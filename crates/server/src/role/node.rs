@@ -284,6 +284,7 @@ async fn serve_until_exit(
             Ok(ExitReason::Restart)
         }
         error = run_until_failure => Err(error),
+        never = Box::pin(node.cold_storage.start_lost_shards_periodically()) => match never {},
     };
 
     readiness.set_lifecycle_state(ReadyState::Stopping);

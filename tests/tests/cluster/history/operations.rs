@@ -85,6 +85,13 @@ fn a_deletion_reaches_the_backups_and_cold_objects_that_a_split_has_shared() -> 
 }
 
 #[test]
+fn a_shard_without_replicas_gets_its_cold_days_back() -> Result<()> {
+    let world = run_steps(1, "cold,split,lose-node,late,replicate")?;
+    ensure!(!world.model.lost.is_empty() && world.only_copies.is_empty());
+    Ok(())
+}
+
+#[test]
 fn a_restore_ends_although_a_node_was_drained() -> Result<()> {
     run_steps(1, "restore-in-background,drain,back-up").map(drop)
 }

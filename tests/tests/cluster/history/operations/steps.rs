@@ -488,7 +488,7 @@ impl World {
             "--allow-empty-shards",
         ])?;
         self.cluster.add_node()?;
-        self.accept_loss(&in_bucket, |_| report.contains("starts empty"))
+        self.accept_loss(&in_bucket, |_| report.contains("has lost all its data"))
     }
 
     fn lose_quorum(&mut self) -> Result<()> {
