@@ -114,6 +114,9 @@ impl Replication {
                 "node {own_name} is now a single-node cluster, with one replica of each shard; start it as before"
             ),
         );
+        report.push(
+            "the cluster has a new id, so give its backups a new directory or prefix".to_owned(),
+        );
         if !other_names.is_empty() {
             report.push(format!(
                 "data that only {other_names} had is missing: the newest samples, which this node had not received when it last ran"

@@ -325,7 +325,7 @@ impl Recovery {
         let mut outcome = "has lost all its data and starts empty";
         if lost_shards::has_cold_objects(context.store.meta_table(), cluster)? {
             (command.writes).extend(lost_shards::mark_next_replicas(cluster, empty.len()));
-            outcome = "has lost all its data but the days in cold storage, and starts once it has read those";
+            outcome = "has lost all its data but the days in cold storage, and starts once it has read those; repeat any deletion that was made shortly before the loss";
         }
         if context.commit_meta_command(&command).await? {
             let nodes = self.options.lost.join(", ");

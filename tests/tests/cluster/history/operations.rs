@@ -1,18 +1,48 @@
 //! Runs sequences of what operators do on real nodes with mock buckets, beside a map of samples.
 //!
-//! `samples` is that model, `cluster` has the nodes, `steps` what is done to them, and `checks` what
-//! must hold afterwards. Every wait is bounded, so an operation that never ends fails too.
+//! `samples` is that model, and `cluster` has the nodes. The steps are in `routine`, `restores` and
+//! `losses`, and `checks` has what must hold afterwards. Every wait is bounded, so an operation that
+//! never ends fails too.
 
 mod checks;
 mod cluster;
+mod losses;
+mod restores;
+mod routine;
 mod samples;
-mod steps;
+mod world;
 
 use anyhow::{Context as _, Result, ensure};
 use testkit::Random;
 use testkit::simulation::read_env_var;
 
-use self::steps::{STEPS, World};
+use self::world::World;
+
+/// A step first establishes what it needs.
+type Step = fn(&mut World) -> Result<()>;
+
+const STEPS: [(&str, Step); 20] = [
+    ("late", World::send_late_samples),
+    ("delete", World::erase),
+    ("shorten-retention", World::shorten_retention),
+    ("split", World::split),
+    ("grow", World::grow),
+    ("replicate", World::replicate),
+    ("drain", World::drain),
+    ("cold", |world| world.set_cold_storage(true)),
+    ("warm", |world| world.set_cold_storage(false)),
+    ("back-up", World::back_up),
+    ("restore", World::restore_to_disk_or_bucket),
+    ("restore-in-parts", |world| world.restore(2, &[])),
+    ("restore-in-background", World::restore_in_background),
+    ("restore-snapshot", World::restore_snapshot),
+    ("lose-node", World::lose_node),
+    ("lose-quorum", World::lose_quorum),
+    ("lose-all-disks", World::recover_from_bucket),
+    ("lose-cold-object", World::lose_cold_object),
+    ("lose-backup-object", World::lose_backup_object),
+    ("lose-backup", World::lose_backup),
+];
 
 const STEPS_PER_SEED: usize = 7;
 

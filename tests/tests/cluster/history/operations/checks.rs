@@ -13,7 +13,7 @@ use testkit::node::Node;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::samples::{Samples, Value};
-use super::steps::World;
+use super::world::World;
 use crate::history::support::{DAY_MS, day_file_names, scrape_node_metric_value};
 
 /// The target of each sample in a file.

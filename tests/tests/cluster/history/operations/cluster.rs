@@ -31,6 +31,8 @@ pub(super) struct Cluster {
     pub(super) dir: PathBuf,
     pub(super) nodes: Vec<Member>,
     pub(super) settings: Settings,
+    /// The directory of its backups in their bucket, with a slash.
+    pub(super) backup_prefix: String,
     started_nodes: usize,
 }
 
@@ -43,18 +45,27 @@ impl Cluster {
     ) -> Result<Self> {
         let dir = root.join(name);
         std::fs::create_dir(&dir)?;
-        let mut own_backups = backups.objstore_config();
-        own_backups["prefix"] = name.into();
-        std::fs::write(dir.join("backups.yml"), own_backups.to_string())?;
         std::fs::write(dir.join("cold.yml"), cold.objstore_config().to_string())?;
-        let cluster = Self {
+        let mut cluster = Self {
             dir,
             nodes: Vec::new(),
             settings,
+            backup_prefix: String::new(),
             started_nodes: 0,
         };
+        cluster.set_backup_prefix(backups, name)?;
         cluster.apply_settings()?;
         Ok(cluster)
+    }
+
+    pub(super) fn set_backup_prefix(&mut self, backups: &MockBucket, name: &str) -> Result<()> {
+        let mut config = backups.objstore_config();
+        config["prefix"] = name.into();
+        self.backup_prefix = format!("{name}/");
+        Ok(std::fs::write(
+            self.dir.join("backups.yml"),
+            config.to_string(),
+        )?)
     }
 
     pub(super) fn apply_settings(&self) -> Result<()> {
