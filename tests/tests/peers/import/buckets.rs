@@ -398,7 +398,9 @@ fn a_block_with_a_corrupt_chunk_is_skipped_unless_that_series_is_left_out() -> R
     std::fs::write(&segment, bytes)?;
 
     let others = [("broken", 240), ("intact", 240)];
-    migration.import_and_check_series("a", &[], 4, "in the series broken{} from", &others)?;
+    for flags in [&[][..], &["--verify-only"]] {
+        migration.import_and_check_series("a", flags, 4, "in the series broken{} from", &others)?;
+    }
     migration.import_and_check_series(
         "a",
         &["--match=intact"],

@@ -193,3 +193,31 @@ fn a_finished_day_that_the_server_has_lost_is_imported_again() -> Result<()> {
     assert_eq!(migration.count("shop")?, 12);
     Ok(())
 }
+
+#[test]
+fn a_finished_day_does_not_vouch_for_the_other_days_of_a_skipped_block() -> Result<()> {
+    let migration = Migration::new()?;
+    let (bucket, start) = (&migration.bucket, recent_midnight_ms() - DAYS * DAY);
+    let write = |name, days: &[i64]| -> Result<String> {
+        let samples = days.iter().map(|day| (start + day * DAY + HOUR, 1.0));
+        let (dir, series) = (migration.dir.path(), [(name, vec![samples.collect()])]);
+        let block = write_thanos_tsdb_block(&dir.join("shop"), &json!({}), &series)?;
+        let key = block.strip_prefix(dir)?.display().to_string();
+        bucket.insert_directory(&key, &block)?;
+        Ok(key)
+    };
+    let (long, short) = (write("long", &[0, 1, 2])?, write("short", &[1, 2])?);
+    // Without the second block, only the first day is finished for good.
+    bucket.delete_below(&format!("{short}/meta.json"))?;
+    migration.import(4, &["meta.json: entity not found"])?;
+    bucket.insert_directory(&short, &migration.local_path(&short))?;
+    let set_errors = |error| {
+        for block in [&long, &short] {
+            bucket.set_read_error(&format!("{block}/index"), error);
+        }
+    };
+    set_errors(ARCHIVED);
+    migration.import(4, &[])?;
+    set_errors(None);
+    migration.import(0, &["5 of 5 samples"]).map(drop)
+}

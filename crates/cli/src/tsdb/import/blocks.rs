@@ -194,7 +194,7 @@ impl Source for BlockSource {
         Ok(plan_builder.build_import_plan())
     }
 
-    fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String> {
+    fn check_samples_are_decodable(&mut self, _: Purpose) -> Result<(), String> {
         let steps = self.build_progress_plan_with_one_step_per_block();
         let mut progress = Progress::new("checking samples", &steps);
         let mut steps = steps.windows.iter();
@@ -206,7 +206,7 @@ impl Source for BlockSource {
             let has_replicas = group.iter().any(|state| state.has_replicas);
             for (state, step) in group.iter_mut().zip(&mut steps) {
                 progress.begin_import_time_window(step);
-                if state.range.is_some() && (has_replicas || purpose == Purpose::Write) {
+                if state.range.is_some() {
                     let mut found = IsolatedSamples::default();
                     let isolated = has_replicas.then_some(&mut found);
                     match check_block_chunks(&state.block, &self.selection, isolated, &mut progress)

@@ -133,14 +133,6 @@ pub(super) fn find_blocks(
             ));
             continue;
         }
-        // Thanos and Mimir ignore such a block too, and nobody can move it out of their bucket.
-        if matches!(files, Files::Bucket(_)) && !files.exists(&dir.join(META))? {
-            let name = file_name_of_path(dir);
-            (catalog.notes).push(format!(
-                "warning: skipping block {name}: its upload is unfinished"
-            ));
-            continue;
-        }
         let block = match read_block_meta(files, dir, policy) {
             Ok(block) => block,
             Err(error) => {

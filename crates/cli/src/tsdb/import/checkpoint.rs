@@ -146,8 +146,9 @@ impl Checkpoint {
     ) {
         let ends = BTreeMap::from_iter(plan.windows.iter().map(|it| (it.day(), it.range.until)));
         self.days.retain(|day, record| {
-            earlier.get(day) == Some(&true)
-                || ends.contains_key(day) && record.blocks == source.fingerprint_of_day(*day)
+            // A finished day must not vouch for a block that is skipped now, whose other days are dropped.
+            let blocks = std::mem::replace(&mut record.blocks, source.fingerprint_of_day(*day));
+            earlier.get(day) == Some(&true) || ends.contains_key(day) && blocks == record.blocks
         });
         for (day, end) in ends {
             self.days.entry(day).or_insert_with(|| DayRecord {

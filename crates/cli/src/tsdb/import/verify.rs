@@ -219,7 +219,7 @@ impl Verified {
         let total = print_daily_verification_results(&days, scope.live_since);
         if self.earlier_days > 0 {
             println!(
-                "An earlier run has verified {} of these days; --verify-only compares them again.",
+                "{} of these days are shown as an earlier run has verified them; --verify-only compares them again.",
                 self.earlier_days
             );
         }
@@ -375,7 +375,8 @@ fn print_import_verification_verdict(
         ),
         (Verdict::OtherSender, Some(first)) => println!(
             "DIFFERENT: there are no gaps, and everything before is identical. If live writes began at that time, this is \
-             expected: --live-since={first} accepts it. Otherwise another sender or import uses the same labels: see --label."
+             expected: --live-since={first} accepts it. Otherwise another sender or import uses the same labels: see --label. \
+             After a block was repaired, they can also be the samples of the replica that an earlier run has taken instead."
         ),
         (Verdict::Incomplete, _) => {
             println!(
