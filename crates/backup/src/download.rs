@@ -111,9 +111,9 @@ async fn find_newest_backup(repository: &Repository) -> Result<String, Failure> 
         )));
     };
 
-    match catalog.corrupt.keys().rfind(|name| **name > newest) {
-        Some(name) => Err(Failure::invalid(format!(
-            "the manifest of the newest backup, {name}, is corrupt; --backup={newest} restores the one before"
+    match catalog.corrupt.iter().rfind(|(name, _)| **name > newest) {
+        Some((name, reason)) => Err(Failure::invalid(format!(
+            "the manifest of the newest backup, {name}, is corrupt or unreadable: {reason}; --backup={newest} restores the one before"
         ))),
         None => Ok(newest),
     }
