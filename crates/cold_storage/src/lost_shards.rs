@@ -10,7 +10,7 @@ use replication::LostShard;
 use storage::ColdInventory;
 use storage::cold::{ColdError, ColdObject};
 
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, Entry, State};
 use crate::client::{BucketClient, Listing, to_failure};
 use crate::manifest::Manifest;
 use crate::{Activity, CHECK_INTERVAL, ColdStorage, marker, run_blocking, unavailable};
@@ -23,7 +23,7 @@ impl ColdStorage {
     pub async fn start_lost_shards_periodically(self: &Arc<Self>) -> Infallible {
         loop {
             let started = async {
-                for lost in self.replication.lost_shards()? {
+                for lost in self.replication.update_lost_shards().await? {
                     Box::pin(self.start_lost_shard(lost))
                         .await
                         .map_err(|failure| {
@@ -41,6 +41,14 @@ impl ColdStorage {
     }
 
     async fn start_lost_shard(self: &Arc<Self>, lost: LostShard) -> Result<(), Failure> {
+        // The first attempt takes a minute to fail if the bucket is down.
+        if !self.problems.lock().contains_key(&Activity::Recovery) {
+            let problem = format!(
+                "shard {} waits for its cold days from the bucket",
+                lost.shard
+            );
+            self.set_problem(Activity::Recovery, Some(problem));
+        }
         let cold = Arc::clone(self);
         run_blocking(move || cold.refresh_client_and_cache()).await?;
         let client = (self.client())
@@ -55,17 +63,25 @@ impl ColdStorage {
             None => None,
         };
 
-        // A day that was being uploaded or rewritten is in no manifest, and nor is a very new shard.
         let map = self.replication.shard_map().load_full();
-        let may_be_only_copy = |object: &ColdObject| {
-            (object.shard == lost.shard || map.is_retired(object.shard))
-                && inventory.as_ref().is_none_or(|it| {
-                    it.local_days.contains(&object.day)
-                        && it.files.iter().all(|file| file.object.day != object.day)
-                })
+        let may_be_only_copy = |Entry { object, state }: &Entry| {
+            let is_own = object.shard == lost.shard;
+            let Some(inventory) = &inventory else {
+                return is_own || map.is_retired(object.shard);
+            };
+            let listed = inventory
+                .files
+                .iter()
+                .find(|it| it.object.day == object.day);
+            // The manifest may be behind, and has no file of a day that was on disk for a rewrite.
+            let is_newer = is_own
+                && matches!(state, State::Stored | State::Uploading { .. })
+                && listed.is_none_or(|it| it.object != *object);
+            let was_on_disk = listed.is_none() && inventory.local_days.contains(&object.day);
+            is_newer || was_on_disk && (is_own || map.is_retired(object.shard))
         };
-        let objects = catalog.list()?.into_iter().map(|entry| entry.object);
-        let kept = Vec::from_iter(objects.filter(may_be_only_copy).map(|it| it.file.hash));
+        let entries = catalog.list()?.into_iter().filter(may_be_only_copy);
+        let kept = Vec::from_iter(entries.map(|it| it.object.file.hash));
         self.replication.start_lost_shard(lost, &kept).await?;
         let days = inventory.map_or(0, |it| it.files.len());
         tracing::warn!(shard = %lost.shard, days, kept_objects = kept.len(), "starting a lost shard with its cold days");

@@ -1,8 +1,9 @@
 //! Starts a shard that has lost all its replicas with its days in cold storage.
 //!
 //! The recovery marks the shard's new replica, which then waits. The `cold_storage` crate stages a
-//! state for it, and removes the mark. Until the replica has started, the collector's surveys are
-//! incomplete and the manifest is not rewritten, so the bucket stays as it is.
+//! state for it, and records that in the mark. Until the replica has started, the collector's surveys
+//! are incomplete and the manifest is not rewritten, so the bucket stays as it is. The mark lasts as
+//! long, so that the recovery does not take the shard for lost again.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,6 +29,9 @@ pub struct LostShard {
     pub shard: ShardId,
     replica: ReplicaId,
 }
+
+/// The value of a mark once the state is staged. It is empty before.
+const STAGED: &[u8] = b"staged";
 
 fn mark_key(replica: ReplicaId) -> Vec<u8> {
     prefixed_coordination_store_key(format!("cold/lost-shards/{}", replica.0).as_bytes())
@@ -64,6 +68,19 @@ pub(super) fn is_marked(context: &Context, replica: ReplicaId) -> Result<bool, S
         .is_some())
 }
 
+fn needs_staging(context: &Context, replica: ReplicaId) -> Result<bool, StorageError> {
+    let mark = context.store.meta_table().get(&mark_key(replica))?;
+    Ok(mark.is_some_and(|mark| mark != STAGED))
+}
+
+async fn commit(context: &Context, write: MetaWrite) -> Result<(), Failure> {
+    let command = Command {
+        conditions: Vec::new(),
+        writes: vec![write],
+    };
+    context.commit_meta_command(&command).await.map(drop)
+}
+
 fn has_never_run(context: &Context, replica: ReplicaId) -> bool {
     (context.log.group_state(GroupId(replica.0))).is_ok_and(|state| state.last.is_none())
 }
@@ -72,7 +89,7 @@ fn has_never_run(context: &Context, replica: ReplicaId) -> bool {
 pub(crate) async fn wait_for_cold_days(context: &Arc<Context>, shard: ShardId, replica: ReplicaId) {
     while has_never_run(context, replica) && !context.is_replica_removed(replica) {
         let task_context = Arc::clone(context);
-        let install = move || match is_marked(&task_context, replica)? {
+        let install = move || match needs_staging(&task_context, replica)? {
             true => Ok(false),
             false => install_staged_state(&task_context, shard, replica).map(|()| true),
         };
@@ -125,13 +142,24 @@ fn install_staged_state(
 }
 
 impl Replication {
-    /// Returns this node's replicas that wait for the cold days of their shard.
-    pub fn lost_shards(&self) -> Result<Vec<LostShard>, Failure> {
+    /// Returns this node's replicas that wait for the cold days of their shard, and removes the marks of
+    /// those that have started.
+    pub async fn update_lost_shards(&self) -> Result<Vec<LostShard>, Failure> {
         let context = &self.parts.context;
         let cluster = context.cluster.load_full();
         let mut lost = Vec::new();
-        for (shard, replica, _) in cluster.iter().flat_map(|it| it.replicas_on(context.node)) {
-            if has_never_run(context, replica) && is_marked(context, replica)? {
+        let replicas = cluster.map(|it| it.replicas_on(context.node));
+        for (shard, replica, _) in replicas.unwrap_or_default() {
+            let ready = self.parts.local.ready_replica(shard);
+            if ready.is_some_and(|it| it.group.id.0 == replica.0) && is_marked(context, replica)? {
+                commit(
+                    context,
+                    MetaWrite::Delete {
+                        key: mark_key(replica),
+                    },
+                )
+                .await?;
+            } else if has_never_run(context, replica) && needs_staging(context, replica)? {
                 lost.push(LostShard { shard, replica });
             }
         }
@@ -152,12 +180,12 @@ impl Replication {
             let name = format!("lost-shard-{}-{}", lost.shard, lost.replica.0);
             snapshot_pins::pin_hashes(context, &name, kept.iter().copied()).await?;
         }
-        let command = Command {
-            conditions: Vec::new(),
-            writes: vec![MetaWrite::Delete {
-                key: mark_key(lost.replica),
-            }],
-        };
-        context.commit_meta_command(&command).await.map(drop)
+        let (key, value) = (mark_key(lost.replica), STAGED.to_vec());
+        commit(context, MetaWrite::Put { key, value }).await?;
+        // Otherwise the state could be staged again while it is being installed.
+        while needs_staging(context, lost.replica)? {
+            tokio::time::sleep(RETRY_AFTER / 20).await;
+        }
+        Ok(())
     }
 }

@@ -241,17 +241,16 @@ impl Recovery {
     async fn run_remaining_recovery_steps(&mut self) -> Result<(), Failure> {
         let local = Arc::clone(&self.membership.local);
         let cluster = local.context.cluster_state()?;
+        // In this order, a replica that starts meanwhile is in one of the two.
+        let starting = self.shards_waiting_for_cold_days(&cluster)?;
         let logs = self.fetch_surviving_raft_logs(&cluster).await?;
         let shards = shards_to_recover(&cluster, &logs);
 
-        let mut empty = Vec::new();
-        for shard in &shards {
-            if assess_group_for_recovery(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor
-                && !self.waits_for_cold_days(&cluster, *shard)?
-            {
-                empty.push(*shard);
-            }
-        }
+        let mut empty = shards.clone();
+        empty.retain(|shard| {
+            assess_group_for_recovery(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor
+                && !starting.contains(shard)
+        });
         if !empty.is_empty() && !self.options.allow_empty_shards {
             return Err(Failure::invalid(format!(
                 "shards {} have no surviving replica: bring a node back, restore a backup, recover a stopped node \
@@ -303,16 +302,19 @@ impl Recovery {
             .try_for_each(|probe| probe.map(|_| ()))
     }
 
-    /// Returns whether an earlier step has given `shard` a replica that has yet to start.
-    fn waits_for_cold_days(&self, cluster: &Cluster, shard: ShardId) -> Result<bool, Failure> {
-        for (replica, placed) in cluster.replicas.get(&shard).into_iter().flatten() {
-            if !self.lost.contains(&placed.node)
-                && lost_shards::is_marked(&self.membership.context, *replica)?
-            {
-                return Ok(true);
+    /// Returns the shards to which an earlier step has given a replica that has yet to start.
+    fn shards_waiting_for_cold_days(&self, cluster: &Cluster) -> Result<Vec<ShardId>, Failure> {
+        let mut shards = Vec::new();
+        for (shard, replicas) in &cluster.replicas {
+            for (replica, placed) in replicas {
+                if !self.lost.contains(&placed.node)
+                    && lost_shards::is_marked(&self.membership.context, *replica)?
+                {
+                    shards.push(*shard);
+                }
             }
         }
-        Ok(false)
+        Ok(shards)
     }
 
     async fn remove_lost_nodes(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use testkit::eventually;
 
 use super::checks::{day_file_keys, decode_objects, values_in};
@@ -45,6 +45,15 @@ impl World {
             "--accept-data-loss",
             "--allow-empty-shards",
         ])?;
+        let restarts = Vec::from_iter(
+            report
+                .lines()
+                .filter(|it| it.contains("days in cold storage")),
+        );
+        ensure!(
+            restarts.len() == BTreeSet::from_iter(&restarts).len(),
+            "{report}"
+        );
         self.cluster.add_node()?;
         self.accept_loss(&in_bucket, |_| report.contains("has lost all its data"))
     }
