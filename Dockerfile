@@ -1,7 +1,7 @@
 # Builds Isobar's image from source, for the platform of the builder: `docker build --tag isobar .`
 # docs/get-started/install.md describes the image. scripts/image.sh makes the same one without a container engine.
 
-FROM docker.io/library/rust:1.95.0-slim-bookworm AS build
+FROM docker.io/library/rust:1.100.1-slim-bookworm AS build
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates g++ git make python3 \
     && rm -rf /var/lib/apt/lists/*

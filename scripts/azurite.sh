@@ -2,7 +2,6 @@
 # Prints the path of `azurite-blob`, the Azure Blob Storage server of the tests. Installs it from
 # scripts/azurite/package-lock.json when missing. With concurrent callers, one installs it and the others wait.
 # To change the version: cd scripts/azurite && npm install --save-dev --package-lock-only azurite@VERSION
-# It and its dependencies must run on Node.js 20; npm's --before=DATE selects older dependencies.
 set -euo pipefail
 
 manifests=("$(dirname "$0")"/azurite/{package.json,package-lock.json})

@@ -18,7 +18,7 @@ want_optional() { # like want, for a package whose tests are skipped without it
 }
 
 command -v cargo >/dev/null 2>&1 || {
-    echo "cargo was not found: install Rust (1.95 or newer) with rustup first, then run this again" >&2
+    echo "cargo was not found: install Rust (1.100 or newer) with rustup first, then run this again" >&2
     exit 1
 }
 want g++ command -v g++

@@ -6,10 +6,10 @@ set -euo pipefail
 
 requirements=${1:?usage: scripts/python.sh REQUIREMENTS NAME} name=${2:?usage: scripts/python.sh REQUIREMENTS NAME}
 cache=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}
-# Other versions get another directory.
-environment=$cache/$name-$(sha256sum "$requirements" | cut -c1-16)
+command -v python3 >/dev/null || { echo "python3 is not installed" >&2; exit 1; }
+# Other versions of the packages or of Python get another directory.
+environment=$cache/$name-$({ cat "$requirements"; python3 --version; } | sha256sum | cut -c1-16)
 if [ ! -e "$environment/complete" ]; then
-    command -v python3 >/dev/null || { echo "python3 is not installed" >&2; exit 1; }
     mkdir -p "$cache"
     exec 9>"$cache/.$name.lock"
     flock 9

@@ -29,7 +29,7 @@ jobs:
     timeout-minutes: 75
     container:
       # The scripts install Debian packages. The faults need loop devices, cgroups and network namespaces.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --cgroupns=host --volume /dev:/dev
     steps:
       - uses: actions/checkout@v5

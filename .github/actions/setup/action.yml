@@ -23,11 +23,14 @@ runs:
       run: git clone --depth 1 --branch v3.16.0 https://github.com/prometheus/prometheus /var/tmp/prometheus
     - uses: actions/setup-go@v6
       with:
-        go-version: stable
+        go-version: "1.27"
         cache: false
+    - uses: actions/setup-python@v6
+      with:
+        python-version-file: .python-version
     - uses: actions/setup-node@v5
       with:
-        node-version: 22
+        node-version: 26
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none

@@ -117,7 +117,7 @@ impl SubscriberPermit {
     fn try_acquire(count: &Arc<AtomicUsize>) -> Option<Self> {
         let increment = |n: usize| (n < MAX_SUBSCRIBERS).then_some(n + 1);
         count
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, increment)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, increment)
             .ok()?;
         Some(Self(Arc::clone(count)))
     }

@@ -370,8 +370,7 @@ pub(crate) fn alerting_tenant(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<Option<TenantId>, ApiError> {
-    Ok(Some(resolve_request_tenant(request, state)?)
-        .filter(|_| !may_see_all_tenants(request, state)))
+    Ok((!may_see_all_tenants(request, state)).then_some(resolve_request_tenant(request, state)?))
 }
 
 /// Like [`alerting_tenant`], but also accepts a union.
@@ -380,7 +379,7 @@ pub(crate) fn alerting_tenant_or_union(
     state: &ApiState,
 ) -> Result<Option<TenantId>, ApiError> {
     let tenant = resolve_tenant_or_union(request, state)?;
-    Ok(Some(tenant).filter(|_| !may_see_all_tenants(request, state)))
+    Ok((!may_see_all_tenants(request, state)).then_some(tenant))
 }
 
 /// Returns the tenants whose entries the caller may see. `None` means all entries, including those

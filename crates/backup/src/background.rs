@@ -7,7 +7,6 @@ mod outcomes;
 mod peers;
 mod progress;
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +97,7 @@ impl BackgroundRestore {
     }
 
     /// Downloads pending files whenever the node has some.
-    pub async fn run(&self, overrides: impl Fn() -> Option<RestoreSettings> + Sync) -> Infallible {
+    pub async fn run(&self, overrides: impl Fn() -> Option<RestoreSettings> + Sync) -> ! {
         let workers = (0..CONCURRENCY).map(|_| self.download_files(&overrides));
         let workers = join_all(Vec::from_iter(workers));
         tokio::join!(Box::pin(self.watch_progress(&overrides)), workers).0

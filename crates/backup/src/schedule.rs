@@ -1,7 +1,6 @@
 //! Scheduled backups. The storage node that holds the backup lease makes them, and every node
 //! reports the last success.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -153,7 +152,7 @@ impl BackupScheduler {
     pub async fn run_scheduled_backup_loop(
         &self,
         active_schedule: impl Fn() -> Option<BackupSchedule>,
-    ) -> Infallible {
+    ) -> ! {
         let coordinator = self.replication.coordinator();
         let mut offer = None;
         loop {
@@ -185,7 +184,7 @@ impl BackupScheduler {
         }
     }
 
-    async fn run_backup_schedule(&self, schedule: &BackupSchedule) -> Infallible {
+    async fn run_backup_schedule(&self, schedule: &BackupSchedule) -> ! {
         loop {
             let mut delay = CHECK_INTERVAL;
             if let Err(failure) = Box::pin(self.back_up_if_due(schedule)).await {

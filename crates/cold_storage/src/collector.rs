@@ -2,7 +2,6 @@
 //! depend on the lease; see the crate's documentation.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -243,7 +242,7 @@ impl ManifestFailure {
     }
 }
 
-pub(crate) async fn collect_periodically(cold: &ColdStorage) -> Infallible {
+pub(crate) async fn collect_periodically(cold: &ColdStorage) -> ! {
     let coordinator = cold.replication.coordinator();
     let mut offer = None;
     let mut waited = Duration::ZERO;

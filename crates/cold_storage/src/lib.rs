@@ -42,7 +42,6 @@ mod upload;
 mod verifier;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -211,7 +210,7 @@ impl ColdStorage {
     }
 
     /// Moves days, deletes unneeded objects and updates the metrics, forever.
-    pub async fn run(self: &Arc<Self>) -> Infallible {
+    pub async fn run(self: &Arc<Self>) -> ! {
         let monitor = async {
             loop {
                 let cold = Arc::clone(self);

@@ -1,7 +1,6 @@
 //! Gives a shard that has lost all its replicas the cold days that the manifest lists for it.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
@@ -20,7 +19,7 @@ const CONCURRENT_FILES: usize = 8;
 impl ColdStorage {
     /// Starts the lost shards that a recovery places on this node, forever. The node is not ready
     /// without them, so this must run from its start.
-    pub async fn start_lost_shards_periodically(self: &Arc<Self>) -> Infallible {
+    pub async fn start_lost_shards_periodically(self: &Arc<Self>) -> ! {
         loop {
             let started = async {
                 for lost in self.replication.update_lost_shards().await? {

@@ -1,6 +1,5 @@
 //! Moves a node's day files to the bucket and back, as `policy` plans it. Every replica moves its own.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
@@ -22,7 +21,7 @@ const CONCURRENT_SHARDS: usize = 4;
 /// The number of a shard's files that move before the plan is made again.
 const MOVES_PER_PASS: usize = 16;
 
-pub(crate) async fn move_files_periodically(cold: &Arc<ColdStorage>) -> Infallible {
+pub(crate) async fn move_files_periodically(cold: &Arc<ColdStorage>) -> ! {
     let interval = cold.replication.maintenance_interval();
     let mut has_failed = false;
     loop {

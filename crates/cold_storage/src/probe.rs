@@ -1,7 +1,6 @@
 //! Checks all the time that the bucket responds, so that wrong credentials show long before the first
 //! day is due, and so that the end of an outage is noticed.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const FAILING_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_DURATION: Duration = Duration::from_secs(60);
 
-pub(crate) async fn probe_bucket_periodically(cold: &ColdStorage) -> Infallible {
+pub(crate) async fn probe_bucket_periodically(cold: &ColdStorage) -> ! {
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut probes = FuturesUnordered::new();

@@ -4,7 +4,6 @@
 //! of a storage class like S3 Intelligent-Tiering.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ pub(crate) fn describe_bad_parts(cold: &ColdStorage, objects: &[ColdObject]) -> 
 
 /// Checks each object of this node once a week, and all of them as soon as a read finds a bad one, or
 /// the bucket may be another. All replicas do so, which covers their restarts.
-pub(crate) async fn verify_objects_periodically(cold: &ColdStorage) -> Infallible {
+pub(crate) async fn verify_objects_periodically(cold: &ColdStorage) -> ! {
     let current_hour = || cold.now_ms().unsigned_abs() / HOUR.as_millis() as u64;
     let has_bad_parts = || !cold.replication.cold_access().bad_parts.lock().is_empty();
     let (mut last_hour, mut had_bad_parts) = (current_hour(), false);

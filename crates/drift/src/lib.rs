@@ -489,10 +489,7 @@ impl ConfigComparison {
 
     /// Keeps this node's published settings and the result of comparing them up to date, calling
     /// `update` to refresh the settings. Never returns.
-    pub async fn publish_and_compare_settings_periodically(
-        &self,
-        update: impl Fn(),
-    ) -> std::convert::Infallible {
+    pub async fn publish_and_compare_settings_periodically(&self, update: impl Fn()) -> ! {
         let publishing = async {
             let mut was_failing = false;
             loop {

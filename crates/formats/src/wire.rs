@@ -259,12 +259,8 @@ impl<'a> WireReader<'a> {
                     return Err(self.error_at_position("truncated packed doubles"));
                 }
                 fail_if_over_decode_limit(limit_name, out.len() + range.len() / 8, limit)?;
-                let values = self.buf[range].chunks_exact(8);
-                out.extend(
-                    values
-                        .filter_map(|b| b.try_into().ok())
-                        .map(f64::from_le_bytes),
-                );
+                let (values, _) = self.buf[range].as_chunks();
+                out.extend(values.iter().copied().map(f64::from_le_bytes));
             }
             _ => return Err(self.error_at_position("wrong wire type for the field")),
         }

@@ -77,7 +77,7 @@ pub(crate) enum SessionError {
     /// The connection failed or broke, or a redirect was rejected.
     Failed {
         /// The last URL that was requested.
-        url: Url,
+        url: Box<Url>,
         /// The error message, including its chain of causes.
         reason: String,
     },
@@ -161,7 +161,7 @@ impl Session {
         let mut is_trusted = true;
         for _ in 0..MAX_REQUESTS {
             let failed = |reason: String| SessionError::Failed {
-                url: url.clone(),
+                url: Box::new(url.clone()),
                 reason,
             };
             let mut request = Request::new(Full::new(body.clone()));
@@ -229,7 +229,7 @@ impl Session {
             url = next;
         }
         Err(SessionError::Failed {
-            url,
+            url: Box::new(url),
             reason: format!("stopped after {MAX_REQUESTS} redirects"),
         })
     }

@@ -23,7 +23,7 @@ pub(crate) struct FingerprintContext(u128);
 impl Fingerprinter {
     pub(crate) fn new() -> Self {
         let mut secret = [0; SECRET_BYTES];
-        for (index, chunk) in secret.chunks_exact_mut(8).enumerate() {
+        for (index, chunk) in secret.as_chunks_mut::<8>().0.iter_mut().enumerate() {
             // `RandomState` serves as the source of randomness: each instance has random keys.
             let mut hasher = RandomState::new().build_hasher();
             hasher.write_usize(index);

@@ -5,7 +5,6 @@ mod known;
 mod reader;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -272,7 +271,7 @@ impl Operator {
     pub async fn watch_objects_and_report_rejections<F: Future<Output = Result<(), String>>>(
         &self,
         reload: impl Fn() -> F,
-    ) -> Infallible {
+    ) -> ! {
         tokio::select! {
             never = Box::pin(self.reload_on_object_changes(reload)) => never,
             never = Box::pin(events::publish_kubernetes_events_for_rejected_objects(&self.rejected, &self.config)) => never,
@@ -282,7 +281,7 @@ impl Operator {
     async fn reload_on_object_changes<F: Future<Output = Result<(), String>>>(
         &self,
         reload: impl Fn() -> F,
-    ) -> Infallible {
+    ) -> ! {
         let mut config_updates = self.config.subscribe();
         let mut reader = None;
         loop {

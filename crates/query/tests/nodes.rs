@@ -73,7 +73,7 @@ impl ShardReader for Reader {
     fn shard_map_epoch(&self) -> Epoch {
         let behind = self
             .stale_reads
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         // Nodes learn of splits at different times, which must not matter.
         let epoch = self.cluster.epoch.load(Ordering::SeqCst) + self.node;
         Epoch(if behind.is_ok() { 0 } else { epoch })
@@ -107,7 +107,7 @@ impl ShardReader for Reader {
         let fails =
             self.cluster
                 .remaining_failures
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         let leaf = self
             .cluster
             .leaves

@@ -75,7 +75,15 @@ pub fn fuzz_seed_corpus() -> Vec<(&'static str, Vec<u8>)> {
         }],
     };
     vec![
-        ("vote", Message::Vote(vote).encode().to_vec()),
+        (
+            "vote",
+            Message::Vote {
+                request: vote,
+                is_transfer: false,
+            }
+            .encode()
+            .to_vec(),
+        ),
         ("command", command.encode()),
         ("mark", AppliedMark::default().encode()),
         (

@@ -4,7 +4,6 @@
 //! that fails, hangs or lacks a quorum gives no information about the incident, so such alerts are
 //! renewed as last evaluated. Once one has expired, only an evaluation can send it again.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -42,7 +41,7 @@ impl RunningGroup {
     }
 
     /// Resends the firing alerts that evaluations have failed to resend, before they expire.
-    pub(crate) async fn run_alert_resend_loop(&self) -> Infallible {
+    pub(crate) async fn run_alert_resend_loop(&self) -> ! {
         let clock = &self.shared.clock;
         let check_interval =
             Duration::from_millis((self.resend_period() / 2).max(100).unsigned_abs());

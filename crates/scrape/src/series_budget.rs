@@ -54,7 +54,7 @@ impl BudgetShare {
     pub(crate) fn try_grow(&mut self, bytes: u64) -> bool {
         let SeriesBudget { limit, used } = &self.budget;
         let add = |used: u64| Some(used + bytes).filter(|used| used <= limit);
-        let has_room = (used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)).is_ok();
+        let has_room = (used.try_update(Ordering::Relaxed, Ordering::Relaxed, add)).is_ok();
         self.bytes += u64::from(has_room) * bytes;
         has_room
     }

@@ -42,9 +42,9 @@ pub(crate) fn fuzz_chunk_round_trip(data: &[u8]) {
     let Some((mode, rest)) = data.split_first() else {
         return;
     };
-    let to_i64 = |chunk: &[u8]| i64::from_le_bytes(chunk.try_into().expect("8 bytes"));
+    let to_i64 = |chunk: &[u8; 8]| i64::from_le_bytes(*chunk);
     let mut integers: Vec<i64> = match mode % 3 {
-        0 => rest.chunks_exact(8).map(to_i64).collect(),
+        0 => rest.as_chunks::<8>().0.iter().map(to_i64).collect(),
         1 => rest.iter().map(|byte| i64::from(*byte)).collect(),
         // Treat the bytes as deltas and sum them up, so that the integers resemble timestamps and
         // counters.

@@ -206,7 +206,7 @@ pub(crate) fn fuzz_relabel(data: &[u8]) {
             .set("job", "a")
             .set("instance", "b:80");
         let rest: Vec<&str> = text.split('\n').skip(5).collect();
-        for pair in rest.chunks_exact(2) {
+        for pair in rest.as_chunks::<2>().0 {
             builder.set(pair[0], pair[1]);
         }
 

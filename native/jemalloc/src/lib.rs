@@ -5,6 +5,15 @@
 
 use libc::{c_char, c_int, c_void, size_t};
 
+#[allow(non_camel_case_types)]
+pub type c_bool = bool;
+
+/// The alignment that `malloc` guarantees. A build with another quantum relies on none.
+pub const MALLOC_ALIGNMENT: usize = match option_env!("JEMALLOC_SYS_WITH_LG_QUANTUM") {
+    Some(_) => 1,
+    None => 16,
+};
+
 pub const MALLOCX_ZERO: c_int = 0x40;
 
 /// Returns the `mallocx` flag that requests an alignment of `align` bytes, which must be a power of

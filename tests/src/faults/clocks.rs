@@ -245,7 +245,7 @@ fn check_future_timestamp_limit(s: &mut Scenario, slow_node: usize) -> Result<()
         );
     }
 
-    for node in 0..s.cluster.len() {
+    for (node, address) in s.cluster.addresses.iter().enumerate() {
         for (name, is_expected) in [(&accepted, true), (&rejected, false)] {
             let query = format!("count_over_time(oracle{{future=\"{name}\"}}[2h])");
             let path = format!(
@@ -253,7 +253,7 @@ fn check_future_timestamp_limit(s: &mut Scenario, slow_node: usize) -> Result<()
                 percent_encode(&query),
                 (now + HOUR_MS) as f64 / 1000.0
             );
-            let body = Client::new(&s.cluster.addresses[node]).get(&path)?;
+            let body = Client::new(address).get(&path)?;
             let found = String::from_utf8_lossy(&body).contains(",\"1\"]");
             ensure!(
                 found == is_expected,

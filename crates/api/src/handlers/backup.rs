@@ -1,7 +1,6 @@
 //! The endpoints that `isobar tsdb backup` uses, behind `--web.enable-admin-api`. They export the
 //! data of all tenants.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -121,9 +120,7 @@ async fn export_raft_group(
             Err(failure) => (1, failure.message.into_bytes(), None),
         };
         Some((
-            Ok::<_, Infallible>(
-                [&[kind][..], &(content.len() as u32).to_le_bytes(), &content].concat(),
-            ),
+            Ok::<_, !>([&[kind][..], &(content.len() as u32).to_le_bytes(), &content].concat()),
             rest,
         ))
     });

@@ -79,7 +79,7 @@ pub(crate) async fn stream_notifications(State(state): SharedState) -> Response 
         },
     );
 
-    let body = Body::from_stream(first.chain(rest).map(Ok::<_, std::convert::Infallible>));
+    let body = Body::from_stream(first.chain(rest).map(Ok::<_, !>));
     let headers = [
         (header::CONTENT_TYPE, "text/event-stream"),
         (header::CACHE_CONTROL, "no-cache"),

@@ -364,7 +364,7 @@ async fn build_remote_read_chunks_response(
                 frame_bytes,
             );
         }
-        (!body_chunk.is_empty()).then(|| Ok::<_, std::convert::Infallible>(Bytes::from(body_chunk)))
+        (!body_chunk.is_empty()).then(|| Ok::<_, !>(Bytes::from(body_chunk)))
     });
 
     let body = Body::from_stream(futures::stream::iter(body_chunks));

@@ -6,7 +6,6 @@
 mod score;
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::extract::State;
@@ -237,7 +236,7 @@ async fn stream_search_results(
             // The first batch of search results is sent even if it is empty.
             let batch = &matches[next..matches.len().min(next + batch_size)];
             next += batch.len().max(1);
-            return Some(Ok::<_, Infallible>(Bytes::from(encode_batch(batch))));
+            return Some(Ok::<_, !>(Bytes::from(encode_batch(batch))));
         }
         if ended {
             return None;

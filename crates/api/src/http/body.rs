@@ -179,7 +179,7 @@ struct ChunkedBody<P> {
 
 impl<P: ChunkedEncoder + Unpin> HttpBody for ChunkedBody<P> {
     type Data = Bytes;
-    type Error = std::convert::Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,

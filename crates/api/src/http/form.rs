@@ -1,8 +1,6 @@
 //! Decodes request parameters from query strings, forms and multipart forms (`multipart/form-data`,
 //! as sent by `curl -F` and some desktop clients), as Go's `net/http` does.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 
 use crate::error::ApiError;
@@ -57,7 +55,7 @@ pub(crate) async fn decode_multipart(
 ) -> Result<(), ApiError> {
     let to_api_error =
         |error: multer::Error| ApiError::bad_data(format!("error parsing multipart form: {error}"));
-    let whole = futures::stream::once(async move { Ok::<_, Infallible>(body) });
+    let whole = futures::stream::once(async move { Ok::<_, !>(body) });
     let mut parts = multer::Multipart::new(whole, boundary);
     while let Some(part) = parts.next_field().await.map_err(to_api_error)? {
         let is_file = part.file_name().is_some_and(|name| !name.is_empty());

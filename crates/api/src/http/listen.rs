@@ -6,7 +6,6 @@
 //! response is disconnected. Idle connections end at the header timeout, or earlier if the limit is
 //! reached and other clients want to connect (`connections`).
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -376,7 +375,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             let response =
                 drain_body::serve_and_drain_body(request, |request| router.oneshot(request))
                     .await?;
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, in_flight, min_rate)))
+            Ok::<_, !>(response.map(|body| TrackedBody::new(body, in_flight, min_rate)))
         }
     });
 

@@ -293,7 +293,7 @@ async fn connection_limit_evicts_idle_connections_and_waits_for_busy_ones() {
 async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
     let chunk = bytes::Bytes::from(vec![b'x'; 64 << 10]);
     let handler = move || {
-        let chunks = std::iter::repeat_n(Ok::<_, std::convert::Infallible>(chunk.clone()), 1_000);
+        let chunks = std::iter::repeat_n(Ok::<_, !>(chunk.clone()), 1_000);
         std::future::ready(axum::body::Body::from_stream(futures::stream::iter(chunks)))
     };
     let router = axum::Router::new().route("/", axum::routing::get(handler));

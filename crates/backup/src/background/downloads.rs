@@ -1,7 +1,6 @@
 //! Downloads a node's pending day files: first those that rules have needed, then the newest.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +78,7 @@ impl BackgroundRestore {
         pending
     }
 
-    pub(super) async fn download_files(&self, overrides: &Overrides<'_>) -> Infallible {
+    pub(super) async fn download_files(&self, overrides: &Overrides<'_>) -> ! {
         loop {
             let files = self.claim_next_file();
             let Some(first) = files.first() else {

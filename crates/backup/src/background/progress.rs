@@ -1,6 +1,5 @@
 //! Reports how much of a restore is left, protects its backup from pruning, and records its end.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
@@ -107,7 +106,7 @@ impl BackgroundRestore {
         Ok(join_all(Vec::from_iter(nodes.into_iter().map(query))).await)
     }
 
-    pub(super) async fn watch_progress(&self, overrides: &Overrides<'_>) -> Infallible {
+    pub(super) async fn watch_progress(&self, overrides: &Overrides<'_>) -> ! {
         tokio::join!(
             self.report_progress(overrides),
             self.protect_backup(overrides)
@@ -115,7 +114,7 @@ impl BackgroundRestore {
         .0
     }
 
-    async fn report_progress(&self, overrides: &Overrides<'_>) -> Infallible {
+    async fn report_progress(&self, overrides: &Overrides<'_>) -> ! {
         loop {
             self.pending_files.set(self.pending_files().len() as i64);
             let message = self
@@ -150,7 +149,7 @@ impl BackgroundRestore {
     }
 
     /// Keeps a marker in the repository while the cluster may need the backup.
-    async fn protect_backup(&self, overrides: &Overrides<'_>) -> Infallible {
+    async fn protect_backup(&self, overrides: &Overrides<'_>) -> ! {
         let (mut marker, mut last_attempt) = (None::<Marker>, None::<Instant>);
         loop {
             match self.source(overrides) {

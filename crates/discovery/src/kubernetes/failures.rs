@@ -2,7 +2,6 @@
 //! looks like a cluster in which nothing changes, so a log line is not enough.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::watch;
@@ -26,7 +25,7 @@ impl WatchFailures {
     }
 
     /// Calls `show` with the current notice, and again after each change. Never returns.
-    pub async fn follow_notice(&self, show: impl Fn(Option<String>)) -> Infallible {
+    pub async fn follow_notice(&self, show: impl Fn(Option<String>)) -> ! {
         let mut changes = self.0.subscribe();
         loop {
             show(self.notice());

@@ -2,7 +2,6 @@
 //! expires old versions on demand. It follows the API's documentation.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -305,7 +304,7 @@ fn stream_kubernetes_watch_events(
     let frames = futures::stream::poll_fn(move |context| {
         receiver
             .poll_recv(context)
-            .map(|bytes| bytes.map(|bytes| Ok::<_, Infallible>(http_body::Frame::data(bytes))))
+            .map(|bytes| bytes.map(|bytes| Ok::<_, !>(http_body::Frame::data(bytes))))
     });
     let mut response =
         http_200_response("application/json", "").map(|_| BoxBody::new(StreamBody::new(frames)));

@@ -98,7 +98,7 @@ impl Evaluator<'_> {
         self.evaluate_by_shard(
             // `quantile` keeps every value, so merging per-shard results would hold them in memory
             // twice.
-            Some(&aggregation.inner).filter(|_| aggregation.op != AggregateOp::Quantile),
+            (aggregation.op != AggregateOp::Quantile).then_some(&aggregation.inner),
             |ctx| Groups::new(aggregation.op, steps, &ctx.budget),
             |eval, groups| {
                 eval.with_needed_labels(labels.as_ref())

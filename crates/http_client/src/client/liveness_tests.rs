@@ -1,6 +1,5 @@
 //! Tests of connections and responses that stall.
 
-use std::convert::Infallible;
 use std::sync::atomic::AtomicUsize;
 
 use http_body_util::BodyExt as _;
@@ -61,7 +60,7 @@ async fn start_hanging_server() -> HangingServer {
         async move {
             let io = TokioIo::new(acceptor.accept(stream).await.unwrap());
             let service = hyper::service::service_fn(|request: http::Request<_>| async move {
-                Ok::<_, Infallible>(match request.uri().path() {
+                Ok::<_, !>(match request.uri().path() {
                     "/watch" => response_whose_body_never_arrives(),
                     _ => prometheus_text_format_response("ok"),
                 })

@@ -601,7 +601,7 @@ impl<'a> Parser<'a> {
             let mut has_digit = false;
             loop {
                 match self.next_char()? {
-                    '}' => return Some(code).filter(|_| has_digit),
+                    '}' => return has_digit.then_some(code),
                     c => code = code * 16 + c.to_digit(16)?,
                 }
                 has_digit = true;

@@ -2,7 +2,6 @@
 //! objects look for problems there.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
@@ -44,7 +43,7 @@ pub(super) type Rejections = BTreeMap<ObjectRef, String>;
 pub(super) async fn publish_kubernetes_events_for_rejected_objects(
     rejected: &watch::Sender<Rejections>,
     config: &watch::Sender<Option<OperatorConfig>>,
-) -> Infallible {
+) -> ! {
     let mut rejected = rejected.subscribe();
     loop {
         let current = rejected.borrow_and_update().clone();

@@ -172,7 +172,7 @@ mod tests {
         ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
             let remaining = self
                 .failures
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
             let code = self.code;
             Box::pin(async move {
                 match remaining {

@@ -6,7 +6,6 @@
 //! the number of permits. Work that waits for cold storage exchanges its permit for one of a separate
 //! set, so that a slow bucket does not hold up the queries of local days.
 
-use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -157,7 +156,7 @@ impl PermitPool {
         &self,
         held: Weak<HeldPermit>,
         budget: &QueryBudget,
-    ) -> Infallible {
+    ) -> ! {
         while !budget.has_waited_for_cold_storage() {
             tokio::time::sleep(COLD_CHECK_INTERVAL).await;
         }

@@ -208,7 +208,7 @@ impl<'c> CoreClaim<'c> {
     }
 
     fn try_claim_free_core(free: &'c AtomicIsize) -> Option<Self> {
-        let taken = free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
+        let taken = free.try_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
             (free > 0).then(|| free - 1)
         });
         taken.ok().map(|_| Self(free))

@@ -45,13 +45,11 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
             // between lasts longer than that.
             let mut hibernating = 0;
             let mut next_check = now + wake_context.raft.timeouts.heartbeat;
-            for until in wake_context
-                .groups
-                .read()
-                .values()
-                .filter_map(|group| group.wake_if_hibernation_expired(now))
-            {
-                (hibernating, next_check) = (hibernating + 1, next_check.min(until));
+            for group in wake_context.groups.read().values() {
+                if let Some(until) = group.wake_if_hibernation_expired(now) {
+                    hibernating += i64::from(group.is_hibernating());
+                    next_check = next_check.min(until);
+                }
             }
             wake_context.metrics.hibernating.set(hibernating);
             tokio::time::sleep_until(next_check).await;

@@ -13,7 +13,6 @@ use model::seam::{
     ShardWriteError,
 };
 use model::{Failure, LogIndex, NodeId, ShardId, TenantId};
-use openraft::raft::AppendEntriesResponse;
 use parking_lot::RwLock;
 use rpc::{AdmissionKind, Identity, PeerService, ReadRejection, ReadRequirement, SnapshotParts};
 
@@ -25,7 +24,7 @@ use crate::raft::group::{LeaderError, MAX_LAG_ENTRIES};
 use crate::raft::target::Target;
 use crate::raft::term_check;
 use crate::raft::types::RaftLogId;
-use crate::raft::wire::{Message, RaftResponse};
+use crate::raft::wire::{AppendResponse, Message, RaftResponse};
 use crate::shard::file_repair::FileRequest;
 use crate::shard::{LocalShards, catch_up};
 
@@ -102,6 +101,7 @@ impl LocalShards {
                     request.vote,
                     request.prev_log_id,
                 );
+                let last = request.last_log_id();
                 let is_delayed_by_disk = async {
                     tokio::time::sleep(self.context.raft.timeouts.heartbeat / 2).await;
                     self.context.log.sync_progress().1
@@ -110,21 +110,32 @@ impl LocalShards {
                 };
                 let response = tokio::select! {
                     biased;
-                    response = raft.append_entries(request) => response.map_err(|error| failed(&error))?,
-                    true = is_delayed_by_disk, if is_heartbeat => AppendEntriesResponse::Success,
+                    response = raft.append_entries(request) => AppendResponse::from_result(&response.map_err(|error| failed(&error))?, last),
+                    true = is_delayed_by_disk, if is_heartbeat => AppendResponse::Success,
                 };
                 // If this follower defers applying the leader's commit index, do not record that
                 // index. Bounded-staleness reads wait until the recorded index is applied, so they
                 // would hang if the leader were never heard from again.
-                if !is_deferred && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                if !is_deferred && !matches!(response, AppendResponse::HigherVote(_)) {
                     self.context
                         .last_contact
                         .record_leader_contact(replica, LogIndex(committed));
                 }
                 Ok(RaftResponse::Append(response))
             }
-            Message::Vote(request) => {
+            Message::Vote {
+                mut request,
+                is_transfer,
+            } => {
                 group.wake_from_hibernation();
+                if is_transfer {
+                    // A term has one leader, so a replica in the previous term knows who it was.
+                    let own = raft.with_raft_state(|state| *state.vote_ref()).await;
+                    let own = own.map_err(|error| failed(&error))?;
+                    let is_previous =
+                        request.vote.leader_id().term.checked_sub(1) == Some(own.leader_id().term);
+                    request.leadership_transfer_from = is_previous.then_some(own);
+                }
                 raft.vote(request)
                     .await
                     .map(RaftResponse::Vote)

@@ -334,11 +334,11 @@ fn temporarily_disable_raft_elections(context: &Context, group: &Arc<Group>, del
     if !delay_election {
         return;
     }
-    group.raft().runtime_config().elect(false);
+    group.allow_elections(false);
     let group = Arc::clone(group);
     let delay = context.raft.timeouts.heartbeat * ELECTION_BACKOFF_HEARTBEATS;
     context.raft.data_runtime.spawn(async move {
         tokio::time::sleep(delay).await;
-        group.raft().runtime_config().elect(true);
+        group.allow_elections(true);
     });
 }

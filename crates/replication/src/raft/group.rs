@@ -133,7 +133,7 @@ pub(crate) fn raft_config(
     let config = Config {
         cluster_name: name.to_owned(),
         // `raft::heartbeat` sends the heartbeats. openraft still derives their timeout from this
-        // interval, and checks the election timer five times in it.
+        // interval.
         enable_heartbeat: false,
         heartbeat_interval: ms(timeouts.heartbeat_timeout),
         election_timeout_min: ms(timeouts.election.0),

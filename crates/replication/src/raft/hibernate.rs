@@ -14,11 +14,19 @@ use crate::raft::group::Group;
 /// The log position of a Raft group: its term and the index of its last entry.
 pub(crate) type Position = (u64, u64);
 
-/// The time until which a Raft group's timers are stopped, unless the hibernation is renewed or
-/// ended.
+#[derive(Debug, Default)]
+struct Timers {
+    is_hibernating: bool,
+    /// When the latest hibernation expires. Until then the replica starts no election, even if it
+    /// is woken: openraft counts from the last heartbeat, and would campaign at once.
+    until: Option<Instant>,
+    are_elections_forbidden: bool,
+}
+
+/// The state of a replica's heartbeats and election timer.
 #[derive(Debug, Default)]
 pub(crate) struct Hibernation {
-    until: Mutex<Option<Instant>>,
+    timers: Mutex<Timers>,
     /// Notified when the timers restart.
     pub(super) ended: Arc<Notify>,
 }
@@ -35,45 +43,54 @@ pub(crate) struct HibernationRequest {
 }
 
 impl Group {
+    /// Applies `change`, and starts or stops the timers accordingly.
+    fn change_timers<T>(&self, change: impl FnOnce(&mut Timers) -> T) -> T {
+        let mut timers = self.hibernation.timers.lock();
+        let was_hibernating = timers.is_hibernating;
+        let outcome = change(&mut timers);
+
+        let may_campaign = timers.until.is_none() && !timers.are_elections_forbidden;
+        let config = self.raft().runtime_config();
+        // Setting it wakes openraft, even if it does not change.
+        if config.is_elect_enabled() != may_campaign {
+            config.elect(may_campaign);
+        }
+        if was_hibernating && !timers.is_hibernating {
+            self.hibernation.ended.notify_one();
+        }
+        outcome
+    }
+
+    /// Sets whether this replica may start elections when it does not hibernate.
+    pub(crate) fn allow_elections(&self, is_allowed: bool) {
+        self.change_timers(|timers| timers.are_elections_forbidden = !is_allowed);
+    }
+
     /// Stops the group's timers until `until`.
     pub(crate) fn hibernate_until(&self, until: Instant) {
-        if self.hibernation.until.lock().replace(until).is_none() {
-            self.raft().runtime_config().tick(false);
-        }
+        self.change_timers(|timers| (timers.is_hibernating, timers.until) = (true, Some(until)));
     }
 
-    /// Restarts the group's timers. Returns whether they were stopped.
+    /// Ends the hibernation. Returns whether the group was hibernating.
     pub(crate) fn wake_from_hibernation(&self) -> bool {
-        let was_hibernating = self.hibernation.until.lock().take().is_some();
-        if was_hibernating {
-            self.restart_timers();
-        }
-        was_hibernating
-    }
-
-    fn restart_timers(&self) {
-        self.raft().runtime_config().tick(true);
-        self.hibernation.ended.notify_one();
+        self.change_timers(|timers| std::mem::take(&mut timers.is_hibernating))
     }
 
     /// Whether the group's Raft timers are stopped, which implies that all members recently agreed
     /// to hibernate.
     pub(crate) fn is_hibernating(&self) -> bool {
-        self.hibernation
-            .until
-            .lock()
-            .is_some_and(|until| until > Instant::now())
+        let timers = self.hibernation.timers.lock();
+        timers.is_hibernating && timers.until.is_some_and(|until| until > Instant::now())
     }
 
-    /// Restarts the group's Raft timers if the hibernation has expired at `now`. Returns the expiry
-    /// time if the group still hibernates.
+    /// Restarts the group's Raft timers if the hibernation has expired at `now`. Otherwise returns
+    /// when it does.
     pub(crate) fn wake_if_hibernation_expired(&self, now: Instant) -> Option<Instant> {
-        let mut until = self.hibernation.until.lock();
-        if until.is_some_and(|until| until <= now) {
-            *until = None;
-            self.restart_timers();
-        }
-        *until
+        self.change_timers(|timers| {
+            timers.until.take_if(|until| *until <= now);
+            timers.is_hibernating &= timers.until.is_some();
+            timers.until
+        })
     }
 
     /// Whether this follower agrees to hibernate: it has the Raft term and last log index that its

@@ -17,7 +17,7 @@ use storage::log::{FlushCallback, GroupId, LogEntry, LogError, LogId, Vote, Wal}
 
 use super::encoding::{self, decode_membership, encode_membership, raft_term_of_log_id};
 use super::participation::Participation;
-use crate::raft::types::{Peer, Proposal, RaftEntry, RaftLogId, RaftVote, Types};
+use crate::raft::types::{Membership, Proposal, RaftEntry, RaftLogId, RaftVote, Types};
 
 /// The tags that identify the payload type of a Raft entry in the WAL.
 const BLANK: u8 = 0;
@@ -62,7 +62,7 @@ impl GroupLog {
     pub(crate) fn read_payloads(
         &self,
         mut from: u64,
-    ) -> io::Result<Vec<EntryPayload<Proposal, u64, Peer>>> {
+    ) -> io::Result<Vec<EntryPayload<Proposal, Membership>>> {
         let mut payloads = Vec::new();
         loop {
             let entries = self.read_entries(from, u64::MAX, READ_BATCH_BYTES)?;

@@ -17,8 +17,8 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unr
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{AnyError, OptionalSend};
@@ -51,7 +51,7 @@ const MAX_CONTROL_LANE_BYTES: usize = 32 << 10;
 const HEARTBEAT_TOLERANCE: Duration = Duration::from_millis(5);
 
 /// The result of one `AppendEntries` request in a replication stream.
-type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type AppendOutcome = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// Creates the connections from one replica to the other members of its group.
 #[derive(Clone, Debug)]
@@ -164,7 +164,7 @@ impl RaftNetworkV2<Types> for Connection {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -192,8 +192,8 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let at_log_start = request.prev_log_id.is_none();
+    ) -> AppendOutcome {
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
         let has_entries = !request.entries.is_empty();
         if has_entries
             && self.network.forced_purges.blocks_sending_entries_after(
@@ -242,11 +242,10 @@ impl RaftNetworkV2<Types> for Connection {
             .await?;
 
         match response {
-            // No entry precedes the start of the log, so a conflict there is impossible.
-            RaftResponse::Append(AppendEntriesResponse::Conflict) if at_log_start => {
-                Err(self.unexpected_response_error())
-            }
             RaftResponse::Append(response) => {
+                let result = response
+                    .into_result(previous, last)
+                    .ok_or_else(|| self.unexpected_response_error())?;
                 if has_entries {
                     self.network.full_disks.clear_full_disk_report(self.to);
                     self.network.lazy_replication.record_follower_append(
@@ -256,7 +255,7 @@ impl RaftNetworkV2<Types> for Connection {
                         bytes,
                     );
                 }
-                Ok(response)
+                Ok(result)
             }
             RaftResponse::NoSpace => {
                 self.network.full_disks.record_full_disk_report(self.to);
@@ -271,7 +270,10 @@ impl RaftNetworkV2<Types> for Connection {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let message = Message::Vote(request);
+        let message = Message::Vote {
+            is_transfer: request.leadership_transfer_from.is_some(),
+            request,
+        };
         match self
             .send_request(message, Lane::Control, false, VOTE_TIMEOUT, RPCTypes::Vote)
             .await?

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
@@ -33,7 +33,12 @@ pub(crate) enum Message {
     /// An `AppendEntries` request, which carries log entries or is a heartbeat.
     Append(AppendEntriesRequest<Types>),
     /// A candidate's `RequestVote` message.
-    Vote(VoteRequest<Types>),
+    Vote {
+        /// The request, without the leader that has authorized a transfer.
+        request: VoteRequest<Types>,
+        /// Whether the leader of the previous term has told the candidate to take over.
+        is_transfer: bool,
+    },
     /// Checks whether the replica would grant its vote, without starting an election.
     PreVote(VoteRequest<Types>),
     /// Requests that the replica take over the leadership.
@@ -51,12 +56,54 @@ pub(crate) enum Message {
 /// The response to a Raft [`Message`].
 #[derive(Clone, Debug)]
 pub(crate) enum RaftResponse {
-    Append(AppendEntriesResponse<Types>),
+    Append(AppendResponse),
     Vote(VoteResponse<Types>),
     Transfer(TransferLeaderResponse<Types>),
     Snapshot(SnapshotResponse<Types>),
     /// The response to an append if the disk is full and the WAL accepts no entries.
     NoSpace,
+}
+
+/// A follower's response to an append. It does not repeat the log ids of the request.
+#[derive(Clone, Debug)]
+pub(crate) enum AppendResponse {
+    Success,
+    /// The follower has stored the entries up to this one.
+    PartialSuccess(Option<RaftLogId>),
+    /// The follower lacks the entry that precedes those of the request.
+    Conflict,
+    HigherVote(RaftVote),
+}
+
+impl AppendResponse {
+    /// Converts the result of a request that ends at the entry `last`.
+    pub(crate) fn from_result(result: &AppendResult<Types>, last: Option<RaftLogId>) -> Self {
+        match *result {
+            Ok(stored) if stored == last => Self::Success,
+            Ok(stored) => Self::PartialSuccess(stored),
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+
+    /// Returns the result of a request for the entries after `previous` up to `last`, or `None` if
+    /// this cannot be its response.
+    pub(crate) fn into_result(
+        self,
+        previous: Option<RaftLogId>,
+        last: Option<RaftLogId>,
+    ) -> Option<AppendResult<Types>> {
+        match self {
+            Self::Success => Some(Ok(last)),
+            Self::PartialSuccess(stored) => {
+                (previous..=last).contains(&stored).then_some(Ok(stored))
+            }
+            Self::Conflict => {
+                previous.map(|log_id| Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),
+        }
+    }
 }
 
 /// The error for bytes that are not a valid Raft message or response.
@@ -220,8 +267,11 @@ impl Message {
                 }
                 out
             }
-            Self::Vote(request) => encode_vote_request(VOTE, &request),
-            Self::PreVote(request) => encode_vote_request(PRE_VOTE, &request),
+            Self::Vote {
+                request,
+                is_transfer,
+            } => encode_vote_request(VOTE, &request, is_transfer),
+            Self::PreVote(request) => encode_vote_request(PRE_VOTE, &request, false),
             Self::Transfer(request) => {
                 let mut out = Writer::new(TRANSFER, 0);
                 out.write_vote(request.from_leader());
@@ -275,10 +325,13 @@ impl Message {
                 })
             }
             VOTE | PRE_VOTE => {
-                let mut request = VoteRequest::new(reader.read_vote()?, reader.read_log_id()?);
-                request.leadership_transfer = reader.read_bool()?;
+                let request = VoteRequest::new(reader.read_vote()?, reader.read_log_id()?);
+                let is_transfer = reader.read_bool()?;
                 if kind == VOTE {
-                    Self::Vote(request)
+                    Self::Vote {
+                        request,
+                        is_transfer,
+                    }
                 } else {
                     Self::PreVote(request)
                 }
@@ -319,11 +372,11 @@ pub(crate) fn estimate_entry_size(entry: &RaftEntry) -> usize {
     }
 }
 
-fn encode_vote_request(kind: u8, request: &VoteRequest<Types>) -> Writer {
+fn encode_vote_request(kind: u8, request: &VoteRequest<Types>, is_transfer: bool) -> Writer {
     let mut out = Writer::new(kind, 0);
     out.write_vote(&request.vote);
     out.write_log_id(request.last_log_id.as_ref());
-    out.write_u8(u8::from(request.leadership_transfer));
+    out.write_u8(u8::from(is_transfer));
     out
 }
 
@@ -333,13 +386,13 @@ impl RaftResponse {
             Self::Append(response) => {
                 let mut out = Writer::new(APPEND, 0);
                 match response {
-                    AppendEntriesResponse::Success => out.write_u8(0),
-                    AppendEntriesResponse::PartialSuccess(upto) => {
+                    AppendResponse::Success => out.write_u8(0),
+                    AppendResponse::PartialSuccess(upto) => {
                         out.write_u8(1);
                         out.write_log_id(upto.as_ref());
                     }
-                    AppendEntriesResponse::Conflict => out.write_u8(2),
-                    AppendEntriesResponse::HigherVote(vote) => {
+                    AppendResponse::Conflict => out.write_u8(2),
+                    AppendResponse::HigherVote(vote) => {
                         out.write_u8(3);
                         out.write_vote(vote);
                     }
@@ -384,10 +437,10 @@ impl RaftResponse {
         let (kind, mut reader) = Reader::read_header(bytes)?;
         let response = match kind {
             APPEND => Self::Append(match reader.read_u8()? {
-                0 => AppendEntriesResponse::Success,
-                1 => AppendEntriesResponse::PartialSuccess(reader.read_log_id()?),
-                2 => AppendEntriesResponse::Conflict,
-                3 => AppendEntriesResponse::HigherVote(reader.read_vote()?),
+                0 => AppendResponse::Success,
+                1 => AppendResponse::PartialSuccess(reader.read_log_id()?),
+                2 => AppendResponse::Conflict,
+                3 => AppendResponse::HigherVote(reader.read_vote()?),
                 _ => return Err(Malformed("unknown response to an append")),
             }),
             VOTE => {
@@ -448,7 +501,7 @@ mod tests {
         Membership::new(vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])], nodes).unwrap()
     }
 
-    fn arbitrary_raft_entry_payload() -> impl Strategy<Value = EntryPayload<Proposal, u64, Peer>> {
+    fn arbitrary_raft_entry_payload() -> impl Strategy<Value = EntryPayload<Proposal, Membership>> {
         prop_oneof![
             Just(EntryPayload::Blank),
             Just(EntryPayload::Membership(example_joint_raft_membership())),
@@ -472,11 +525,6 @@ mod tests {
     }
 
     fn arbitrary_raft_message() -> impl Strategy<Value = Message> {
-        let request = |(vote, last, transfer)| {
-            let mut request = VoteRequest::new(vote, last);
-            request.leadership_transfer = transfer;
-            request
-        };
         prop_oneof![
             arbitrary_append_entries_request(),
             (
@@ -484,13 +532,12 @@ mod tests {
                 arbitrary_raft_log_id(),
                 any::<bool>()
             )
-                .prop_map(move |fields| Message::Vote(request(fields))),
-            (
-                arbitrary_raft_vote(),
-                arbitrary_raft_log_id(),
-                any::<bool>()
-            )
-                .prop_map(move |fields| Message::PreVote(request(fields))),
+                .prop_map(|(vote, last, is_transfer)| Message::Vote {
+                    request: VoteRequest::new(vote, last),
+                    is_transfer
+                }),
+            (arbitrary_raft_vote(), arbitrary_raft_log_id())
+                .prop_map(|(vote, last)| Message::PreVote(VoteRequest::new(vote, last))),
             (arbitrary_raft_vote(), any::<u64>(), arbitrary_raft_log_id()).prop_map(
                 |(vote, to, last)| Message::Transfer(TransferLeaderRequest::new(vote, to, last))
             ),
@@ -516,12 +563,12 @@ mod tests {
 
     fn arbitrary_raft_response() -> impl Strategy<Value = RaftResponse> {
         prop_oneof![
-            Just(RaftResponse::Append(AppendEntriesResponse::Success)),
-            Just(RaftResponse::Append(AppendEntriesResponse::Conflict)),
+            Just(RaftResponse::Append(AppendResponse::Success)),
+            Just(RaftResponse::Append(AppendResponse::Conflict)),
             arbitrary_raft_log_id()
-                .prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
+                .prop_map(|upto| RaftResponse::Append(AppendResponse::PartialSuccess(upto))),
             arbitrary_raft_vote()
-                .prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
+                .prop_map(|vote| RaftResponse::Append(AppendResponse::HigherVote(vote))),
             (
                 arbitrary_raft_vote(),
                 arbitrary_raft_log_id(),

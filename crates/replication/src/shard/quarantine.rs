@@ -268,7 +268,7 @@ pub(crate) async fn quarantine_replica(
         tracing::error!(shard = id.0, %error, "failed to record the quarantine of a replica");
     }
 
-    group.raft().runtime_config().elect(false);
+    group.allow_elections(false);
     if let Some(to) = group.choose_successor(|replica| record.healthy.contains(&replica))
         && let Err(failure) = group.transfer_leadership(to, TRANSFER_TIMEOUT).await
     {
@@ -361,7 +361,7 @@ async fn try_rebuild_quarantined_replica(
     local.quarantine.records.lock().remove(&replica.0);
     state_comparison::update_diverged_replica_metrics(local);
     shard.set_read_rejection_reason(None);
-    group.raft().runtime_config().elect(true);
+    group.allow_elections(true);
     tracing::info!(
         shard = id.0,
         "a replica matches the quorum again and leaves quarantine"

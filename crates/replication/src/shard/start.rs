@@ -88,7 +88,7 @@ pub(crate) async fn start_replica(
     )
     .await?;
     if let Some(reason) = local.quarantine.quarantine_reason(replica.0) {
-        group.raft().runtime_config().elect(false);
+        group.allow_elections(false);
         opened.set_read_rejection_reason(Some(reason));
     }
     if !register_unless_removed(&local.context, &group) {

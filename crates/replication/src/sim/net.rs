@@ -516,7 +516,7 @@ impl Net {
     /// Checks that a replica votes at most once per term, even across crashes (I8). Returns whether
     /// `response` grants a vote.
     fn check_single_vote_per_term(&self, group: u64, message: &Bytes, response: &[u8]) -> bool {
-        let Ok(Message::Vote(request)) = Message::decode(message.clone()) else {
+        let Ok(Message::Vote { request, .. }) = Message::decode(message.clone()) else {
             return false;
         };
         let Ok(RaftResponse::Vote(response)) =

@@ -4,7 +4,6 @@
 //! them. That order also holds between groups that read each other's output.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +65,7 @@ impl RunningGroup {
     }
 
     /// Fills the group's gap whenever there is one, and its senders have caught up.
-    pub(crate) async fn fill_gaps(&self) -> Infallible {
+    pub(crate) async fn fill_gaps(&self) -> ! {
         let new_backoff = || Backoff::new(Recovery::POLL_INTERVAL, Duration::from_secs(60));
         let mut backoff = new_backoff();
         loop {

@@ -1,8 +1,6 @@
 //! The alerts of an SLO: multi-window burn rates as in Sloth, missing data, and an invalid
 //! indicator.
 
-use std::convert::Infallible;
-
 use super::counting::selector_text;
 use super::filters::format_label_list;
 use super::rules::{ABSENT, GROUP_ABSENT, INVALID, RATIO, Recorder, string_map_from_pairs};
@@ -175,7 +173,7 @@ impl Slo {
         let slo_matchers = &recorder.slo_matchers;
         let settings = self.alerts[severity].as_ref()?;
         let budget = self.error_budget();
-        let Ok(condition) = self.burn_rate_condition::<Infallible>(severity, |window| {
+        let Ok(condition) = self.burn_rate_condition::<!>(severity, |window| {
             Ok(format!("{RATIO}{window}{{{slo_matchers}}}"))
         });
 

@@ -4,7 +4,6 @@
 //! `slo/GROUP` in the coordination store records the query revision and period for which that is
 //! done. After that, the last day is checked regularly for events that evaluations have missed.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -350,9 +349,9 @@ impl RunningGroup {
 
     /// Backfills the group's SLO, if it has one, and then corrects its recent counts periodically.
     /// Never returns.
-    pub(crate) async fn backfill_slo(&self) -> Infallible {
+    pub(crate) async fn backfill_slo(&self) -> ! {
         let Some(history) = &self.group.slo else {
-            return std::future::pending().await;
+            std::future::pending().await
         };
         let mut is_backfilled = false;
         let mut interval = CHECK_INTERVAL.0;

@@ -135,7 +135,7 @@ pub fn run_rule_unit_tests(
                 .order
                 .iter()
                 .position(|name| *name == group.name)
-                .map_or(0, |index| index)
+                .unwrap_or(0)
         });
 
         let log_debug = |text: String| {

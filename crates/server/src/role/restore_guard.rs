@@ -11,7 +11,6 @@ mod hold;
 mod sink;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -224,7 +223,7 @@ impl RestoreGuard {
         replication: &Arc<Replication>,
         banners: &Notifications,
         evaluates_rules: bool,
-    ) -> Infallible {
+    ) -> ! {
         loop {
             let mode = self.restore_mode();
             let note = mode.map(|mode| {

@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 
 use model::seam::QueryBudget;
 use model::{Failure, Labels};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{
+    Mutex, RecursiveRwLock, RecursiveRwLockReadGuard, RecursiveRwLockWriteGuard, RwLock,
+};
 use roaring::RoaringBitmap;
 
 use super::{MemIndex, SeriesIndex};
@@ -21,7 +23,10 @@ const MAX_BACKLOG: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(crate) struct SharedIndex {
-    index: RwLock<MemIndex>,
+    /// Readers pass a waiting writer, so that a lookup of labels never waits for a long query.
+    index: RecursiveRwLock<MemIndex>,
+    /// Held while a query or a writer waits for `index`, so that new queries cannot starve a writer.
+    queue: RwLock<()>,
     /// The series waiting to be inserted, by ordinal. The backlog is emptied only while `index` is
     /// write-locked, so that every series is always either here or in `index`.
     backlog: Mutex<BTreeMap<u32, Labels>>,
@@ -50,10 +55,11 @@ impl SharedIndex {
 
     /// Read-locks the index, which then contains all series added so far. Waits for other readers
     /// if series are still waiting to be indexed.
-    pub(crate) fn read_lock_index(&self) -> RwLockReadGuard<'_, MemIndex> {
+    pub(crate) fn read_lock_index(&self) -> RecursiveRwLockReadGuard<'_, MemIndex> {
         if self.has_unindexed_series() {
-            RwLockWriteGuard::downgrade(self.write_lock_index())
+            RecursiveRwLockWriteGuard::downgrade(self.write_lock_index())
         } else {
+            let _queue = self.queue.read();
             self.index.read()
         }
     }
@@ -62,8 +68,9 @@ impl SharedIndex {
     pub(crate) fn read_lock_index_with_query_budget(
         &self,
         budget: &QueryBudget,
-    ) -> Result<RwLockReadGuard<'_, MemIndex>, Failure> {
+    ) -> Result<RecursiveRwLockReadGuard<'_, MemIndex>, Failure> {
         if !self.has_unindexed_series()
+            && let Some(_queue) = self.queue.try_read()
             && let Some(index) = self.index.try_read()
         {
             return Ok(index);
@@ -77,7 +84,7 @@ impl SharedIndex {
     pub(crate) fn series_labels(&self, ordinal: u32) -> Labels {
         let backlogged = self.backlog.lock().get(&ordinal).cloned();
         backlogged
-            .or_else(|| self.index.read_recursive().get_labels(ordinal).ok()?)
+            .or_else(|| self.index.read().get_labels(ordinal).ok()?)
             .unwrap_or_default()
     }
 
@@ -86,10 +93,7 @@ impl SharedIndex {
         let backlogged = self.backlog.lock().get(&ordinal).cloned();
         match backlogged {
             Some(labels) => out.extend_from_slice(labels.as_bytes()),
-            None => self
-                .index
-                .read_recursive()
-                .append_encoded_series_labels(ordinal, out),
+            None => self.index.read().append_encoded_series_labels(ordinal, out),
         }
     }
 
@@ -101,7 +105,7 @@ impl SharedIndex {
             .values()
             .map(|labels| labels.as_bytes().len())
             .sum();
-        backlog_bytes + self.index.read_recursive().memory_bytes()
+        backlog_bytes + self.index.read().memory_bytes()
     }
 
     fn has_unindexed_series(&self) -> bool {
@@ -109,14 +113,15 @@ impl SharedIndex {
     }
 
     /// Write-locks the index and inserts the series that wait in the backlog. Waits for readers.
-    pub(crate) fn write_lock_index(&self) -> RwLockWriteGuard<'_, MemIndex> {
+    pub(crate) fn write_lock_index(&self) -> RecursiveRwLockWriteGuard<'_, MemIndex> {
+        let _queue = self.queue.write();
         self.insert_backlog_into_index(self.index.write())
     }
 
     fn insert_backlog_into_index<'i>(
         &self,
-        mut index: RwLockWriteGuard<'i, MemIndex>,
-    ) -> RwLockWriteGuard<'i, MemIndex> {
+        mut index: RecursiveRwLockWriteGuard<'i, MemIndex>,
+    ) -> RecursiveRwLockWriteGuard<'i, MemIndex> {
         let backlog = std::mem::take(&mut *self.backlog.lock());
         backlog
             .iter()
@@ -209,10 +214,7 @@ mod tests {
                 std::thread::yield_now();
             }
             assert_eq!(shared.backlog.lock().len(), MAX_BACKLOG);
-            assert_eq!(
-                shared.index.try_read_recursive().map(|index| index.len()),
-                Some(0)
-            );
+            assert_eq!(shared.index.try_read().map(|index| index.len()), Some(0));
 
             drop(first_reader);
             while !writer.is_finished() {

@@ -320,7 +320,7 @@ pub(crate) fn decode_raft_group_states(body: &[u8]) -> Option<Vec<(GroupId, Tabl
         return None;
     }
 
-    let decode = |row: &[u8]| {
+    let decode = |row: &[u8; TABLE_ROW_LEN]| {
         let present = row[8];
         let id = |bit: u8, offset: usize| {
             (present & bit != 0).then(|| LogId {
@@ -341,5 +341,11 @@ pub(crate) fn decode_raft_group_states(body: &[u8]) -> Option<Vec<(GroupId, Tabl
         };
         (GroupId(read_u64_at(row, 0)), table_row)
     };
-    Some(rows.chunks_exact(TABLE_ROW_LEN).map(decode).collect())
+    Some(
+        rows.as_chunks::<TABLE_ROW_LEN>()
+            .0
+            .iter()
+            .map(decode)
+            .collect(),
+    )
 }

@@ -1,6 +1,5 @@
 //! The responses of mock servers, ordinary and faulty.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 
 /// What the handler of a mock server returns.
-pub type TestResponse = Response<BoxBody<Bytes, Infallible>>;
+pub type TestResponse = Response<BoxBody<Bytes, !>>;
 
 /// Returns a response with the given status, headers and body.
 pub fn http_response(
@@ -59,7 +58,7 @@ pub fn response_with_endless_body(piece: &[u8]) -> TestResponse {
 
 /// Returns a response whose body never arrives.
 pub fn response_whose_body_never_arrives() -> TestResponse {
-    let frames = futures::stream::pending::<Result<Frame<Bytes>, Infallible>>();
+    let frames = futures::stream::pending::<Result<Frame<Bytes>, !>>();
     prometheus_text_format_response("").map(|_| BoxBody::new(StreamBody::new(frames)))
 }
 

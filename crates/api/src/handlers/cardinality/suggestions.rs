@@ -180,7 +180,7 @@ pub(super) async fn suggest_series_reductions(
         add(
             format!("Aggregate without {label}"),
             note,
-            Some(yaml).filter(|_| !has_quantiles),
+            (!has_quantiles).then_some(yaml),
             report.focus.series_without * outputs,
         );
 

@@ -4,8 +4,6 @@
 //! Authentication and readiness respond with plain HTTP statuses. gRPC clients map 401 to
 //! UNAUTHENTICATED, 403 to PERMISSION_DENIED and 503 to UNAVAILABLE.
 
-use std::convert::Infallible;
-
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -77,8 +75,8 @@ pub(crate) async fn receive_otlp_grpc_metrics(
             let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
             let trailers =
                 HeaderMap::from_iter([(HeaderName::from_static(STATUS), HeaderValue::from(0_u16))]);
-            let frames = [Frame::data(Bytes::from(data)), Frame::trailers(trailers)]
-                .map(Ok::<_, Infallible>);
+            let frames =
+                [Frame::data(Bytes::from(data)), Frame::trailers(trailers)].map(Ok::<_, !>);
             let body = Body::new(StreamBody::new(futures::stream::iter(frames)));
             (HEADERS, Extension(Uncompressed), body).into_response()
         }

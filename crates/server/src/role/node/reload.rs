@@ -1,7 +1,6 @@
 //! Applies the configuration: at startup, on request, and when its files or Prometheus Operator
 //! objects change.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +78,7 @@ impl RunningNode {
     }
 
     /// Reloads whenever saved Prometheus Operator objects must be withheld or used. Never returns.
-    async fn follow_use_of_objects(&self) -> Infallible {
+    async fn follow_use_of_objects(&self) -> ! {
         let mut objects_use = self.config_comparison.watch_use_of_objects();
         // It may have changed while the configuration was first applied.
         let loaded = self.current.load_full();
@@ -234,7 +233,7 @@ impl RunningNode {
     }
 
     /// Keeps the series of SLOs for their whole period once any is stored. Never returns.
-    async fn follow_stored_slos(&self) -> Infallible {
+    async fn follow_stored_slos(&self) -> ! {
         let mut has_slos = self.rules.watch_stored_slos();
         if *has_slos.borrow() {
             has_slos.mark_changed();
@@ -289,7 +288,7 @@ impl RunningNode {
 
     /// Suspends scrape jobs and rule files while this node's default tenant differs from the
     /// cluster's, and resumes them afterwards. Never returns.
-    async fn suspend_scrapes_and_rules_on_tenant_mismatch(&self) -> Infallible {
+    async fn suspend_scrapes_and_rules_on_tenant_mismatch(&self) -> ! {
         let mut suspended = self.config_comparison.watch_scrape_and_rule_suspension();
         loop {
             suspended.mark_unchanged();
@@ -301,7 +300,7 @@ impl RunningNode {
                 self.rules.reapply_config().await;
             }
             if suspended.changed().await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
         }
     }
@@ -309,7 +308,7 @@ impl RunningNode {
     /// Runs the node's background tasks. Among them: reloading when the file changes (with
     /// auto-reload) or when the selected Prometheus Operator objects change, and comparing the
     /// configuration with those of the other nodes. Never returns.
-    pub(super) async fn run_background_tasks(&self) -> Infallible {
+    pub(super) async fn run_background_tasks(&self) -> ! {
         let auto_reload = async {
             if self.flags.auto_reload
                 && let Some(file) = self.flags.config_path()

@@ -2,7 +2,6 @@
 //! ingest: the value that this node requests, and the value in effect.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -107,7 +106,7 @@ pub(in crate::role) fn retention_rules_with_slo_minimum(
         && let Ok(slo_matcher) = Matcher::new(ruler::SLO_ID_LABEL, MatchOp::NotEqual, "")
     {
         let series = SeriesSelector {
-            tenant: Some(default_tenant.clone()).filter(|_| !has_stored_slos),
+            tenant: (!has_stored_slos).then_some(default_tenant.clone()),
             matchers: vec![slo_matcher],
         };
         rows.push(replication::new_minimum_retention_rule(
@@ -206,7 +205,7 @@ pub(super) async fn show_retention_warnings(
     replication: &Replication,
     banners: &api::Notifications,
     clock: &dyn Clock,
-) -> Infallible {
+) -> ! {
     loop {
         banners.replace_banners_of_topic(
             "retention",

@@ -4,7 +4,6 @@
 //! Each node periodically adds its read counts to the coordination store (`reads/TENANT`), so they
 //! outlive stateless nodes.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -136,7 +135,7 @@ impl CardinalityStatistics {
         }
     }
 
-    pub(super) async fn save_metric_read_counts_periodically(&self) -> Infallible {
+    pub(super) async fn save_metric_read_counts_periodically(&self) -> ! {
         loop {
             tokio::time::sleep(SAVE_INTERVAL).await;
             self.save_metric_read_counts().await;

@@ -1,6 +1,5 @@
 //! Connects the built-in alerts to this node's alerting.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +48,7 @@ impl Rules {
         &self,
         load_config: impl FnOnce() -> LoadedConfig,
         scraper: &scrape::Manager,
-    ) -> Infallible {
+    ) -> ! {
         tokio::time::sleep(SLOW_START).await;
         let loaded = load_config();
         match self

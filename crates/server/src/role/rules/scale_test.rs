@@ -184,7 +184,7 @@ async fn start_roles(
 
 /// Writes a new series every second, and counts the accepted ones.
 async fn write_new_series(node: Arc<Node>, tenant: TenantId, written: Arc<AtomicU64>) {
-    for pod in 0.. {
+    for pod in 0..=i32::MAX {
         let mut batch = WriteBatch::new(tenant.clone());
         let labels = [
             ("__name__", "m"),

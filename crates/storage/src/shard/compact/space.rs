@@ -72,7 +72,7 @@ impl DiskSpace {
     fn try_add_reserved_bytes(&self, bytes: u64, limit: u64) -> bool {
         let add = |reserved: u64| reserved.checked_add(bytes).filter(|sum| *sum <= limit);
         self.reserved
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .is_ok()
     }
 }

@@ -145,10 +145,7 @@ impl Planner {
                     if series.is_newest_sample_unapplied() {
                         return Err(ShardWriteError::Failed(in_flight()));
                     }
-                    (
-                        Some(slot_id).filter(|_| series.newest != NEVER),
-                        series.newest,
-                    )
+                    ((series.newest != NEVER).then_some(slot_id), series.newest)
                 }
             };
             series_states.push(slot_and_newest);

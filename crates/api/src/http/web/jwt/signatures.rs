@@ -6,14 +6,14 @@
 use aws_lc_rs::signature::{
     self as aws, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
 };
-use jsonwebtoken::crypto::{CryptoProvider, JwkUtils, JwtVerifier};
+use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, signature};
 
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
     verifier_factory: |algorithm, key| create_verifier(*algorithm, key),
-    jwk_utils: JwkUtils::new_unimplemented(),
+    key_utils: KeyUtils::new_unimplemented(),
 };
 
 /// Makes the JWT library use this provider. It must be called before a token is verified.
@@ -38,7 +38,7 @@ fn signature_scheme(algorithm: Algorithm) -> Option<Scheme> {
         Algorithm::ES256 => Scheme::Curve(&aws::ECDSA_P256_SHA256_FIXED),
         Algorithm::ES384 => Scheme::Curve(&aws::ECDSA_P384_SHA384_FIXED),
         Algorithm::EdDSA => Scheme::Curve(&aws::ED25519),
-        Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512 => return None,
+        _ => return None,
     })
 }
 
