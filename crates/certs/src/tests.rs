@@ -52,7 +52,8 @@ struct CertificateAuthority(Issuer<'static, KeyPair>, String);
 
 impl CertificateAuthority {
     fn new(name: &str) -> Self {
-        let key = KeyPair::generate().unwrap();
+        // `issue_v1_certificate` names this algorithm.
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let params = build_certificate_params(name, true);
         let pem = params.self_signed(&key).unwrap().pem();
         Self(Issuer::new(params, key), pem)

@@ -95,8 +95,9 @@ fn generate_credentials(cluster: &str) -> anyhow::Result<Value> {
 
     let mut ca = parameters("isobar peers", Vec::new())?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
-    let key = KeyPair::generate()?;
+    let ca =
+        CertifiedIssuer::self_signed(ca, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = parameters("isobar node", vec![cluster.to_owned()])?.signed_by(&key, &ca)?;
 
     let mut secret = [0; 32];

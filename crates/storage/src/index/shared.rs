@@ -210,7 +210,7 @@ mod tests {
                 }
             });
 
-            while !shared.index.is_locked_exclusive() && !writer.is_finished() {
+            while !shared.queue.is_locked_exclusive() && !writer.is_finished() {
                 std::thread::yield_now();
             }
             assert_eq!(shared.backlog.lock().len(), MAX_BACKLOG);

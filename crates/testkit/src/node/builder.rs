@@ -23,12 +23,10 @@ pub fn binary_path() -> PathBuf {
     if let Ok(path) = std::env::var("ISOBAR_BIN") {
         return path.into();
     }
-    let mut path = std::env::current_exe().expect("a running program has a path");
-    path.pop();
-    if path.ends_with("deps") {
-        path.pop();
-    }
-    path.join("isobar")
+    let program = std::env::current_exe().expect("a running program has a path");
+    // Cargo keeps a test some levels below the directory of its profile.
+    let mut candidates = program.ancestors().skip(1).map(|dir| dir.join("isobar"));
+    (candidates.find(|path| path.is_file())).unwrap_or_else(|| program.with_file_name("isobar"))
 }
 
 /// Options for starting a process, other than its flags.
