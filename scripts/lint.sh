@@ -28,7 +28,7 @@ lint_web_ui() {
     tools=$(scripts/node-tools.sh) || { skip lint "failed to install ESLint, TypeScript and Prettier"; return; }
     mapfile -t typed < <(grep -rlx --include='*.js' '// @ts-check' "$web_ui")
     "$tools/eslint" --config "$web_ui/eslint.config.js" "$web_ui" || status=1
-    "$tools/tsc" --noEmit --allowJs --strict --target es2024 --module es2022 "${typed[@]}" || status=1
+    "$tools/tsc" --noEmit --allowJs --strict --target es2025 --module es2022 "${typed[@]}" || status=1
     "$tools/prettier" --config scripts/lint/prettier.json --log-level warn --check "${typed[@]}" "$web_ui/test" || status=1
     return "$status"
 }

@@ -22,7 +22,7 @@ class Case:
     # The fault of each round.
     faults: tuple[str, str] = ("", "")
     # The same case without faults.
-    healthy: "Case | None" = None
+    healthy: Case | None = None
     mocks: dict[str, Service] = field(default_factory=dict)
     # By program and round.
     targets: dict[tuple[str, int], Targets] = field(default_factory=dict)

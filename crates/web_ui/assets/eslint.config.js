@@ -3,7 +3,7 @@
 import { realpathSync } from "node:fs";
 import { createRequire } from "node:module";
 
-// ESLint brings its recommended rules along; they are taken from there, so that nothing is installed in this folder.
+// The recommended rules are installed beside ESLint, so that nothing is installed in this folder.
 const { configs } = createRequire(realpathSync(process.argv[1]))("@eslint/js");
 
 const browser = [
