@@ -350,8 +350,8 @@ impl Shard {
             |matcher: &Matcher| matcher.match_op() == MatchOp::Equal && !matcher.matches_empty();
         let is_quick = || {
             request.matchers.iter().all(is_one_posting)
-                && !self.selection_lock.is_locked_exclusive()
-                && !self.state.is_locked_exclusive()
+                && self.selection_lock.try_read().is_some()
+                && self.state.try_read().is_some()
                 && self.indexed_days(request.range).is_empty()
         };
         if request.budget.is_on_shared_thread() && !is_quick() {
