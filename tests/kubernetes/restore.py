@@ -29,7 +29,7 @@ def install() -> None:
 
 def check_bucket() -> None:
     """Runs the two commands of the guide. A pod of its own gets the directory that stands for the bucket too."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operate/backup.md").read_text(), re.S)
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/reference/object-storage.md").read_text(), re.S)
     in_storage_pod, in_own_pod = (block for block in blocks if "kubectl" in block and "check-bucket" in block)
     for key, entry in (("volumes", '"emptyDir": {}'), ("volumeMounts", '"mountPath": "/bucket"')):
         in_own_pod = in_own_pod.replace(f'"{key}": [', f'"{key}": [{{"name": "directory", {entry}}}, ')

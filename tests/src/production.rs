@@ -12,6 +12,7 @@ mod backups;
 mod client;
 mod cold_storage;
 mod config;
+mod erasure;
 mod expiry;
 mod frozen_scraper;
 pub mod guide;

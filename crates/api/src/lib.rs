@@ -75,8 +75,8 @@ pub use router::forwarded::ForwardedRequestHandler;
 pub use router::{all_http_endpoints, build_router};
 pub use state::{
     AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource,
-    DashboardFile, DashboardSummary, ImportSpaceCheck, Namespaces, NotReadyReasonFn, PoolConfigFn,
-    ProfileFn, ProfileKind, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn, RuleStore,
-    Rules, RuntimeInfo, SavedRecords, ServiceMapping, Settings, StoredRules, TenancyConflict,
-    UiSource, WritePermits, normalize_selector,
+    DashboardFile, DashboardSummary, ErasureStatusFn, ImportSpaceCheck, Namespaces,
+    NotReadyReasonFn, PoolConfigFn, ProfileFn, ProfileKind, Readiness, ReadyState, RecoverFn,
+    RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo, SavedRecords, ServiceMapping,
+    Settings, StoredRules, TenancyConflict, UiSource, WritePermits, normalize_selector,
 };

@@ -736,6 +736,15 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
             get(cluster::get_cluster_status),
         )
         .add_route(
+            "/api/v1/cluster/erasure",
+            GET,
+            NO_PARAMETERS,
+            ResponseMedia::Json,
+            WorkBound::Operation,
+            "Whether deleted samples have left the cluster's files, and which copies may still hold them",
+            get(admin::get_erasure_status),
+        )
+        .add_route(
             "/api/v1/cluster/settings",
             POST,
             SETTINGS,

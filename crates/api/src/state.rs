@@ -89,6 +89,13 @@ pub type RecoverFn = Arc<
     dyn Fn(RecoverRequest) -> BoxFuture<'static, Result<Vec<String>, model::Failure>> + Send + Sync,
 >;
 
+/// A callback that returns the status of the erasure of deleted samples.
+pub type ErasureStatusFn = Arc<
+    dyn Fn() -> BoxFuture<'static, Result<model::seam::ErasureStatus, model::Failure>>
+        + Send
+        + Sync,
+>;
+
 /// The state that all HTTP handlers share.
 #[derive(Clone)]
 pub struct ApiState {
@@ -104,6 +111,8 @@ pub struct ApiState {
     pub targets: Arc<dyn TargetsView>,
     /// The statistics and admin operations of the storage.
     pub storage: Arc<dyn StorageView>,
+    /// The status of the erasure of deleted samples; `None` in a process that belongs to no cluster.
+    pub erasure: Option<ErasureStatusFn>,
     /// Checks whether there is space for an import; `None` in a process that belongs to no cluster.
     pub import_space: Option<ImportSpaceCheck>,
     /// The source of cardinality statistics; `None` in a process that belongs to no cluster.

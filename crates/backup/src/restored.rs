@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use model::Failure;
-use model::time::parse_rfc3339;
+use model::time::parse_compact_time;
 
 use crate::manifest::is_generated_backup_name;
 
@@ -25,12 +25,7 @@ pub fn read_start_of_restored_backup(dir: &Path) -> io::Result<Option<i64>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         name => name?,
     };
-    if !is_generated_backup_name(&name) {
-        return Ok(None);
-    }
-    let date = [&name[..4], &name[4..6], &name[6..8]].join("-");
-    let time = [&name[9..11], &name[11..13], &name[13..20]].join(":");
-    Ok(parse_rfc3339(&format!("{date}T{time}")))
+    Ok(parse_compact_time(&name).filter(|_| is_generated_backup_name(&name)))
 }
 
 #[cfg(test)]

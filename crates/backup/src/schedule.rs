@@ -126,6 +126,16 @@ impl BackupScheduler {
         }
     }
 
+    /// Lists the complete backups at the destination of `schedule`.
+    pub async fn list_backups(&self, schedule: &BackupSchedule) -> Result<Vec<String>, Failure> {
+        let (url, file) = (
+            schedule.destination.as_deref(),
+            schedule.objstore_config_file.as_deref(),
+        );
+        let (destination, _) = (self.load_destination)(url, file).map_err(Failure::invalid)?;
+        Repository::open(&destination)?.list_backups().await
+    }
+
     /// Waits for [`CHECK_INTERVAL`], updates the metrics, and returns the active schedule if this
     /// is a storage node.
     async fn poll_backup_schedule(

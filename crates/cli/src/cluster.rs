@@ -5,6 +5,7 @@
 //! This module defines the command-line arguments and sends the requests. `cluster/render.rs` and
 //! `cluster/targets.rs` format responses, and `cluster/moves.rs` waits for replica moves.
 
+mod erasure;
 pub mod federation;
 mod moves;
 pub(crate) mod render;
@@ -153,6 +154,15 @@ enum ClusterSubcommand {
         at: ServerFlags,
         /// Name or ID of the node.
         node: String,
+    },
+    /// Show whether deleted samples have left the cluster's files, and which copies may still hold
+    /// them.
+    Erasure {
+        #[command(flatten)]
+        at: ServerFlags,
+        /// Wait until the erasure is complete, and print its progress meanwhile.
+        #[arg(long)]
+        wait: bool,
     },
     /// Stop keeping objects in cold storage for a snapshot that is no longer needed. Its cold days
     /// may become unreadable.
@@ -382,6 +392,7 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
                 "{node} is considered lost: a node that joins with an empty data directory and --node.name={node} replaces it\n"
             ))
         }
+        ClusterSubcommand::Erasure { at: server, wait } => erasure::show(server, *wait).await,
         ClusterSubcommand::ReleaseSnapshot { at: server, name } => {
             let form = format!("name={}", percent_encode(name));
             request_api_data(server, &Method::POST, "cluster/release_snapshot", &form).await?;

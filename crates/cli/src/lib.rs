@@ -52,7 +52,7 @@ isobar alert compare OLD NEW       list the alerts and rules that would page dif
 isobar migrate operator FILE       convert the Prometheus Operator's Prometheus and Alertmanager to values of the Helm chart
 isobar cluster status              show nodes, shards, leaders and lag (also: targets, settings, transfer-leader, move,
                                    drain, undrain, rebalance, maintenance, replace, remove, recover, create-secret,
-                                   release-snapshot)
+                                   erasure, release-snapshot)
 isobar federation status           show the regions that a node queries, and their availability
 isobar federation definitions      show where each shared definition is in force (also: appoint)
 isobar check config FILE...        check configuration files (also: web-config, rules, slos, metrics, healthy, ready)

@@ -180,6 +180,23 @@ impl Catalog {
         owners.map_err(|error| Failure::internal(format!("invalid adopted clusters: {error}")))
     }
 
+    /// Returns the ids of the clusters whose objects this one has adopted, or whose entries it has inherited.
+    pub(crate) fn earlier_owners(&self) -> Result<BTreeSet<u64>, Failure> {
+        let mut owners = self.adopted_owners()?;
+        let owner = |key: &[u8]| {
+            let id = str::from_utf8(key).ok()?.split('/').nth(1)?;
+            u64::from_str_radix(id, 16).ok()
+        };
+        owners.extend(
+            self.store
+                .list(b"cold/")?
+                .iter()
+                .filter_map(|(key, _)| owner(key)),
+        );
+        owners.remove(&self.owner);
+        Ok(owners)
+    }
+
     /// Enters the objects that a restore has uploaded or a recovery has adopted.
     pub(crate) async fn add_objects(&self, objects: &[ColdObject]) -> Result<(), Failure> {
         let mut adopted = BTreeSet::from_iter(objects.iter().map(|object| object.owner));

@@ -16,6 +16,7 @@
 //! | `manifest` | describes the objects in the bucket, so that they outlive the cluster |
 //! | `lost_shards` | gives a shard that has lost all its replicas its cold days |
 //! | `verifier` | finds and reports missing and corrupt objects |
+//! | `remains` | the objects that may hold deleted samples |
 //! | `offline` | the commands that use the bucket without a node: restore, check and recovery |
 //!
 //! **No needed object is deleted.** A replica announces a file to surveys, then confirms through the
@@ -36,6 +37,7 @@ mod mover;
 pub mod offline;
 mod policy;
 mod probe;
+mod remains;
 #[cfg(test)]
 mod simulation;
 mod upload;

@@ -382,6 +382,21 @@ pub fn format_rfc3339(ms: i64) -> String {
     out
 }
 
+/// Returns the time with which the name of a snapshot or backup begins, such as `20260131T120000Z`
+/// or `20260131T120000.000Z`, in ms.
+pub fn parse_compact_time(name: &str) -> Option<i64> {
+    let time = name
+        .get(..=name.find('Z')?)
+        .filter(|it| it.is_ascii() && it.len() >= 16)?;
+    let (year, month, day) = (&time[..4], &time[4..6], &time[6..9]);
+    parse_rfc3339(&format!(
+        "{year}-{month}-{day}{}:{}:{}",
+        &time[9..11],
+        &time[11..13],
+        &time[13..]
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

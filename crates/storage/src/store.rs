@@ -1,5 +1,7 @@
 //! The storage of one node: a database that holds its shard replicas and the meta group's table.
 
+mod erase;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::Ordering;

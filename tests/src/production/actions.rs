@@ -14,7 +14,8 @@ use super::size_limit::RETENTION_INTERVAL_MS;
 use super::wait::{now_ms, sleep_until_ms};
 use super::workloads::history;
 use super::{
-    NODES, Production, ZONES, backups, cold_storage, expiry, import, recovery, second_region, split,
+    NODES, Production, ZONES, backups, cold_storage, erasure, expiry, import, recovery,
+    second_region, split,
 };
 use crate::cluster::{CLUSTER_TIMEOUT, Cluster};
 
@@ -76,6 +77,7 @@ pub const ACTIONS: &[Action] = &[
         needs_bucket: true,
         ..Action::new("bucket-outage", cold_storage::interrupt_bucket)
     },
+    Action::new("erase", erasure::erase_series),
     Action::new("import", import::import_tenants_from_bucket),
     Action::new(
         "second-region",

@@ -4,6 +4,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use model::text::truncate_for_message;
+use model::time::format_rfc3339;
 use query::{LocalRegion, REGION_LABEL};
 
 use crate::encode::push_json_string;
@@ -86,6 +87,29 @@ pub(crate) async fn clean_tombstones(State(state): SharedState) -> Result<Respon
     require_admin_api(&state)?;
     state.storage.purge_deleted_samples().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// Reports whether the deleted samples have left the cluster's files, and which copies remain.
+pub(crate) async fn get_erasure_status(State(state): SharedState) -> Result<Response, ApiError> {
+    let no_storage = || {
+        ApiError::feature_disabled(
+            "this process stores no samples; send the request to a node of the cluster",
+        )
+    };
+    let status = state.erasure.as_ref().ok_or_else(no_storage)?().await?;
+    let name = match (status.requested_ms, status.completed_ms) {
+        (None, _) => "none",
+        (_, None) => "running",
+        (_, Some(_)) => "complete",
+    };
+    let data = serde_json::json!({
+        "state": name,
+        "requestedAt": status.requested_ms.map(format_rfc3339),
+        "completedAt": status.completed_ms.map(format_rfc3339),
+        "waitingFor": status.waiting_for,
+        "copies": status.copies,
+    });
+    Ok(success_response(|out| out.push_str(&data.to_string())))
 }
 
 /// Creates a snapshot of all data of the cluster and returns the name of its directory. `skip_head`

@@ -637,6 +637,9 @@ pub(crate) fn build_test_server_with_settings(settings: Settings, config: query:
 
     let state = ApiState {
         cardinality: None,
+        erasure: Some(Arc::new(|| {
+            Box::pin(async { Ok(model::seam::ErasureStatus::default()) })
+        })),
         import_space: None,
         frontend: frontend.clone(),
         local_frontend: frontend.clone(),

@@ -109,6 +109,7 @@ pub(crate) struct Context {
     /// The warnings of the last retention check.
     pub(crate) retention_warnings: Mutex<Vec<String>>,
     pub(crate) cold: crate::node::cold::ColdState,
+    pub(crate) erasure: Mutex<Option<crate::erasure::pass::Report>>,
     pub(crate) config_mismatches: Mutex<ConfigMismatches>,
     /// Messages that other components add to the cluster status, by topic.
     pub(crate) notes: Mutex<BTreeMap<&'static str, String>>,
@@ -190,6 +191,7 @@ impl Context {
             memory: NodeMemory::new(config.memory_limits),
             retention_warnings: Mutex::default(),
             cold: crate::node::cold::ColdState::new(config.uses_cold_storage),
+            erasure: Mutex::default(),
             retention_rules: Mutex::new(config.retention_rules.clone()),
             config,
             data_dir,

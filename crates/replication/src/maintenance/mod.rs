@@ -43,7 +43,7 @@ const MEMORY_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between retention checks until a new cluster has a retention record.
 const INITIAL_RETENTION_INTERVAL: Duration = Duration::from_millis(100);
 /// How often deleted samples are removed from disk.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
+pub(crate) const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 /// How often idle series are evicted.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 /// How long after the node's start no series is evicted as idle, which leaves time to correct a
@@ -61,7 +61,7 @@ const STEP_BYTES: u64 = 4 << 20;
 /// reclaimed, even if more day files are waiting to be written.
 const RECLAIM_BYTES: u64 = 128 << 20;
 /// The maximum number of series evicted from the head by one log entry.
-const EVICT_LIMIT: usize = 10_000;
+pub(crate) const EVICT_LIMIT: usize = 10_000;
 /// The delay between two log entries that evict series of the same shard.
 const EVICT_DELAY: Duration = Duration::from_millis(50);
 /// How long after a series has ended it is evicted from the head, in ms. A scrape target that is
@@ -121,7 +121,7 @@ impl MaintenanceTasks {
         let stop = Arc::new(StopSignal::default());
         let mut threads = Vec::new();
         let mut spawn = |name: &'static str,
-                         run: fn(&LocalShards, &StopSignal, &Handle)|
+                         run: fn(&Arc<LocalShards>, &StopSignal, &Handle)|
          -> Result<(), ReplicationError> {
             let local = Arc::clone(local);
             let stop = Arc::clone(&stop);
@@ -160,7 +160,7 @@ impl MaintenanceTasks {
 
 /// Runs the thread that seals tiles (recent samples in the head) into storage pages, which keeps
 /// that work off the write path. A new shard starts using this thread at the loop's next iteration.
-fn run_chunk_sealing_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+fn run_chunk_sealing_loop(local: &Arc<LocalShards>, stop: &StopSignal, _runtime: &Handle) {
     while !stop.wait_for_stop(Duration::ZERO) {
         local
             .ready_shards()
@@ -171,7 +171,7 @@ fn run_chunk_sealing_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Han
 }
 
 /// Runs the thread that measures what the series will need, and compares that with the request.
-fn run_memory_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+fn run_memory_loop(local: &Arc<LocalShards>, stop: &StopSignal, _runtime: &Handle) {
     let (context, memory) = (&local.context, &local.context.memory);
     let mut is_above_request = false;
     loop {
@@ -211,7 +211,11 @@ fn run_memory_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
     }
 }
 
-fn run_disk_and_status_monitor_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+fn run_disk_and_status_monitor_loop(
+    local: &Arc<LocalShards>,
+    stop: &StopSignal,
+    _runtime: &Handle,
+) {
     let context = &local.context;
     loop {
         if context.store.take_disk_space_exhausted_flag() {
@@ -245,7 +249,7 @@ fn run_disk_and_status_monitor_loop(local: &LocalShards, stop: &StopSignal, _run
 
 /// Runs the thread that flushes shards, based on the age and size of their unflushed data, their
 /// number of out-of-order samples, and the size of the WAL.
-fn run_shard_flush_loop(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
+fn run_shard_flush_loop(local: &Arc<LocalShards>, stop: &StopSignal, runtime: &Handle) {
     let mut scheduler = FlushScheduler::default();
     while !stop.wait_for_stop(CHECK_INTERVAL) {
         scheduler.flush_due_groups(&local.context, runtime, &|| {
@@ -469,7 +473,7 @@ impl JumpResistantClock {
 
 /// Runs retention, series eviction and compaction at low priority, in small steps.
 fn run_retention_eviction_compaction_loop(
-    local: &LocalShards,
+    local: &Arc<LocalShards>,
     stop: &StopSignal,
     runtime: &Handle,
 ) {
@@ -479,6 +483,7 @@ fn run_retention_eviction_compaction_loop(
     let started = context.clock.monotonic_time();
     let mut clock = JumpResistantClock { offset: i64::MAX };
     let mut tracker = retention::RetentionTracker::default();
+    let mut erasure = crate::erasure::pass::Pass::default();
 
     // A new cluster sets its retention floor immediately, because until then samples of any age are
     // accepted.
@@ -490,6 +495,7 @@ fn run_retention_eviction_compaction_loop(
     }
 
     let mut last_retention = None;
+    let mut last_erasure_step = None;
     let mut last_eviction = started;
     let mut last_cleanup = started;
     let interval = context.config.maintenance_interval;
@@ -555,6 +561,10 @@ fn run_retention_eviction_compaction_loop(
                     .reclaim_disk_space(if has_more { RECLAIM_BYTES } else { 0 })
         {
             tracing::error!(%error, "failed to free the disk space of sealed pages; will retry");
+        }
+        if last_erasure_step.is_none_or(|at| now.saturating_sub(at) >= interval / 2) {
+            last_erasure_step = Some(now);
+            stop.block_on_until_stopped(runtime, erasure.advance(local, !has_more));
         }
         delay = if has_more {
             Duration::from_millis(20)

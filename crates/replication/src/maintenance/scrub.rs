@@ -58,15 +58,19 @@ impl ScrubTarget {
     }
 }
 
+/// Returns the `stored` days with their gaps and the day before. A replica that lacks a day then has
+/// the digest of an empty one, which differs from that of the others.
+fn days_to_scrub(stored: &[i64]) -> impl Iterator<Item = i64> + use<> {
+    let bounds = stored.first().zip(stored.last());
+    (bounds.map(|(first, last)| first - 1..=*last).into_iter()).flatten()
+}
+
 /// Lists the units in which this node's data is scrubbed: each day and the remaining state of every
 /// shard, and the WAL.
 fn list_data_to_scrub(local: &LocalShards) -> Vec<ScrubTarget> {
     let shard_parts = local.ready_shards().into_iter().flat_map(|(id, handle)| {
-        let days = handle
-            .shard
-            .stored_days()
-            .into_iter()
-            .map(move |day| ScrubTarget::Day(id, day));
+        let days =
+            days_to_scrub(&handle.shard.stored_days()).map(move |day| ScrubTarget::Day(id, day));
         days.chain([ScrubTarget::State(id)])
     });
     shard_parts.chain([ScrubTarget::Log]).collect()
@@ -337,5 +341,11 @@ mod tests {
             "{busiest} of {} parts in one hour of 168",
             parts.len()
         );
+    }
+
+    #[test]
+    fn the_days_that_a_replica_may_have_lost_are_scrubbed_too() {
+        assert_eq!(Vec::from_iter(days_to_scrub(&[5, 8])), [4, 5, 6, 7, 8]);
+        assert_eq!(days_to_scrub(&[]).count(), 0);
     }
 }

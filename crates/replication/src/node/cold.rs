@@ -334,7 +334,8 @@ impl Replication {
             );
         }
 
-        let mut hashes = super::snapshot_pins::pinned_hashes(&self.parts.context)?;
+        let pins = self.pinned_cold_objects()?;
+        let mut hashes = BTreeSet::from_iter(pins.into_iter().flat_map(|(_, hashes)| hashes));
         for (_, handle) in self.parts.local.ready_shards() {
             let objects = handle.shard.cold_objects_in_use();
             hashes.extend(objects.iter().map(|object| object.file.hash));
@@ -349,12 +350,20 @@ impl Replication {
     /// Returns those two fields of a [`ColdUsage`]. They change whenever a transfer may have brought
     /// this node other day files.
     pub fn placement_and_installs_if_replicas_are_ready(&self) -> Result<(u64, u64), Failure> {
-        let (context, local) = (&self.parts.context, &self.parts.local);
+        (self.parts.local).placement_and_installs_if_replicas_are_ready()
+    }
+}
+
+impl LocalShards {
+    pub(crate) fn placement_and_installs_if_replicas_are_ready(
+        &self,
+    ) -> Result<(u64, u64), Failure> {
+        let context = &self.context;
         let cluster = context.cluster_state()?;
         let installs =
             (context.incarnation).wrapping_add(context.metrics.installed_snapshots.get());
         for (shard, replica, _) in cluster.replicas_on(context.node) {
-            let is_idle = local.ready_replica(shard).is_some_and(|handle| {
+            let is_idle = self.ready_replica(shard).is_some_and(|handle| {
                 handle.group.id.0 == replica.0 && handle.group.catch_up_lock().try_lock().is_ok()
             });
             if !is_idle {

@@ -437,6 +437,10 @@ impl Replication {
         self.parts.local.startup_progress()
     }
 
+    pub(crate) fn context(&self) -> &Context {
+        &self.parts.context
+    }
+
     /// Sets how many exemplars the shards of this node keep in memory.
     pub fn set_max_exemplars(&self, max: usize) {
         self.parts.context.store.set_max_exemplars(max);
@@ -475,7 +479,8 @@ impl Replication {
             shard,
             deletion: deletion.clone(),
         };
-        leader::route_request_to_all_shard_leaders(&self.parts.local, 1, request).await
+        leader::route_request_to_all_shard_leaders(&self.parts.local, 1, request).await?;
+        crate::erasure::record::begin(self.context()).await
     }
 
     /// Fences buckets of scrape targets when they pass to a new owner node. On return, every shard
@@ -490,33 +495,7 @@ impl Replication {
     pub async fn reclaim_space_of_deleted_samples(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
         local.wait_for_acknowledged_entries().await?;
-        let cleaned = tokio::task::spawn_blocking(move || {
-            local.flush_all_shards()?;
-            let mut cold_files = 0;
-            for (id, handle) in local.ready_shards() {
-                let outcome = handle.shard.purge_deleted_samples().map_err(|error| {
-                    local.context.replace_with_fatal_storage_error(error.into())
-                })?;
-                if outcome.skipped_pages > 0 {
-                    let message = format!(
-                        "shard {id}: {} pages may still hold deleted samples",
-                        outcome.skipped_pages
-                    );
-                    return Err(Failure::internal(message));
-                }
-                cold_files += outcome.cold_files;
-            }
-            if cold_files > 0 {
-                let message = format!(
-                    "{cold_files} day files in cold storage or in a backup that is being restored still hold deleted samples, and are being rewritten; try again later"
-                );
-                return Err(Failure::unavailable(
-                    message,
-                    crate::error::RETRY_AFTER * 10,
-                ));
-            }
-            Ok(())
-        });
+        let cleaned = tokio::task::spawn_blocking(move || local.purge_deleted_samples());
         cleaned
             .await
             .unwrap_or_else(|error| Err(Failure::internal(error.to_string())))

@@ -102,11 +102,24 @@ pub(super) async fn release_objects(context: &Context, name: &str) -> Result<(),
     Ok(())
 }
 
-/// Returns the hashes of the day files that snapshots refer to.
-pub(super) fn pinned_hashes(context: &Context) -> Result<BTreeSet<u128>, Failure> {
-    let pins = list_pins(context)?;
-    let hashes = pins.iter().flat_map(|(_, hashes)| hashes.as_chunks().0);
-    Ok(hashes.copied().map(u128::from_le_bytes).collect())
+/// Returns the name of each snapshot with the hashes of the day files that it refers to.
+pub(crate) fn list_pinned_hashes(
+    context: &Context,
+) -> Result<Vec<(String, BTreeSet<u128>)>, Failure> {
+    let decode = |hashes: &[u8]| {
+        hashes
+            .as_chunks()
+            .0
+            .iter()
+            .copied()
+            .map(u128::from_le_bytes)
+            .collect()
+    };
+    Ok(Vec::from_iter(
+        list_pins(context)?
+            .into_iter()
+            .map(|(name, hashes)| (name, decode(&hashes))),
+    ))
 }
 
 /// Returns a note for the status if snapshots keep objects in the bucket.

@@ -309,6 +309,33 @@ impl LocalShards {
         }
     }
 
+    /// Flushes the ready shards, and rewrites their files without the deleted samples. Blocks.
+    pub(crate) fn purge_deleted_samples(&self) -> Result<(), Failure> {
+        self.flush_all_shards()?;
+        let mut cold_files = 0;
+        for (id, handle) in self.ready_shards() {
+            let outcome = handle
+                .shard
+                .purge_deleted_samples()
+                .map_err(|error| self.context.replace_with_fatal_storage_error(error.into()))?;
+            if outcome.skipped_pages > 0 {
+                let message = format!(
+                    "shard {id}: {} pages may still hold deleted samples",
+                    outcome.skipped_pages
+                );
+                return Err(Failure::internal(message));
+            }
+            cold_files += outcome.cold_files;
+        }
+        if cold_files > 0 {
+            let message = format!(
+                "{cold_files} day files in cold storage or in a backup that is being restored still hold deleted samples, and are being rewritten; try again later"
+            );
+            return Err(Failure::unavailable(message, RETRY_AFTER * 10));
+        }
+        Ok(())
+    }
+
     /// Flushes all ready shards with a single flush of the database.
     pub(crate) fn flush_all_shards(&self) -> Result<(), Failure> {
         let shards: Vec<Arc<Shard>> = self

@@ -81,6 +81,7 @@ struct RunningNode {
     backups: BackupScheduler,
     restore: Arc<BackgroundRestore>,
     cold_storage: Arc<ColdStorage>,
+    erasure: erasure::Erasure,
     replication: Arc<Replication>,
     restore_guard: Arc<RestoreGuard>,
     reload_state: Arc<ReloadState>,
@@ -264,7 +265,14 @@ async fn serve_until_exit(
             node.restore
                 .run(|| node.current.load().isobar.restore.clone()),
         );
-        let (never, ..) = tokio::join!(node.run_background_tasks(), backups, cold_storage, restore);
+        let erasure = Box::pin(node.erasure.run());
+        let (never, ..) = tokio::join!(
+            node.run_background_tasks(),
+            backups,
+            cold_storage,
+            restore,
+            erasure
+        );
         match never {}
     };
     let resized = OptionFuture::from(

@@ -213,6 +213,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
     let readiness = Arc::new(Readiness::default());
     let state = ApiState {
         cardinality: None,
+        erasure: None,
         import_space: None,
         local_frontend: frontend.clone(),
         frontend: frontend.with_shard_reader(Arc::clone(&federation) as _),

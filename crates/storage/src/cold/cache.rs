@@ -3,7 +3,7 @@
 //!
 //! Nothing is fsynced: the reader verifies the checksum of each block, and drops a range that fails.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -209,6 +209,12 @@ impl RangeCache {
             drop(index);
             self.remove_files(names);
         }
+    }
+
+    /// Drops the ranges of all files but those with the given hashes.
+    pub(crate) fn remove_ranges_of_other_files(&self, kept: &BTreeSet<u128>) {
+        let cached = BTreeSet::from_iter(self.index.lock().ranges.keys().map(|(hash, _)| *hash));
+        self.remove_ranges_of_files(&Vec::from_iter(cached.difference(kept).copied()));
     }
 
     fn remove_files(&self, names: impl IntoIterator<Item = String>) {

@@ -179,6 +179,11 @@ pub trait Kv: Send + Sync + Debug {
     /// (excluded). Takes as long as reading and writing the range. An error means that old files
     /// remain.
     fn compact_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError>;
+    /// Returns the files on disk that are not part of the store: those that a compaction has
+    /// replaced while a cursor reads them, and those that one is writing.
+    fn list_replaced_files(&self) -> Result<Vec<std::path::PathBuf>, StorageError> {
+        Ok(Vec::new())
+    }
     /// Creates a copy of everything written so far in `dir`, which must not exist. The copy shares
     /// files with this store.
     fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError>;
@@ -199,6 +204,9 @@ pub trait Kv: Send + Sync + Debug {
     /// (excluded), in bytes.
     fn disk_bytes_in_range(&self, family: Family, from: &[u8], until: &[u8]) -> u64;
 }
+
+/// Sorts after the keys of all families.
+pub(crate) const END_OF_KEYS: &[u8] = &[0xff; 16];
 
 /// The memory use of a store in bytes. Each part is bounded, regardless of the amount of stored
 /// data.

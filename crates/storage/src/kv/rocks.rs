@@ -2,7 +2,7 @@
 //! checksums are verified on every read.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock};
 
 use prometheus_client::metrics::counter::Counter;
@@ -186,6 +186,15 @@ impl RocksKv {
 
         DB::repair(&Options::default(), dir).map_err(|e| convert_rocksdb_error("repair", &e))?;
         Self::open(dir, config)
+    }
+
+    /// Creates a database in the empty directory `dir` that has only the table file at `path`.
+    pub(crate) fn open_table_file(path: &Path, dir: &Path) -> Result<Self, StorageError> {
+        let linked = std::fs::hard_link(path, dir.join(path.file_name().unwrap_or_default()));
+        linked
+            .map_err(|it| StorageError::from_io_error(format!("link {}", path.display()), &it))?;
+        DB::repair(&Options::default(), dir).map_err(|e| convert_rocksdb_error("repair", &e))?;
+        Self::open(dir, &RocksConfig::default())
     }
 
     /// Hard-links the day files into the database in `dir`.
@@ -602,6 +611,22 @@ impl Kv for RocksKv {
             ),
             full: self.ensure_disk_space("compact", 0).is_err(),
         })
+    }
+
+    fn list_replaced_files(&self) -> Result<Vec<PathBuf>, StorageError> {
+        let list = || -> std::io::Result<Vec<PathBuf>> {
+            let entries = std::fs::read_dir(self.db.path())?;
+            entries.map(|entry| Ok(entry?.path())).collect()
+        };
+        let mut paths = list()
+            .map_err(|it| StorageError::from_io_error("list the database".to_owned(), &it))?;
+        let live = (self.db.live_files()).map_err(|it| convert_rocksdb_error("list files", &it))?;
+        let live = BTreeSet::from_iter(
+            live.iter()
+                .map(|it| self.db.path().join(it.name.trim_start_matches('/'))),
+        );
+        paths.retain(|path| path.extension().is_some_and(|it| it == "sst") && !live.contains(path));
+        Ok(paths)
     }
 
     fn fatal_error(&self) -> Option<String> {

@@ -406,6 +406,20 @@ impl Wal {
         self.shared.wake_flusher();
     }
 
+    /// Returns the numbers of the oldest segment and of the current one.
+    pub fn segment_numbers(&self) -> std::ops::RangeInclusive<u64> {
+        let state = self.shared.state.lock();
+        let numbers = || state.segments.keys().copied();
+        numbers().next().unwrap_or(0)..=numbers().next_back().unwrap_or(0)
+    }
+
+    /// Makes the flusher end the current segment, so that it is deleted once its entries are purged.
+    /// Nothing happens if the disk has no space for the next one.
+    pub fn request_new_segment(&self) {
+        self.shared.state.lock().wants_new_segment = true;
+        self.shared.wake_flusher();
+    }
+
     /// Like [`Wal::append`], but does not wake the flusher, so that entries of other groups can
     /// share the fsync. [`Wal::start_flushing_queued_records`] must be called soon.
     pub fn enqueue_entries(

@@ -78,6 +78,8 @@ pub(crate) struct State {
     pub(crate) disk_bytes: u64,
     pub(crate) available_bytes: u64,
     pub(crate) fatal_error: Option<LogError>,
+    /// Whether the flusher is to end the current segment early.
+    pub(crate) wants_new_segment: bool,
     pub(crate) closing: bool,
     pub(crate) closed: bool,
     pub(crate) abandoned: bool,

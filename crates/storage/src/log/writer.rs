@@ -207,7 +207,11 @@ impl Writer {
     pub(crate) fn run_flush_loop(mut self, shared: &Shared) {
         loop {
             let mut state = shared.state.lock();
-            while state.queue.is_empty() && !state.closing && !state.abandoned {
+            while state.queue.is_empty()
+                && !state.wants_new_segment
+                && !state.closing
+                && !state.abandoned
+            {
                 shared.work_available.wait(&mut state);
             }
             drop(state);
@@ -221,7 +225,7 @@ impl Writer {
     /// WAL is closed or abandoned, or a write failed.
     pub(crate) fn flush_next_batch(&mut self, shared: &Shared, max_records: usize) -> bool {
         let mut batch = Vec::new();
-        let closing = {
+        let (closing, wants_new_segment) = {
             let mut state = shared.state.lock();
             if state.abandoned {
                 let (unwritten, barriers) = state.take_queued_records_and_barriers();
@@ -239,12 +243,19 @@ impl Writer {
                 shared.config.batch_bytes,
                 max_records,
             );
-            state.closing && state.queue.is_empty()
+            (
+                state.closing && state.queue.is_empty(),
+                std::mem::take(&mut state.wants_new_segment),
+            )
         };
 
         #[cfg(any(test, feature = "seeded_bugs"))]
         inject_early_acknowledgement_bug(shared, &mut batch);
-        if let Err(error) = self.write_batch(shared, &mut batch) {
+        let rolled = match wants_new_segment && self.create_spare_segment(shared) {
+            true => self.roll_segment(shared),
+            false => Ok(()),
+        };
+        if let Err(error) = rolled.and_then(|()| self.write_batch(shared, &mut batch)) {
             self.fail_permanently(shared, batch, &error);
             return false;
         }
@@ -257,7 +268,7 @@ impl Writer {
         let barriers = shared.state.lock().mark_records_durable(records);
         barriers.into_iter().for_each(|waiter| waiter(Ok(())));
 
-        if n_removals > 0 {
+        if n_removals > 0 || wants_new_segment {
             shared.state.lock().pending_removals -= n_removals;
             self.remove_unneeded_segments(shared);
         }
@@ -604,13 +615,20 @@ impl Writer {
     /// Preallocates the next WAL segment once the current one is half full, so that switching to it
     /// needs no space from the file system.
     fn preallocate_next_segment(&mut self, shared: &Shared) {
-        if self.spare.is_some() || self.offset * 2 < self.segment_len(shared) {
-            return;
+        if self.offset * 2 >= self.segment_len(shared) {
+            self.create_spare_segment(shared);
         }
-        match create_wal_segment(shared, self.seq + 1) {
-            Ok(file) => self.spare = Some((self.seq + 1, file)),
-            Err(error) => tracing::warn!(%error, "failed to preallocate the next WAL segment"),
+    }
+
+    /// Returns whether the next segment exists.
+    fn create_spare_segment(&mut self, shared: &Shared) -> bool {
+        if self.spare.is_none() {
+            match create_wal_segment(shared, self.seq + 1) {
+                Ok(file) => self.spare = Some((self.seq + 1, file)),
+                Err(error) => tracing::warn!(%error, "failed to preallocate the next WAL segment"),
+            }
         }
+        self.spare.is_some()
     }
 
     /// Updates the stats and metrics of the WAL's disk usage and remaining preallocated space.

@@ -3,6 +3,7 @@
 
 pub(super) mod cold_files;
 mod day_files;
+mod erase;
 mod late_pages;
 pub(super) mod merge;
 pub(super) mod purge_deleted;

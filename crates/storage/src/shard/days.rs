@@ -213,6 +213,10 @@ impl Days {
         files
     }
 
+    pub(super) fn count_replaced_day_files(&self) -> usize {
+        self.replaced.lock().len()
+    }
+
     pub(super) fn has_unreferenced_skeleton(&self) -> bool {
         (self.replaced.lock().iter())
             .any(|file| file.record.cold.is_some() && Arc::strong_count(file) == 1)

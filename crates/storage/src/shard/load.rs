@@ -53,7 +53,7 @@ fn decode_applied_index_record(body: &[u8], head: &mut Head) -> Result<Mark, Dec
     Ok(mark)
 }
 
-fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
+pub(super) fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     let mut reader = Reader::new(body);
     let tenant = reader.read_varint32("tenant")?;
     let mut source = Source::new(tenant, reader.read_u128()?);
@@ -169,14 +169,14 @@ fn decode_open_tile(
     Ok(())
 }
 
-struct SeriesRecord {
+pub(super) struct SeriesRecord {
     source: u32,
     slot: u32,
     is_evicted: bool,
-    labels: Labels,
+    pub(super) labels: Labels,
 }
 
-fn decode_series_record(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
+pub(super) fn decode_series_record(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
     let mut reader = Reader::new(body);
     let source = reader.read_varint32("source")?;
     let slot = reader.read_varint32("slot")?;

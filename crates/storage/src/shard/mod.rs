@@ -18,6 +18,7 @@ mod compact;
 mod day_index;
 mod days;
 mod expired;
+mod inspect;
 mod inventory;
 mod keys;
 mod load;
@@ -63,6 +64,8 @@ use write::planner::Planner;
 pub use compact::cold_files::DayFileHandle;
 pub use compact::scrub::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
+#[doc(hidden)]
+pub use inspect::TableContents;
 pub use inventory::{ColdFile, ColdInventory};
 pub(crate) use keys::{
     PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key,
@@ -254,6 +257,9 @@ impl Shard {
             out_of_order,
             compaction,
         } = shared;
+        transfer::remove_temporary_day_files(&*kv.day_files(), id).map_err(|error| {
+            StorageError::from_io_error(format!("remove the temporary files of shard {id}"), &error)
+        })?;
         let files = ShardFiles::new(
             id,
             kv.day_files(),

@@ -292,6 +292,15 @@ pub(crate) fn replace_shard_records_with_snapshot(
     kv.flush()
 }
 
+/// Deletes the files that a crash has left in the middle of replacing a day file.
+pub(super) fn remove_temporary_day_files(
+    files: &dyn crate::kv::Files,
+    shard: ShardId,
+) -> std::io::Result<()> {
+    files.remove(&cold_temp_file_name(shard))?;
+    files.remove(&restored_temp_file_name(shard))
+}
+
 /// Durably deletes a shard's day files and database records. Returns the days that had records.
 pub(crate) fn remove_shard_data(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
     // Delete the day files first: after a crash, the shard's remaining database records trigger the
@@ -300,8 +309,7 @@ pub(crate) fn remove_shard_data(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i
     let removed = files
         .list_file_names(&shard_file_name_prefix(shard))
         .and_then(|names| names.iter().try_for_each(|name| files.remove(name)))
-        .and_then(|()| files.remove(&cold_temp_file_name(shard)))
-        .and_then(|()| files.remove(&restored_temp_file_name(shard)));
+        .and_then(|()| remove_temporary_day_files(&*files, shard));
     removed.map_err(|error| {
         StorageError::from_io_error(format!("remove the day files of shard {shard}"), &error)
     })?;

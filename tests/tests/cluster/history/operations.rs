@@ -1,11 +1,12 @@
 //! Runs sequences of what operators do on real nodes with mock buckets, beside a map of samples.
 //!
-//! `samples` is that model, and `cluster` has the nodes. The steps are in `routine`, `restores` and
-//! `losses`, and `checks` has what must hold afterwards. Every wait is bounded, so an operation that
+//! `samples` is that model, and `cluster` has the nodes. The steps are in `routine`, `erasure`,
+//! `restores` and `losses`, and `checks` has what must hold afterwards. Every wait is bounded, so an operation that
 //! never ends fails too.
 
 mod checks;
 mod cluster;
+mod erasure;
 mod losses;
 mod restores;
 mod routine;
@@ -89,6 +90,15 @@ fn random_operations_keep_what_is_kept_and_erase_what_is_deleted() -> Result<()>
     world
         .map(drop)
         .with_context(|| format!("ISOBAR_OPERATIONS_SEED={seed} ISOBAR_OPERATIONS={names}"))
+}
+
+#[test]
+fn the_first_random_sequences_pass() -> Result<()> {
+    (1..=3).try_for_each(|seed| {
+        let names = choose_steps(seed);
+        let world = run_steps(seed, &names).with_context(|| format!("seed {seed}: {names}"));
+        world.map(drop)
+    })
 }
 
 #[test]

@@ -134,6 +134,12 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         sink,
         targets: Arc::clone(&node.scraper) as _,
         storage: Arc::clone(&replication) as _,
+        erasure: {
+            let node = Arc::downgrade(node);
+            Some(Arc::new(move || {
+                Box::pin(read_erasure_status(node.clone()))
+            }))
+        },
         import_space: Some(
             super::retention::disk_space_reservation_callback_for_imports(Arc::clone(&replication)),
         ),
@@ -276,4 +282,14 @@ fn runtime_info_callback(
             ..process.clone()
         }
     })
+}
+
+async fn read_erasure_status(
+    node: std::sync::Weak<RunningNode>,
+) -> Result<model::seam::ErasureStatus, model::Failure> {
+    let stopping = || model::Failure::unavailable("the node is stopping", Duration::from_secs(1));
+    let node = node.upgrade().ok_or_else(stopping)?;
+    let schedule = node.current.load().isobar.backup.clone();
+    let backups = async { Some(node.backups.list_backups(&schedule?).await) };
+    node.erasure.status(backups).await
 }

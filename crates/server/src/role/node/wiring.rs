@@ -277,6 +277,7 @@ impl PreparedNode {
             roles,
             #[cfg(test)]
             scrape_sink,
+            erasure: erasure::Erasure::new(Arc::clone(&replication), Arc::clone(&cold_storage)),
             restore: BackgroundRestore::new(
                 Arc::clone(&replication),
                 Arc::clone(&cold_storage),

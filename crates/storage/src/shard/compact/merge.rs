@@ -52,7 +52,7 @@ pub(in crate::shard) struct MaintenanceState {
     pending_pages: BTreeMap<(i64, u32, u32), PendingPages>,
     pub(super) files: FileWork,
     /// The refs of the evicted series that were last added to the indexes of their days.
-    indexed_evicted: RoaringTreemap,
+    pub(super) indexed_evicted: RoaringTreemap,
     /// The split that is being prepared. Stored pages and day files must not change meanwhile.
     pub(in crate::shard) split: Option<crate::shard::split::Preparation>,
 }
@@ -135,7 +135,7 @@ impl Shard {
             .collect();
         days.extend(self.days.unsealed_days());
         days.retain(|day| self.is_day_complete(*day));
-        let writes_files = self.compaction.writes_day_files.load(Ordering::Relaxed);
+        let writes_files = self.compaction.writes_day_files();
         let mut day_file_days: BTreeSet<i64> = maintenance
             .files
             .day_being_rewritten()

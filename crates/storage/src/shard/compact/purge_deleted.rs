@@ -8,7 +8,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use model::TimeRange;
 
-use super::merge::{COMPACTED_BIT, TARGET_ROWS};
+use super::merge::{COMPACTED_BIT, MaintenanceState, TARGET_ROWS};
 use crate::StorageError;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
@@ -41,12 +41,7 @@ impl Shard {
         if tombstones.is_empty() {
             return Ok(stats);
         }
-        if self.is_being_split(&maintenance) {
-            let reason = format!("shard {} is being split", self.id);
-            return Err(
-                model::Failure::unavailable(reason, std::time::Duration::from_secs(5)).into(),
-            );
-        }
+        self.fail_if_being_split(&maintenance)?;
 
         // Abandons the day file that is being written, because it may have been started before
         // these deletions.
@@ -83,6 +78,9 @@ impl Shard {
                 && must_erase
             {
                 rewritten.insert(day);
+            }
+            // A compaction may have removed the samples already, but not their series.
+            if must_erase && stored.has_pages {
                 self.remove_deleted_series_from_day_index(day)?;
             }
         }
@@ -109,6 +107,17 @@ impl Shard {
             stats.deletions = tombstones.len() as u64;
         }
         Ok(stats)
+    }
+
+    pub(super) fn fail_if_being_split(
+        &self,
+        maintenance: &MaintenanceState,
+    ) -> Result<(), StorageError> {
+        if !self.is_being_split(maintenance) {
+            return Ok(());
+        }
+        let reason = format!("shard {} is being split", self.id);
+        Err(model::Failure::unavailable(reason, std::time::Duration::from_secs(5)).into())
     }
 
     fn purge_from_day_file(

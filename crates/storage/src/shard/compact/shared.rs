@@ -26,6 +26,10 @@ pub(crate) struct SharedCompaction {
 }
 
 impl SharedCompaction {
+    pub(crate) fn writes_day_files(&self) -> bool {
+        self.writes_day_files.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn writes_series_times(&self) -> bool {
         self.writes_series_times.load(Ordering::Relaxed)
     }

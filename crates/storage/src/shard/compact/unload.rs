@@ -73,12 +73,22 @@ impl Shard {
             return Ok(false);
         }
 
-        self.index_evicted_series_in_unsealed_days(&waiting)?;
-        *indexed = waiting.iter().map(|series| series.series_ref).collect();
-        for part in waiting.chunks(MAX_UNLOADS_PER_STEP) {
+        self.unload_all_evicted_series(indexed).map(|()| false)
+    }
+
+    /// Removes the evicted series from memory, however few there are.
+    pub(super) fn unload_all_evicted_series(
+        &self,
+        indexed: &mut RoaringTreemap,
+    ) -> Result<(), StorageError> {
+        let idle = self.evicted_series_without_head_samples();
+        let unindexed = idle.iter().filter(|it| !indexed.contains(it.series_ref));
+        self.index_evicted_series_in_unsealed_days(&Vec::from_iter(unindexed.copied()))?;
+        *indexed = idle.iter().map(|series| series.series_ref).collect();
+        for part in idle.chunks(MAX_UNLOADS_PER_STEP) {
             self.remove_idle_series_from_memory(part)?;
         }
-        Ok(false)
+        Ok(())
     }
 
     /// Removes from the head the entries of retired targets (those whose series are all evicted)

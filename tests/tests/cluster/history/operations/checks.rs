@@ -14,10 +14,10 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::samples::{Samples, Value};
 use super::world::World;
-use crate::history::support::{DAY_MS, day_file_names, scrape_node_metric_value};
+use crate::history::support::DAY_MS;
 
 /// The target of each sample in a file.
-type Contents = BTreeMap<Value, String>;
+pub(super) type Contents = BTreeMap<Value, String>;
 
 fn query_samples(node: &Node) -> Result<Samples> {
     let mut samples = Samples::new();
@@ -36,7 +36,7 @@ fn query_samples(node: &Node) -> Result<Samples> {
     Ok(samples)
 }
 
-fn decode_day_file(bytes: &[u8]) -> Result<Contents> {
+pub(super) fn decode_day_file(bytes: &[u8]) -> Result<Contents> {
     let (dir, shard) = (tempfile::tempdir()?, ShardId(1));
     let id = FileId {
         hash: xxh3_128(bytes),
@@ -137,22 +137,5 @@ impl World {
         let names = Vec::from_iter(names.map(|(name, _)| name));
         ensure!(names.is_empty(), "erased samples are in {names:?}");
         Ok(())
-    }
-
-    /// Decodes the day files of the nodes without cold days, and the cluster's own cold objects.
-    pub(super) fn check_erasure(&self) -> Result<()> {
-        let mut files = decode_objects(&self.cold, &self.own_cold_prefix()?)?;
-        // Those of a lost shard are kept until the operator gives them up.
-        files.retain(|_, contents| !contents.keys().any(|it| self.only_copies.contains(it)));
-        for member in &self.cluster.nodes {
-            if scrape_node_metric_value(&member.node, "isobar_cold_storage_files")? > 0.0 {
-                continue;
-            }
-            for name in day_file_names(&member.data) {
-                let bytes = std::fs::read(member.data.join("db/days").join(&name))?;
-                files.insert(format!("{}/{name}", member.name), decode_day_file(&bytes)?);
-            }
-        }
-        self.fail_if_erased(&files)
     }
 }

@@ -3,9 +3,7 @@
 use anyhow::{Context as _, Result};
 use testkit::eventually;
 
-use super::world::{HOUR_MS, TARGETS, World, now_ms};
-use crate::history::cold::deployment::CLEAN_TOMBSTONES;
-use crate::history::support::*;
+use super::world::{HOUR_MS, World, now_ms};
 
 const MAX_NODES: usize = 3;
 const MAX_SHARDS: usize = 4;
@@ -15,37 +13,6 @@ impl World {
         let time = self.pick_day() + 7 * HOUR_MS + self.next_value as i64 * 1000;
         let target = self.targets[self.random.below(self.targets.len())].clone();
         self.write(&[target], time)
-    }
-
-    /// Deletes one target, wholly or on one day, and waits until no file has its samples.
-    pub(super) fn erase(&mut self) -> Result<()> {
-        self.end_faults()?;
-        let position = self.random.below(self.targets.len());
-        let target = self.targets[position].clone();
-        let mut range = 0..now_ms() + HOUR_MS;
-        if self.random.chance_one_in(2) {
-            self.targets[position] = format!("target-{}", TARGETS as u64 + self.next_value);
-            self.model.erased_targets.insert(target.clone());
-        } else {
-            range.start = self.pick_day();
-            range.end = range.start + DAY_MS - 1000;
-        }
-        let (start, end) = (range.start / 1000, range.end / 1000);
-        let path = format!(
-            "/api/v1/admin/tsdb/delete_series?match[]=m%7Binstance=%22{target}%22%7D&start={start}&end={end}"
-        );
-        eventually("the deletion", || post_json(self.cluster.node(), &path, ""))?;
-        let deleted = (self.model.samples)
-            .extract_if(.., |_, (of, time)| *of == target && range.contains(time));
-        self.model.erased.extend(deleted.map(|(value, _)| value));
-
-        for member in &self.cluster.nodes {
-            eventually("clean_tombstones", || {
-                post_json(&member.node, CLEAN_TOMBSTONES, "")
-            })?;
-        }
-        self.wait_until_settled()?;
-        eventually("the erasure is complete", || self.check_erasure())
     }
 
     pub(super) fn shorten_retention(&mut self) -> Result<()> {

@@ -1,0 +1,162 @@
+//! Describes an erasure to the operator.
+
+use std::time::Duration;
+
+use model::Failure;
+use model::seam::ErasureStatus;
+use model::time::{format_duration, format_rfc3339, parse_compact_time};
+use replication::ErasureRecord;
+
+use crate::Erasure;
+use crate::survey::{self, NodeState};
+
+/// How often the record is read while this node lags behind the meta group.
+const READ_ATTEMPTS: usize = 20;
+const READ_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Erasure {
+    /// Returns the status, which covers every deletion that was acknowledged before the call.
+    /// `backups` lists the scheduled backups, if there is a schedule.
+    pub async fn status(
+        &self,
+        backups: impl Future<Output = Option<Result<Vec<String>, Failure>>>,
+    ) -> Result<ErasureStatus, Failure> {
+        let Some(record) = self.read_current_record().await? else {
+            return Ok(ErasureStatus::default());
+        };
+        let nodes = survey::query_all_nodes(&self.replication, &record).await?;
+        let mut status = ErasureStatus {
+            requested_ms: Some(record.requested_ms),
+            completed_ms: record.completed_ms,
+            ..ErasureStatus::default()
+        };
+        for NodeState {
+            name, pass, copies, ..
+        } in &nodes
+        {
+            let reason = pass
+                .as_ref()
+                .err()
+                .filter(|_| record.erased_from_nodes_ms.is_none());
+            status
+                .waiting_for
+                .extend(reason.map(|reason| format!("node {name}: {reason}")));
+            status
+                .copies
+                .extend(copies.iter().map(|copy| format!("node {name}: {copy}")));
+        }
+        self.describe_cold_objects(&record, &nodes, &mut status)
+            .await?;
+        status
+            .copies
+            .extend(describe_backups(backups.await, record.erased_from_nodes_ms));
+        if status.completed_ms.is_none() && status.waiting_for.is_empty() {
+            status
+                .waiting_for
+                .push("the nodes are confirming that they are done".to_owned());
+        }
+        Ok(status)
+    }
+
+    /// A record that lags would report the erasure before the latest deletion as complete.
+    async fn read_current_record(&self) -> Result<Option<ErasureRecord>, Failure> {
+        for _ in 0..READ_ATTEMPTS {
+            let record = self.replication.erasure_record()?;
+            if (self
+                .replication
+                .replace_erasure_record(record.as_ref(), None))
+            .await?
+            {
+                return Ok(record);
+            }
+            tokio::time::sleep(READ_INTERVAL).await;
+        }
+        Err(Failure::unavailable(
+            "this node lags behind the meta group",
+            READ_INTERVAL,
+        ))
+    }
+
+    async fn describe_cold_objects(
+        &self,
+        record: &ErasureRecord,
+        nodes: &[NodeState],
+        status: &mut ErasureStatus,
+    ) -> Result<(), Failure> {
+        let remains = self.find_remains(record, nodes)?;
+        if remains.collectable > 0 && record.erased_from_nodes_ms.is_some() {
+            let delay = (self.cold.deletion_delay_ms())
+                .map_or_else(String::new, |ms| format!(" of {}", format_duration(ms)));
+            let line = format!(
+                "cold storage: {} replaced day files are deleted after the deletion_delay{delay}, unless isobar cluster status shows a problem",
+                remains.collectable
+            );
+            match record.completed_ms {
+                // A snapshot that kept them has been released since.
+                Some(_) => status.copies.push(line),
+                None => status.waiting_for.push(line),
+            }
+        }
+        for (name, count) in &remains.pinned {
+            (status.copies).push(format!("cold storage: {count} day files that are kept until isobar cluster release-snapshot {name}"));
+        }
+
+        let used = survey::used_objects(nodes);
+        for (prefix, count) in self.cold.count_objects_of_earlier_clusters(&used).await? {
+            status.copies.extend(match count {
+                Ok(0) => None,
+                Ok(count) => Some(format!("cold storage: {count} day files of an earlier cluster below {prefix} that this one does not use")),
+                Err(error) => Some(format!("cold storage: unknown day files of an earlier cluster below {prefix}: {}", error.message)),
+            });
+        }
+        Ok(())
+    }
+}
+
+fn describe_backups(
+    scheduled: Option<Result<Vec<String>, Failure>>,
+    erased_ms: Option<i64>,
+) -> Vec<String> {
+    let began = erased_ms.map_or_else(
+        || "begins before the nodes are done".to_owned(),
+        |ms| format!("began before {}", format_rfc3339(ms)),
+    );
+    let is_older = |name: &&String| {
+        parse_compact_time(name)
+            .zip(erased_ms)
+            .is_none_or(|(start, erased)| start <= erased)
+    };
+    match scheduled {
+        None => vec![format!("backups: any that {began}")],
+        Some(Err(error)) => vec![format!(
+            "backups: any that {began}; the scheduled ones cannot be listed: {}",
+            error.message
+        )],
+        Some(Ok(names)) => (names.iter().filter(is_older))
+            .map(|name| format!("backups: {name}"))
+            .chain([format!("backups: any at another destination that {began}")])
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backups_are_listed_unless_they_began_after_the_nodes_were_done() {
+        let names = [
+            "19700101T000001.000Z-a",
+            "19700101T000003.000Z-b",
+            "renamed",
+        ]
+        .map(String::from);
+        assert_eq!(
+            describe_backups(Some(Ok(names.to_vec())), Some(2000))[..2],
+            ["backups: 19700101T000001.000Z-a", "backups: renamed"]
+        );
+        assert_eq!(describe_backups(Some(Ok(names.to_vec())), None).len(), 4);
+        let failed = describe_backups(Some(Err(Failure::internal("denied"))), Some(2000));
+        assert!(failed[0].ends_with("cannot be listed: denied"));
+    }
+}
