@@ -238,6 +238,7 @@ fn an_erasure_waits_for_a_node_and_leaves_no_trace_beside_a_live_series() -> Res
     let others = Vec::from_iter(world.cluster.nodes.iter().map(|it| it.peer.clone()));
     world.cluster.spawn(&down.name, down.peer, &others)?;
     world.cluster.nodes.rotate_right(1);
+    world.cluster.nodes[0].node.wait_until_ready()?;
     let report = world.cluster.operate(&["erasure", "--wait"])?;
     let copy = format!(
         "node n3: the snapshot snapshots/{}",
