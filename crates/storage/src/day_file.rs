@@ -221,8 +221,8 @@ pub(crate) struct ShardFiles {
     pub(crate) cold: Arc<ColdAccess>,
     /// The day and hash of each skeleton whose file must be downloaded to be rewritten.
     pub(crate) wanted_whole: Mutex<BTreeSet<(i64, u128)>>,
-    /// Held while a file has the name [`restored_temp_file_name`].
-    pub(crate) restored_temp_file: Mutex<()>,
+    /// Held while a file has the name [`cold_temp_file_name`] or [`restored_temp_file_name`].
+    pub(crate) temp_file: Mutex<()>,
     /// The series that the shard owns in its inherited files. `None` if it was not made by a split.
     owned: Mutex<Option<Arc<inherited::OwnedSeries>>>,
     corruptions: Counter,
@@ -249,7 +249,7 @@ impl ShardFiles {
             cache,
             cold,
             wanted_whole: Mutex::default(),
-            restored_temp_file: Mutex::default(),
+            temp_file: Mutex::default(),
             owned: Mutex::default(),
             corruptions,
             corruption: Mutex::default(),

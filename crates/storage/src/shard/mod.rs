@@ -257,9 +257,6 @@ impl Shard {
             out_of_order,
             compaction,
         } = shared;
-        transfer::remove_temporary_day_files(&*kv.day_files(), id).map_err(|error| {
-            StorageError::from_io_error(format!("remove the temporary files of shard {id}"), &error)
-        })?;
         let files = ShardFiles::new(
             id,
             kv.day_files(),

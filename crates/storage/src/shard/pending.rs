@@ -85,7 +85,6 @@ impl Shard {
         if version.sequence > self.applied_raft_state().0.0.max(file.record.sequence) {
             return Ok(false);
         }
-        let _temp_file = self.files.restored_temp_file.lock();
         self.swap_day_file(file, &restored_temp_file_name(self.id), |name| {
             let path = incoming.staged_day_file_path(version.id);
             let linked = self.files.files.import_by_hard_link(&path, name);

@@ -1,7 +1,7 @@
 //! Swaps a day's whole file and its skeleton, for the `cold_storage` crate.
 //!
-//! A swap writes the new file under a temporary name without holding a lock. It then takes effect
-//! only if the day still has the same file. At most one swap per shard may run at a time.
+//! A swap writes the new file under a temporary name without holding up other work. It then takes
+//! effect only if the day still has the same file. The swaps of a shard run one at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -179,6 +179,7 @@ impl Shard {
         name: &str,
         write: impl FnOnce(&str) -> Result<FileRecord, ColdError>,
     ) -> Result<bool, ColdError> {
+        let _temp_file = self.files.temp_file.lock();
         let remove = || (self.files.files.remove(name)).map_err(|e| io_error("remove", name, &e));
         remove()?;
         let swapped = write(name).and_then(|record| Ok(self.commit_swap(old, name, record)?));

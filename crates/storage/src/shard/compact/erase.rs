@@ -11,6 +11,7 @@ use crate::StorageError;
 use crate::entry::Decision;
 use crate::head::source::{NO_SERIES, Slot, Source};
 use crate::shard::Shard;
+use crate::shard::transfer::remove_temporary_day_files;
 
 /// Returns the slots of the series in memory whose newest sample was deleted.
 fn slots_with_deleted_value(source: &Source) -> impl Iterator<Item = &Slot> {
@@ -115,13 +116,24 @@ impl Shard {
         }
     }
 
-    /// Deletes the day files that no day uses. Returns the number that readers still hold.
+    /// Deletes the day files that no day uses. Returns the number that are still being read or written.
     pub fn erase_replaced_day_files(&self) -> Result<usize, StorageError> {
         let mut maintenance = self.maintenance.lock();
         self.fail_if_being_split(&maintenance)?;
         maintenance.files.abandon_day_file_rewrite();
         maintenance.files.look_for_unused_files();
         self.remove_unused_day_files(&mut maintenance.files)?;
-        Ok(self.days.count_replaced_day_files())
+
+        let held = self.days.count_replaced_day_files();
+        let Some(_no_swap) = self.files.temp_file.try_lock() else {
+            return Ok(held + 1);
+        };
+        remove_temporary_day_files(&*self.files.files, self.id).map_err(|error| {
+            StorageError::from_io_error(
+                format!("remove the temporary files of shard {}", self.id),
+                &error,
+            )
+        })?;
+        Ok(held)
     }
 }
