@@ -7,7 +7,7 @@ use crate::quote::quote_go_string;
 pub(super) const LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
 
 /// A `/` after one of these keywords starts a regular expression.
-const KEYWORDS_BEFORE_REGEXP: [&str; 14] = [
+const KEYWORDS_BEFORE_REGEXP: [&str; 15] = [
     "break",
     "case",
     "continue",
@@ -22,10 +22,15 @@ const KEYWORDS_BEFORE_REGEXP: [&str; 14] = [
     "try",
     "typeof",
     "void",
+    "yield",
 ];
 
 pub(super) fn is_js_identifier_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '$' | '_')
+}
+
+fn is_js_whitespace(c: char) -> bool {
+    c.is_whitespace() && c != '\u{85}' || c == '\u{feff}'
 }
 
 /// Whether a `<script>` of this `type` holds JavaScript or JSON.
@@ -56,8 +61,7 @@ pub(super) fn is_js_mime_type(mime_type: &str) -> bool {
 /// Returns whether a `/` after the JavaScript `code` starts a regular expression or is a division.
 /// `code` must have no strings, comments or regular expressions.
 fn classify_js_slash_as_regex_or_division(code: &str, before: JsCtx) -> JsCtx {
-    let code =
-        code.trim_end_matches(|c: char| c.is_whitespace() && c != '\u{85}' || c == '\u{feff}');
+    let code = code.trim_end_matches(is_js_whitespace);
     let Some(last) = code.chars().next_back() else {
         return before;
     };
@@ -66,8 +70,12 @@ fn classify_js_slash_as_regex_or_division(code: &str, before: JsCtx) -> JsCtx {
         '+' | '-' => (code.len() - code.trim_end_matches(last).len()) % 2 == 1,
         '.' => !code[..code.len() - 1].ends_with(|c: char| c.is_ascii_digit()),
         _ if ",<>=*%&|^?!~([:;{}".contains(last) => true,
-        _ => KEYWORDS_BEFORE_REGEXP
-            .contains(&&code[code.trim_end_matches(is_js_identifier_char).len()..]),
+        _ => {
+            let before = code.trim_end_matches(is_js_identifier_char);
+            // After a dot, a keyword is the name of a property.
+            KEYWORDS_BEFORE_REGEXP.contains(&&code[before.len()..])
+                && !before.trim_end_matches(is_js_whitespace).ends_with('.')
+        }
     };
     if expects_operand {
         JsCtx::Regexp
@@ -126,6 +134,11 @@ pub(super) fn advance_escaping_context_over_js_code(
                 *open = if brace == '{' { *open + 1 } else { *open - 1 };
             }
             context.js = JsCtx::Regexp;
+        }
+        // The name of a private member is no keyword either.
+        Some('#') => {
+            context.js = JsCtx::DivOp;
+            return Ok(text.len() - rest[1..].trim_start_matches(is_js_identifier_char).len());
         }
         Some(_) => {}
     }

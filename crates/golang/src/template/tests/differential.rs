@@ -8,7 +8,7 @@ use super::{Mode, execute_template_with_test_data};
 
 /// The oldest Go version to compare with. It includes the patch number, because patch releases of
 /// Go change the HTML escaper.
-const OLDEST_GO: [u32; 3] = [1, 26, 8];
+const OLDEST_GO: [u32; 3] = [1, 27, 5];
 
 fn go_command(arguments: &[&str]) -> Command {
     let mut command = Command::new("go");
