@@ -177,6 +177,8 @@ pub(crate) struct Changes {
     pub(crate) exemplars: Vec<(u32, u64)>,
     /// The keys of exemplars that are stored in the key format of earlier versions.
     pub(crate) legacy_exemplar_keys: Vec<Vec<u8>>,
+    /// Whether a log entry has made the earlier evictions final.
+    pub(crate) finalizes_evictions: bool,
     /// The log indexes of the tombstones added since the last flush.
     pub(crate) tombstones: Vec<u64>,
     /// The total size of the sealed pages in memory, in bytes.
@@ -434,6 +436,7 @@ impl Head {
     /// (in-memory sample blocks) with many evicted series are therefore closed.
     pub(crate) fn finalize_series_evictions(&mut self, index: u64) {
         self.evicted_at = None;
+        self.changes.finalizes_evictions = true;
         for id in self.sources.sorted_ids() {
             let source = &self.sources[id];
             if source.n_evicted == 0 {

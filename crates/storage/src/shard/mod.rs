@@ -802,7 +802,7 @@ impl PendingFlush<'_> {
                 shard.metrics.flushed_bytes.inc_by(image.page_bytes);
                 *shard.durable.lock() = (image.mark.index, image.mark.bytes.clone());
                 image.remove_flushed_data(&mut state.head);
-                state.unfinalized_evictions = image.series_ids_with_unfinalized_eviction();
+                image.update_unfinalized_evictions(&mut state.unfinalized_evictions);
                 drop(state);
                 shard
                     .newly_flushed_pages

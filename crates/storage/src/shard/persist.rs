@@ -326,14 +326,15 @@ impl FlushImage {
         }
     }
 
-    /// Returns the ids of the series that this flush records as evicted from memory, but that later
+    /// Updates the ids of the series that flushes have recorded as evicted from memory, but that later
     /// Raft log entries may still refer to.
-    pub(crate) fn series_ids_with_unfinalized_eviction(&self) -> Vec<u32> {
-        let unfinalized = self
-            .series
-            .iter()
+    pub(crate) fn update_unfinalized_evictions(&self, ids: &mut Vec<u32>) {
+        if self.changes.finalizes_evictions || self.are_evictions_finalized {
+            *ids = Vec::new();
+        }
+        let unfinalized = (self.series.iter())
             .filter(|series| series.is_evicted && !self.are_evictions_finalized);
-        unfinalized.map(|series| series.sid).collect()
+        ids.extend(unfinalized.map(|series| series.sid));
     }
 
     /// Marks everything that a failed flush had taken from the head as changed again, so that the
@@ -355,6 +356,7 @@ impl FlushImage {
         changes.retired |= self.changes.retired;
         changes.series_floors |= self.changes.series_floors;
         changes.tombstones.extend(self.changes.tombstones);
+        changes.finalizes_evictions |= self.changes.finalizes_evictions;
 
         head.exemplars
             .restore_removed_exemplar_ids(self.removed_exemplars);

@@ -18,6 +18,7 @@
 //! | `arrivals.rs` | eviction and sealing during an import |
 //! | `day_files.rs` | sealing under faults, bytes read, transfers, corruption |
 //! | `cold.rs` | cold day files: requests, faults of the bucket and the disk, rewrites, transfers |
+//! | `erase.rs` | deleted series leave memory, and their newest values the database |
 //! | `retention.rs` | retention by tenant and matcher |
 //! | `churn.rs` | retirement of sources |
 //! | `split.rs` | random operations and splits against an unsplit shard, with power cuts |
@@ -35,6 +36,7 @@ mod cold;
 mod corruption;
 mod day_files;
 mod deltas;
+mod erase;
 mod extras;
 mod fences;
 mod format;
