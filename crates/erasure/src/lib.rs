@@ -69,9 +69,9 @@ impl Erasure {
 
         let mut new = old.clone();
         let now = || Some(replication.cluster_wall_clock().now_ms());
-        let nodes = survey::query_all_nodes(replication, &old).await?;
+        let nodes = survey::query_storage_nodes(replication, &old).await?;
         if old.erased_from_nodes_ms.is_none() {
-            let second = survey::query_all_nodes(replication, &old).await?;
+            let second = survey::query_storage_nodes(replication, &old).await?;
             if survey::have_all_nodes_erased(&nodes, &second) {
                 new.erased_from_nodes_ms = now();
             }

@@ -24,16 +24,13 @@ impl Erasure {
         let Some(record) = self.read_current_record().await? else {
             return Ok(ErasureStatus::default());
         };
-        let nodes = survey::query_all_nodes(&self.replication, &record).await?;
+        let nodes = survey::query_storage_nodes(&self.replication, &record).await?;
         let mut status = ErasureStatus {
             requested_ms: Some(record.requested_ms),
             completed_ms: record.completed_ms,
             ..ErasureStatus::default()
         };
-        for NodeState {
-            name, pass, copies, ..
-        } in &nodes
-        {
+        for NodeState { name, pass, .. } in &nodes {
             let reason = pass
                 .as_ref()
                 .err()
@@ -41,6 +38,10 @@ impl Erasure {
             status
                 .waiting_for
                 .extend(reason.map(|reason| format!("node {name}: {reason}")));
+        }
+        let stateless = self.replication.stateless_members()?;
+        let stateless = survey::query_nodes(&self.replication, &record, stateless).await;
+        for NodeState { name, copies, .. } in nodes.iter().chain(&stateless) {
             status
                 .copies
                 .extend(copies.iter().map(|copy| format!("node {name}: {copy}")));

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
-use model::Failure;
 use model::seam::BoxFuture;
+use model::{Failure, NodeId};
 use replication::coordination::Responder;
 use replication::{ErasureRecord, Replication};
 use serde::{Deserialize, Serialize};
@@ -63,10 +63,18 @@ pub(crate) fn respond_to_surveys(replication: &Arc<Replication>) {
 }
 
 /// Returns the state of each storage node, in the same order each time.
-pub(crate) async fn query_all_nodes(
+pub(crate) async fn query_storage_nodes(
     replication: &Replication,
     record: &ErasureRecord,
 ) -> Result<Vec<NodeState>, Failure> {
+    Ok(query_nodes(replication, record, replication.storage_members()?).await)
+}
+
+pub(crate) async fn query_nodes(
+    replication: &Replication,
+    record: &ErasureRecord,
+    nodes: Vec<(NodeId, String)>,
+) -> Vec<NodeState> {
     let (id, erased_ms) = (record.id, record.erased_from_nodes_ms);
     let request = serde_json::json!(Request { id, erased_ms })
         .to_string()
@@ -89,10 +97,7 @@ pub(crate) async fn query_all_nodes(
         });
         NodeState { name, ..state }
     };
-    Ok(join_all(Vec::from_iter(
-        replication.storage_members()?.into_iter().map(query),
-    ))
-    .await)
+    join_all(Vec::from_iter(nodes.into_iter().map(query))).await
 }
 
 /// Returns the nonces of the cold objects that any of the nodes uses.

@@ -9,7 +9,7 @@ pub(crate) mod record;
 
 use std::collections::BTreeSet;
 
-use model::Failure;
+use model::{Failure, NodeId};
 
 pub use self::record::ErasureRecord;
 use crate::Replication;
@@ -55,6 +55,16 @@ impl Replication {
         erased_ms: Option<i64>,
     ) -> Result<Vec<String>, Failure> {
         copies::list(self.context(), erased_ms)
+    }
+
+    /// Returns the ids and names of the members that store no shards, but may queue samples.
+    pub fn stateless_members(&self) -> Result<Vec<(NodeId, String)>, Failure> {
+        let cluster = self.context().cluster_state()?;
+        let members = cluster
+            .members
+            .iter()
+            .filter(|(_, it)| !it.is_storage_node());
+        Ok(members.map(|(id, it)| (*id, it.name.clone())).collect())
     }
 
     /// Returns the name of each snapshot for which cold objects are kept, with their hashes.

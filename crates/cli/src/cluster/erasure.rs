@@ -44,16 +44,25 @@ fn render(status: &Value) -> String {
 
 #[allow(clippy::print_stderr, reason = "shows the progress of a long wait")]
 pub(super) async fn show(server: &ServerFlags, waits: bool) -> Result<String, String> {
+    let read = || request_api_data(server, &Method::GET, "cluster/erasure", "");
+    let mut status = read().await?;
     let mut shown = Value::Null;
-    loop {
-        let mut status = request_api_data(server, &Method::GET, "cluster/erasure", "").await?;
-        if !waits || status["state"] != "running" {
-            return Ok(render(&status));
-        }
+    while waits && status["state"] == "running" {
         if status["waitingFor"] != shown {
-            shown = status["waitingFor"].take();
+            shown = status["waitingFor"].clone();
             lines(&shown).for_each(|line| eprintln!("{line}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+        // The wait can outlast restarts of the node.
+        match read().await {
+            Ok(current) => status = current,
+            Err(error) => {
+                status["waitingFor"] = vec![format!("the status is unknown: {error}")].into()
+            }
+        }
+    }
+    match waits && status["state"] != "complete" {
+        true => Err(render(&status).trim_end().to_owned()),
+        false => Ok(render(&status)),
     }
 }

@@ -114,8 +114,15 @@ impl Pass {
                 replicas,
             }));
         }
-        if has_unpurged_deletions(local) {
-            record::replace(context, record.as_ref(), Some(&ErasureRecord::new(context))).await?;
+        // The backup may have been made in the middle of an erasure.
+        let inherited = match record {
+            None => record::latest_inherited_deletion(context)?,
+            Some(_) => None,
+        };
+        if inherited.is_some() || has_unpurged_deletions(local) {
+            let mut new = ErasureRecord::new(context);
+            new.requested_ms = inherited.unwrap_or(new.requested_ms);
+            record::replace(context, record.as_ref(), Some(&new)).await?;
         }
         Ok(None)
     }
@@ -292,6 +299,6 @@ async fn delete_wal_segments(local: &LocalShards, last: u64) -> Result<(), Failu
             .await?;
     }
     Err(waiting(
-        "it deletes its WAL segments once all replicas have their entries, and the disk has space for a new one",
+        "it is deleting its old WAL segments, which a lagging replica or a full disk delays",
     ))
 }

@@ -1,5 +1,5 @@
 //! The record `erasure/CLUSTER` in the coordination store. It has no selector, because backups
-//! include it. A restored cluster has another id, and so begins without one.
+//! include it. A restored cluster has another id, and so inherits the records of others.
 
 use std::collections::BTreeSet;
 
@@ -90,6 +90,14 @@ pub(super) fn read(context: &Context) -> Result<Option<ErasureRecord>, Failure> 
     let invalid = || Failure::internal("the record of the erasure is invalid");
     let stored = context.store.meta_table().get(&key(context)?)?;
     (stored.map(|bytes| ErasureRecord::decode(&bytes).ok_or_else(invalid))).transpose()
+}
+
+/// Returns the time of the latest deletion in the clusters from which this one was restored.
+pub(super) fn latest_inherited_deletion(context: &Context) -> Result<Option<i64>, Failure> {
+    let prefix = prefixed_coordination_store_key(b"erasure/");
+    let pairs = context.store.meta_table().scan_by_prefix(&prefix)?;
+    let records = pairs.iter().filter_map(|(_, it)| ErasureRecord::decode(it));
+    Ok(records.map(|it| it.requested_ms).max())
 }
 
 async fn commit(

@@ -329,7 +329,7 @@ impl LocalShards {
         }
         if cold_files > 0 {
             let message = format!(
-                "{cold_files} day files in cold storage or in a backup that is being restored still hold deleted samples, and are being rewritten; try again later"
+                "{cold_files} day files in cold storage or in a backup that is being restored still hold deleted samples, and are being rewritten; isobar cluster status shows what delays that"
             );
             return Err(Failure::unavailable(message, RETRY_AFTER * 10));
         }

@@ -226,6 +226,8 @@ fn an_erasure_waits_for_a_node_and_leaves_no_trace_beside_a_live_series() -> Res
         "the search finds only {found}"
     );
 
+    let quarantine = world.cluster.nodes[1].data.join("quarantine/kept");
+    std::fs::create_dir_all(quarantine)?;
     let down = world.cluster.nodes.remove(0);
     down.node.kill()?;
     world.delete("match[]=%7Buser=%22secret%22%7D")?;
@@ -248,6 +250,10 @@ fn an_erasure_waits_for_a_node_and_leaves_no_trace_beside_a_live_series() -> Res
         report.contains("Erasure complete") && report.contains(&copy),
         "{report}"
     );
+    ensure!(
+        report.contains("node n2: the state of divergent replicas"),
+        "{report}"
+    );
     let found = erased.find_on_nodes(&world)?;
     ensure!(
         found.is_empty(),
@@ -257,5 +263,11 @@ fn an_erasure_waits_for_a_node_and_leaves_no_trace_beside_a_live_series() -> Res
     // The replicas still agree on the neighbours of the erased values.
     world.write_current_samples()?;
     world.check()?;
-    world.cluster.wait_until_stable()
+    world.cluster.wait_until_stable()?;
+
+    // A restored cluster claims no more than the deletions before its backup.
+    let requested = world.read_erasure_status()?["requestedAt"].take();
+    world.restore(1, &[])?;
+    ensure!(world.wait_for_erasure()?["requestedAt"] == requested);
+    Ok(())
 }
