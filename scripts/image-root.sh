@@ -12,7 +12,8 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 install -D -m 755 "$binary" "$tree/usr/bin/isobar"
 # Function names stay, for backtraces.
 strip --strip-debug "$tree/usr/bin/isobar"
-ldd "$binary" | grep -oE '/[^ ]+' | while read -r library; do
+# The libraries of Debian, even if a compiler has installed its own.
+LD_LIBRARY_PATH=/lib/$(uname -m)-linux-gnu ldd "$binary" | grep -oE '/[^ ]+' | while read -r library; do
     install -D -m 755 "$library" "$tree/${library#/}"
 done
 

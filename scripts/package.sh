@@ -34,9 +34,9 @@ gzip -9n "$tree/usr/share/doc/isobar/"{changelog,licences}
 gzip -9n "$work/isobar.1"
 place 644 "$work/isobar.1.gz" usr/share/man/man1/isobar.1.gz
 
-# The libraries that it was linked with, or newer ones.
+# This system's libraries or newer ones, even if a compiler has installed its own.
 needs=adduser
-for library in $(ldd "$program" | sed -nE 's/.* => ([^ ]+) .*/\1/p'); do
+for library in $(LD_LIBRARY_PATH=/lib/$(uname -m)-linux-gnu ldd "$program" | sed -nE 's/.* => ([^ ]+) .*/\1/p'); do
     # Debian 12 has libraries at two paths, of which its packages name one.
     package=$(dpkg-query -S "$library" "/usr$library" "${library#/usr}" 2>/dev/null | head -n 1 | cut -d: -f1) || true
     [ -n "$package" ] || { echo "$library belongs to no package" >&2; exit 1; }

@@ -13,7 +13,15 @@ fn main() {
     for name in ["rocksdb_without_destructors", "lz4"] {
         println!("cargo::rustc-link-lib=static={name}");
     }
-    println!("cargo::rustc-link-lib=dylib=stdc++");
+    let kind = if has_static_cxx_library() { "static:-bundle" } else { "dylib" };
+    println!("cargo::rustc-link-lib={kind}=stdc++");
+}
+
+/// The compiler may be newer than the C++ library of the systems that run the binary, so that library is linked into it.
+/// Some distributions install only the shared one.
+fn has_static_cxx_library() -> bool {
+    let output = std::process::Command::new("g++").arg("-print-file-name=libstdc++.a").output();
+    output.is_ok_and(|output| output.stdout.starts_with(b"/"))
 }
 
 /// `exit` destroys the static mutexes and tables of C++ while other threads still run, and one that opens or closes a
