@@ -24,7 +24,11 @@ pub(super) fn erase_series(production: &mut Production) -> Result<()> {
     ensure!(count()? == Some(2.0), "I1 lost write: {:?}", count());
 
     production.cluster.kill_node(victim)?;
-    api.post_without_body("/api/v1/admin/tsdb/delete_series?match[]=tickets")?;
+    let (path, form) = (
+        "/api/v1/admin/tsdb/delete_series",
+        "application/x-www-form-urlencoded",
+    );
+    api.send_expecting_success(&Request::post(path, form, b"match[]=tickets".to_vec()))?;
     let read_status = || operator.send_expecting_success(&Request::get("/api/v1/cluster/erasure"));
     let status = read_status()?;
     ensure!(

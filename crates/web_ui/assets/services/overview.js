@@ -66,8 +66,10 @@ function currentTargetsQuery(intervals) {
  */
 async function loadSignals(services, { end, intervalOf, warn, attempt }) {
   const options = { end, warn, windowOf: (/** @type {Service} */ service) => currentWindow(intervalOf(service)) };
-  const history = (/** @type {keyof typeof SIGNALS} */ name) => attempt(loadHistory(services, SIGNALS[name], options), undefined);
-  const value = (/** @type {keyof typeof SIGNALS} */ name) => attempt(loadCurrent(services, SIGNALS[name], options), undefined);
+  const history = (/** @type {keyof typeof SIGNALS} */ name) =>
+    attempt(loadHistory(services, SIGNALS[name], options), undefined);
+  const value = (/** @type {keyof typeof SIGNALS} */ name) =>
+    attempt(loadCurrent(services, SIGNALS[name], options), undefined);
   const [[requests, errors, latency, means], [usual, samples], shared, doubts] = await Promise.all([
     Promise.all([history("requests"), history("errors"), history("latency"), history("mean")]),
     Promise.all([value("usualMean"), value("samples")]),
