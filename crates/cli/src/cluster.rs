@@ -160,7 +160,7 @@ enum ClusterSubcommand {
     Erasure {
         #[command(flatten)]
         at: ServerFlags,
-        /// Wait until the erasure is complete, and print its progress meanwhile.
+        /// Wait until all deletions so far are erased, and print the progress meanwhile.
         #[arg(long)]
         wait: bool,
     },

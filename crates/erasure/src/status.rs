@@ -1,14 +1,15 @@
 //! Describes an erasure to the operator.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use model::Failure;
-use model::seam::ErasureStatus;
+use model::seam::{CompleteErasure, ErasureStatus};
 use model::time::{format_duration, format_rfc3339, parse_compact_time};
-use replication::ErasureRecord;
 
-use crate::Erasure;
+use crate::progress::Progress;
 use crate::survey::{self, NodeState};
+use crate::{Erasure, Stored};
 
 /// How often the record is read while this node lags behind the meta group.
 const READ_ATTEMPTS: usize = 20;
@@ -21,37 +22,52 @@ impl Erasure {
         &self,
         backups: impl Future<Output = Option<Result<Vec<String>, Failure>>>,
     ) -> Result<ErasureStatus, Failure> {
-        let Some(record) = self.read_current_record().await? else {
+        let Stored {
+            request, progress, ..
+        } = self.read_current().await?;
+        let Some(request) = request else {
             return Ok(ErasureStatus::default());
         };
-        let nodes = survey::query_storage_nodes(&self.replication, &record).await?;
+        let round = progress.round_for(request);
         let mut status = ErasureStatus {
-            requested_ms: Some(record.requested_ms),
-            completed_ms: record.completed_ms,
+            round: round.map_or(progress.next_number(), |it| it.number),
+            requested_ms: Some(request.time_ms),
+            complete: progress.complete_round().and_then(|it| {
+                Some(CompleteErasure {
+                    round: it.number,
+                    requested_ms: it.requested_ms,
+                    completed_ms: it.completed_ms?,
+                })
+            }),
             ..ErasureStatus::default()
         };
-        for NodeState { name, pass, .. } in &nodes {
-            let reason = pass
-                .as_ref()
-                .err()
-                .filter(|_| record.erased_from_nodes_ms.is_none());
-            status
-                .waiting_for
-                .extend(reason.map(|reason| format!("node {name}: {reason}")));
+
+        let (replication, erased_ms) = (&self.replication, round.and_then(|it| it.erased_ms));
+        let pass = progress.round_on_nodes().map(|it| it.request_id);
+        let query = |members| survey::query_nodes(replication, members, pass, erased_ms);
+        let (storage, stateless) = (
+            replication.storage_members()?,
+            replication.stateless_members()?,
+        );
+        let (nodes, stateless) = futures::join!(query(storage), query(stateless));
+        for NodeState { name, pass, .. } in nodes.iter().filter(|_| erased_ms.is_none()) {
+            (status.waiting_for).extend(
+                pass.as_ref()
+                    .err()
+                    .map(|reason| format!("node {name}: {reason}")),
+            );
         }
-        let stateless = self.replication.stateless_members()?;
-        let stateless = survey::query_nodes(&self.replication, &record, stateless).await;
         for NodeState { name, copies, .. } in nodes.iter().chain(&stateless) {
             status
                 .copies
                 .extend(copies.iter().map(|copy| format!("node {name}: {copy}")));
         }
-        self.describe_cold_objects(&record, &nodes, &mut status)
+        self.describe_cold_objects(&progress, &nodes, &mut status)
             .await?;
         status
             .copies
-            .extend(describe_backups(backups.await, record.erased_from_nodes_ms));
-        if status.completed_ms.is_none() && status.waiting_for.is_empty() {
+            .extend(describe_backups(backups.await, erased_ms));
+        if !status.is_complete() && status.waiting_for.is_empty() {
             status
                 .waiting_for
                 .push("the nodes are confirming that they are done".to_owned());
@@ -59,16 +75,19 @@ impl Erasure {
         Ok(status)
     }
 
-    /// A record that lags would report the erasure before the latest deletion as complete.
-    async fn read_current_record(&self) -> Result<Option<ErasureRecord>, Failure> {
+    /// A replica that lags would report the erasure before the latest deletion as complete.
+    async fn read_current(&self) -> Result<Stored, Failure> {
         for _ in 0..READ_ATTEMPTS {
-            let record = self.replication.erasure_record()?;
-            if (self
-                .replication
-                .replace_erasure_record(record.as_ref(), None))
-            .await?
+            let stored = self.read()?;
+            let expected = vec![
+                stored.request_record.clone(),
+                stored.progress_record.clone(),
+            ];
+            if (self.replication.coordinator())
+                .compare_and_set(expected, Vec::new())
+                .await?
             {
-                return Ok(record);
+                return Ok(stored);
             }
             tokio::time::sleep(READ_INTERVAL).await;
         }
@@ -80,25 +99,35 @@ impl Erasure {
 
     async fn describe_cold_objects(
         &self,
-        record: &ErasureRecord,
+        progress: &Progress,
         nodes: &[NodeState],
         status: &mut ErasureStatus,
     ) -> Result<(), Failure> {
-        let remains = self.find_remains(record, nodes)?;
-        if remains.collectable > 0 && record.erased_from_nodes_ms.is_some() {
+        let (unused, pins) = self.find_unused_objects(nodes)?;
+        let count = |nonces: &BTreeSet<u64>| {
+            nonces
+                .iter()
+                .filter(|it| progress.may_have_erased_samples(**it))
+                .count()
+        };
+        let collectable = count(&unused.collectable);
+        if collectable > 0 {
             let delay = (self.cold.deletion_delay_ms())
                 .map_or_else(String::new, |ms| format!(" of {}", format_duration(ms)));
             let line = format!(
-                "cold storage: {} replaced day files are deleted after the deletion_delay{delay}, unless isobar cluster status shows a problem",
-                remains.collectable
+                "cold storage: {collectable} replaced day files are deleted after the deletion_delay{delay}, unless isobar cluster status shows a problem"
             );
-            match record.completed_ms {
+            match status.is_complete() {
                 // A snapshot that kept them has been released since.
-                Some(_) => status.copies.push(line),
-                None => status.waiting_for.push(line),
+                true => status.copies.push(line),
+                false => status.waiting_for.push(line),
             }
         }
-        for (name, count) in &remains.pinned {
+        for (name, count) in pins
+            .iter()
+            .map(|(name, it)| (name, count(it)))
+            .filter(|it| it.1 > 0)
+        {
             (status.copies).push(format!("cold storage: {count} day files that are kept until isobar cluster release-snapshot {name}"));
         }
 

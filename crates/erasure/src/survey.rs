@@ -6,15 +6,16 @@ use std::sync::{Arc, Weak};
 use futures::future::join_all;
 use model::seam::BoxFuture;
 use model::{Failure, NodeId};
+use replication::Replication;
 use replication::coordination::Responder;
-use replication::{ErasureRecord, Replication};
 use serde::{Deserialize, Serialize};
 
 const REQUEST: &str = "erasure";
 
 #[derive(Serialize, Deserialize)]
 struct Request {
-    id: u64,
+    /// The id of the request for which the nodes are making their pass, if they are.
+    pass: Option<u64>,
     erased_ms: Option<i64>,
 }
 
@@ -43,8 +44,12 @@ impl Responder for SurveyResponder {
             let objects = shards.iter().flat_map(|shard| shard.cold_objects_in_use());
             let state = NodeState {
                 name: String::new(),
-                pass: (replication.confirm_erasure_on_this_node(request.id))
-                    .map_err(|it| it.message),
+                pass: match request.pass {
+                    Some(id) => {
+                        (replication.confirm_erasure_on_this_node(id)).map_err(|it| it.message)
+                    }
+                    None => Err("it has yet to begin".to_owned()),
+                },
                 used_objects: objects.map(|object| object.nonce).collect(),
                 copies: replication.list_copies_beside_erasure(request.erased_ms)?,
             };
@@ -62,21 +67,14 @@ pub(crate) fn respond_to_surveys(replication: &Arc<Replication>) {
     (replication.coordinator()).register_peer_request_handler(REQUEST, responder);
 }
 
-/// Returns the state of each storage node, in the same order each time.
-pub(crate) async fn query_storage_nodes(
-    replication: &Replication,
-    record: &ErasureRecord,
-) -> Result<Vec<NodeState>, Failure> {
-    Ok(query_nodes(replication, record, replication.storage_members()?).await)
-}
-
+/// Returns the state of each of the `nodes`. Their copies omit those from after `erased_ms`.
 pub(crate) async fn query_nodes(
     replication: &Replication,
-    record: &ErasureRecord,
     nodes: Vec<(NodeId, String)>,
+    pass: Option<u64>,
+    erased_ms: Option<i64>,
 ) -> Vec<NodeState> {
-    let (id, erased_ms) = (record.id, record.erased_from_nodes_ms);
-    let request = serde_json::json!(Request { id, erased_ms })
+    let request = serde_json::json!(Request { pass, erased_ms })
         .to_string()
         .into_bytes();
     let coordinator = replication.coordinator();

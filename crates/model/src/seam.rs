@@ -45,7 +45,7 @@ pub use cluster::{
     Rebalancing, ReplicaStatus, ReplicaView, ShardStatus,
 };
 pub use delta::{ADMITTED_LATE, DELTA_RECEIPTS, DeltaOrigin, user_visible_start_timestamp};
-pub use erasure::ErasureStatus;
+pub use erasure::{CompleteErasure, ErasureStatus};
 pub use fence::{Fence, FencingToken};
 pub use ha::{HaConfig, HaFailover, HaPairStatus, HaReplica};
 pub use key_value::KeyValueStore;

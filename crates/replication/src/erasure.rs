@@ -1,45 +1,39 @@
 //! The erasure of deleted samples from the files of the storage nodes.
 //!
-//! A deletion begins an erasure, which replaces the one before: see `record`. Each storage node then
-//! makes a `pass` over its own files. The crate `erasure` finds out when all have done so.
+//! A deletion stores a request; see `keys`. The crate `erasure` makes each storage node run a `pass`
+//! over its own files for it, and finds out when all have done so.
 
 mod copies;
+mod keys;
 pub(crate) mod pass;
-pub(crate) mod record;
 
 use std::collections::BTreeSet;
 
 use model::{Failure, NodeId};
 
-pub use self::record::ErasureRecord;
+pub use self::keys::{ErasureKeys, ErasureRequest};
 use crate::Replication;
 use crate::error::RETRY_AFTER;
 
 impl Replication {
-    /// Returns the record of the latest erasure from this node's replica, which may lag.
-    pub fn erasure_record(&self) -> Result<Option<ErasureRecord>, Failure> {
-        record::read(self.context())
+    /// Returns the keys of this cluster's erasures in the coordination store.
+    pub fn erasure_keys(&self) -> Result<ErasureKeys, Failure> {
+        ErasureKeys::of(self.context())
     }
 
-    /// Replaces the record. Returns false, and changes nothing, unless it is `old`.
-    pub async fn replace_erasure_record(
-        &self,
-        old: Option<&ErasureRecord>,
-        new: Option<&ErasureRecord>,
-    ) -> Result<bool, Failure> {
-        record::replace(self.context(), old, new).await
+    /// Requests an erasure of everything that has been deleted so far, most recently at `time_ms`.
+    pub async fn request_erasure(&self, time_ms: i64) -> Result<(), Failure> {
+        keys::write_request(self.context(), time_ms).await
     }
 
-    /// Succeeds if this node has made its pass for the erasure `id`, and has received no replica
+    /// Succeeds if this node has made its pass for the request `id`, and has received no replica
     /// since. Otherwise, the error says what it waits for. The result is that of
     /// [`Self::placement_and_installs_if_replicas_are_ready`].
     pub fn confirm_erasure_on_this_node(&self, id: u64) -> Result<(u64, u64), Failure> {
         let replicas = self.placement_and_installs_if_replicas_are_ready()?;
-        let shards = self.ready_shard_storage();
-        let is_purged = !shards.iter().any(|shard| shard.has_unpurged_deletions());
         let reason = match self.context().erasure.lock().clone() {
             Some(it) if (it.scope.id, it.scope.replicas) == (id, replicas) => match it.waits_for {
-                None if is_purged => return Ok(replicas),
+                None => return Ok(replicas),
                 waits_for => waits_for,
             },
             _ => None,

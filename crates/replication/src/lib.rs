@@ -131,7 +131,7 @@ pub use storage::log::SeededBug;
 pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
 pub use context::ConfigMismatches;
 pub use data_dir::DataDir;
-pub use erasure::ErasureRecord;
+pub use erasure::{ErasureKeys, ErasureRequest};
 pub use error::ReplicationError;
 pub use health::Evaluations;
 pub use maintenance::retention_rules::new_minimum_retention_rule;

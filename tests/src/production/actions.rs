@@ -77,10 +77,7 @@ pub const ACTIONS: &[Action] = &[
         needs_bucket: true,
         ..Action::new("bucket-outage", cold_storage::interrupt_bucket)
     },
-    Action {
-        soak_only: true,
-        ..Action::new("erase", erasure::erase_series)
-    },
+    Action::new("erase", erasure::erase_series),
     Action::new("import", import::import_tenants_from_bucket),
     Action::new(
         "second-region",

@@ -97,15 +97,23 @@ pub(crate) async fn get_erasure_status(State(state): SharedState) -> Result<Resp
         )
     };
     let status = state.erasure.as_ref().ok_or_else(no_storage)?().await?;
-    let name = match (status.requested_ms, status.completed_ms) {
+    let name = match (status.requested_ms, status.is_complete()) {
         (None, _) => "none",
-        (_, None) => "running",
-        (_, Some(_)) => "complete",
+        (_, false) => "running",
+        (_, true) => "complete",
     };
+    let complete = status.complete.map(|it| {
+        serde_json::json!({
+            "round": it.round,
+            "requestedAt": format_rfc3339(it.requested_ms),
+            "completedAt": format_rfc3339(it.completed_ms),
+        })
+    });
     let data = serde_json::json!({
         "state": name,
+        "round": status.round,
         "requestedAt": status.requested_ms.map(format_rfc3339),
-        "completedAt": status.completed_ms.map(format_rfc3339),
+        "complete": complete,
         "waitingFor": status.waiting_for,
         "copies": status.copies,
     });

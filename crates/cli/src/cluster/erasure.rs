@@ -14,19 +14,25 @@ fn lines(list: &Value) -> impl Iterator<Item = &str> {
 }
 
 fn render(status: &Value) -> String {
-    let time = |key: &str| status[key].as_str().unwrap_or_default();
-    let mut text = match status["state"].as_str() {
-        Some("none") => "This cluster has no record of a deletion.\n".to_owned(),
-        Some("complete") => format!(
-            "Erasure complete since {}, for all deletions until {}.\n",
-            time("completedAt"),
-            time("requestedAt")
-        ),
-        _ => format!(
-            "Erasure running, for all deletions until {}.\n",
-            time("requestedAt")
-        ),
-    };
+    let time = |time: &Value| time.as_str().unwrap_or_default().to_owned();
+    let mut text = String::new();
+    if let complete @ Value::Object(_) = &status["complete"] {
+        let (since, until) = (
+            time(&complete["completedAt"]),
+            time(&complete["requestedAt"]),
+        );
+        text += &format!("Erasure complete since {since}, for all deletions until {until}.\n");
+    }
+    match status["state"].as_str() {
+        Some("none") => text += "This cluster has no record of a deletion.\n",
+        Some("complete") => {}
+        _ => {
+            text += &format!(
+                "Erasure running, for deletions until {}.\n",
+                time(&status["requestedAt"])
+            )
+        }
+    }
     for (key, title) in [
         ("waitingFor", "It waits for:"),
         (
@@ -47,7 +53,10 @@ pub(super) async fn show(server: &ServerFlags, waits: bool) -> Result<String, St
     let read = || request_api_data(server, &Method::GET, "cluster/erasure", "");
     let mut status = read().await?;
     let mut shown = Value::Null;
-    while waits && status["state"] == "running" {
+    // Deletions after this moment are not waited for.
+    let round = status["round"].as_u64();
+    let is_done = |status: &Value| status["complete"]["round"].as_u64() >= round;
+    while waits && status["state"] == "running" && !is_done(&status) {
         if status["waitingFor"] != shown {
             shown = status["waitingFor"].clone();
             lines(&shown).for_each(|line| eprintln!("{line}"));
@@ -61,7 +70,7 @@ pub(super) async fn show(server: &ServerFlags, waits: bool) -> Result<String, St
             }
         }
     }
-    match waits && status["state"] != "complete" {
+    match waits && !is_done(&status) {
         true => Err(render(&status).trim_end().to_owned()),
         false => Ok(render(&status)),
     }

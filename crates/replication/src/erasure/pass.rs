@@ -2,18 +2,19 @@
 //!
 //! The stages go from the samples to their traces: the replicas drop them, then the WAL segments
 //! with their entries are deleted, and then the database's files are rewritten. A restart, or a
-//! replica that arrives from another node, begins the pass again.
+//! replica that arrives from another node, begins the pass again. Later deletions do not.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::Failure;
 use model::size::format_byte_size;
 use model::time::format_duration;
+use model::{Failure, ShardId};
 
-use super::record::{self, ErasureRecord};
+use super::keys;
 use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::{CLEANUP_INTERVAL, EVICT_LIMIT};
@@ -57,6 +58,8 @@ enum Stage {
 pub(crate) struct Pass {
     scope: Option<Scope>,
     stage: Stage,
+    /// The series that have to leave the memory of each replica that is not done yet.
+    series: BTreeMap<ShardId, BTreeSet<u64>>,
     rests_until: Duration,
     /// Why the work before the rest has failed.
     last_error: Option<String>,
@@ -66,8 +69,16 @@ fn waiting(reason: impl Into<String>) -> Failure {
     Failure::unavailable(reason, RETRY_AFTER)
 }
 
-fn has_unpurged_deletions(local: &LocalShards) -> bool {
-    (local.ready_shards().iter()).any(|(_, handle)| handle.shard.has_unpurged_deletions())
+/// Returns the scope of the pass that the nodes have to make, if there is one.
+fn find_scope(local: &LocalShards) -> Result<Option<Scope>, Failure> {
+    let Some(request) = keys::read_pass(&local.context)? else {
+        return Ok(None);
+    };
+    let replicas = local.placement_and_installs_if_replicas_are_ready()?;
+    Ok(Some(Scope {
+        id: request.id,
+        replicas,
+    }))
 }
 
 impl Pass {
@@ -75,14 +86,12 @@ impl Pass {
     /// Blocks, also between its waits.
     pub(crate) async fn advance(&mut self, local: &Arc<LocalShards>, is_idle: bool) {
         let context = &local.context;
-        let scope = match self.find_scope(local).await {
+        let scope = match find_scope(local) {
             Ok(Some(scope)) => scope,
             Ok(None) => return,
             Err(error) => return tracing::debug!(%error, "an erasure waits"),
         };
-        let is_purged =
-            matches!(self.stage, Stage::Flush | Stage::Purge) || !has_unpurged_deletions(local);
-        if self.scope.replace(scope) != Some(scope) || !is_purged {
+        if self.scope.replace(scope) != Some(scope) {
             self.stage = Stage::Flush;
         }
 
@@ -99,34 +108,6 @@ impl Pass {
         report(outcome.await.err().map(|failure| failure.message));
     }
 
-    /// Returns the scope of the erasure that this node has to work on. Begins one for deletions that
-    /// have none: those of a restored backup, of an earlier version, or of a request that failed.
-    async fn find_scope(&self, local: &LocalShards) -> Result<Option<Scope>, Failure> {
-        let context = &local.context;
-        let record = record::read(context)?;
-        if let Some(open) = record
-            .as_ref()
-            .filter(|it| it.erased_from_nodes_ms.is_none())
-        {
-            let replicas = local.placement_and_installs_if_replicas_are_ready()?;
-            return Ok(Some(Scope {
-                id: open.id,
-                replicas,
-            }));
-        }
-        // The backup may have been made in the middle of an erasure.
-        let inherited = match record {
-            None => record::latest_inherited_deletion(context)?,
-            Some(_) => None,
-        };
-        if inherited.is_some() || has_unpurged_deletions(local) {
-            let mut new = ErasureRecord::new(context);
-            new.requested_ms = inherited.unwrap_or(new.requested_ms);
-            record::replace(context, record.as_ref(), Some(&new)).await?;
-        }
-        Ok(None)
-    }
-
     /// Returns the next stage, or what this one waits for.
     async fn run_stage(
         &mut self,
@@ -138,6 +119,10 @@ impl Pass {
             Stage::Flush => {
                 local.wait_for_acknowledged_entries().await?;
                 local.flush_all_shards()?;
+                let shards = local.ready_shards().into_iter();
+                self.series = BTreeMap::from_iter(
+                    shards.map(|(id, it)| (id, it.shard.series_with_deleted_value())),
+                );
                 // The next round's background work now finds the day files, and rewrites them in small steps.
                 self.stage = Stage::Purge;
                 Err(waiting(self.stage.describe()))
@@ -148,7 +133,7 @@ impl Pass {
                 Ok(Stage::Replicas)
             }
             Stage::Replicas => {
-                erase_from_replicas(local)?;
+                erase_from_replicas(local, &mut self.series)?;
                 Ok(Stage::Wal(*context.log.segment_numbers().end()))
             }
             Stage::Wal(last) => delete_wal_segments(local, *last)
@@ -232,7 +217,10 @@ async fn propose_entries_of_leaders(local: &LocalShards) -> Result<(), Failure> 
 }
 
 /// Removes what the purge has left in the replicas, and what is cached or staged for them.
-fn erase_from_replicas(local: &LocalShards) -> Result<(), Failure> {
+fn erase_from_replicas(
+    local: &LocalShards,
+    remaining: &mut BTreeMap<ShardId, BTreeSet<u64>>,
+) -> Result<(), Failure> {
     let context = &local.context;
     let placed = Vec::from_iter(
         context
@@ -249,10 +237,17 @@ fn erase_from_replicas(local: &LocalShards) -> Result<(), Failure> {
         )));
     }
 
-    let (mut series, mut files) = (0, 0);
-    for (_, handle) in local.ready_shards() {
-        series += handle.shard.erase_series_from_head()?;
-        files += handle.shard.erase_replaced_day_files()?;
+    let mut files = 0;
+    for (id, handle) in local.ready_shards() {
+        let Some(series) = remaining.get_mut(&id) else {
+            continue;
+        };
+        handle.shard.erase_series_from_head(series)?;
+        let held = handle.shard.erase_replaced_day_files()?;
+        files += held;
+        if series.is_empty() && held == 0 {
+            remaining.remove(&id);
+        }
         // An abandoned transfer is kept only to speed up the next one.
         if let Ok(_no_transfer) = handle.group.catch_up_lock().try_lock() {
             let dir = context.data_dir.incoming_snapshot_dir(handle.group.id.0);
@@ -267,6 +262,7 @@ fn erase_from_replicas(local: &LocalShards) -> Result<(), Failure> {
             }
         }
     }
+    let series: usize = remaining.values().map(BTreeSet::len).sum();
     if series > 0 {
         return Err(waiting(format!(
             "{series} deleted series are leaving its memory, which takes about a minute"
@@ -275,6 +271,11 @@ fn erase_from_replicas(local: &LocalShards) -> Result<(), Failure> {
     if files > 0 {
         return Err(waiting(format!(
             "a query, backup or transfer still reads {files} replaced day files"
+        )));
+    }
+    if let Some(shard) = remaining.keys().next() {
+        return Err(waiting(format!(
+            "its replica of shard {shard} is not ready"
         )));
     }
     context.store.erase_unused_cold_cache();

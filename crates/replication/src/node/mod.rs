@@ -480,7 +480,8 @@ impl Replication {
             deletion: deletion.clone(),
         };
         leader::route_request_to_all_shard_leaders(&self.parts.local, 1, request).await?;
-        crate::erasure::record::begin(self.context()).await
+        self.request_erasure(self.cluster_wall_clock().now_ms())
+            .await
     }
 
     /// Fences buckets of scrape targets when they pass to a new owner node. On return, every shard

@@ -182,10 +182,15 @@ pub(crate) async fn execute_shard_request_as_leader(
                     range,
                 },
         } => {
-            propose_log_entry_as_shard_leader(local, *shard, |shard, now| {
-                shard.build_delete_samples_entry(tenant, selectors, *range, now)
-            })
-            .await
+            let evict = |it: &Shard, now| {
+                it.build_evict_before_deletion_entry(tenant, selectors, *range, now)
+            };
+            let delete =
+                |it: &Shard, now| it.build_delete_samples_entry(tenant, selectors, *range, now);
+            match propose_log_entry_as_shard_leader(local, *shard, evict).await {
+                Ok(_) => propose_log_entry_as_shard_leader(local, *shard, delete).await,
+                failed => failed,
+            }
         }
         Request::BeginReplacement {
             shard,

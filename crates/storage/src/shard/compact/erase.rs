@@ -5,7 +5,10 @@
 //! series can be written. The leader therefore evicts each series whose newest sample was deleted.
 //! A later sample creates the series again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use model::{Matcher, TenantId, TimeRange};
 
 use crate::StorageError;
 use crate::entry::Decision;
@@ -26,10 +29,44 @@ impl Shard {
         tombstones.iter().any(|it| !it.is_sample_replacement())
     }
 
+    /// Builds, on the leader, the log entry that precedes a deletion. It evicts the scraped series
+    /// whose newest sample is deleted, because a staleness marker would bring their labels back.
+    pub fn build_evict_before_deletion_entry(
+        &self,
+        tenant: &TenantId,
+        selectors: &[Vec<Matcher>],
+        range: TimeRange,
+        now_ms: i64,
+    ) -> Result<Vec<u8>, StorageError> {
+        let mut refs = self.refs_matching_selectors(tenant, selectors, range)?;
+        Ok(self.build_leader_decision_entry(now_ms, |head| {
+            refs.retain(|series_ref| {
+                head.series
+                    .find_active_by_ref(*series_ref)
+                    .is_some_and(|sid| {
+                        let (source, slot) = head.series.series_location_in_head(sid);
+                        let slot = &head.sources[source].slots[slot as usize];
+                        slot.target != 0 && range.contains(slot.last_timestamp)
+                    })
+            });
+            (!refs.is_empty()).then_some(Decision::Evict { refs })
+        }))
+    }
+
+    /// Returns the refs of the series in memory whose newest sample was deleted.
+    pub fn series_with_deleted_value(&self) -> BTreeSet<u64> {
+        let head = &self.state.read().head;
+        let slots = head.sources.iter().flat_map(slots_with_deleted_value);
+        slots.map(|it| head.series.series_ref(it.series)).collect()
+    }
+
     /// Builds, on the leader, the next log entry that lets up to `limit` series whose newest sample
     /// was deleted leave memory. It is empty while evictions cannot be made final yet.
     pub fn build_erase_series_entry(&self, limit: usize, now_ms: i64) -> Vec<u8> {
         self.build_leader_decision_entry(now_ms, |head| {
+            if head.should_finalize_series_evictions(now_ms) {
+                return Some(Decision::Evict { refs: Vec::new() });
+            }
             let sources = || head.sources.iter_with_ids();
             let slots = sources().flat_map(|(_, source)| slots_with_deleted_value(source));
             let active = slots.filter(|slot| !head.series.is_evicted(slot.series));
@@ -39,7 +76,9 @@ impl Shard {
                     .take(limit),
             );
             refs.sort_unstable();
-            if !refs.is_empty() {
+            // An eviction delays the finalization of earlier ones. Rules that replace their samples
+            // supply a few series again and again, so only a full entry may do that.
+            if !refs.is_empty() && (head.evicted_at.is_none() || refs.len() == limit) {
                 return Some(Decision::Evict { refs });
             }
 
@@ -60,32 +99,26 @@ impl Shard {
             }
 
             // A leader that has restarted does not know whether its followers still wait for this.
-            (head.evicted_at.is_none() || head.should_finalize_series_evictions(now_ms))
-                .then_some(Decision::Evict { refs: Vec::new() })
+            (head.evicted_at.is_none()).then_some(Decision::Evict { refs: Vec::new() })
         })
     }
 
-    /// Removes the series whose newest sample was deleted from memory, and the newest values of all
-    /// series that have left it. Returns the number of series that have to wait for the leader's entries.
-    pub fn erase_series_from_head(&self) -> Result<usize, StorageError> {
-        let count = || -> usize {
-            let sources = &self.state.read().head.sources;
-            (sources.iter_with_ids())
-                .map(|(_, it)| slots_with_deleted_value(it).count())
-                .sum()
-        };
-        if count() > 0 {
+    /// Removes `series` from memory, and then the newest values of all series that have left it.
+    /// Leaves those in `series` that have to wait for the leader's entries. One that gets a newer
+    /// sample has lost its deleted value anyway.
+    pub fn erase_series_from_head(&self, series: &mut BTreeSet<u64>) -> Result<(), StorageError> {
+        if !series.is_empty() {
             self.flush()?;
             let mut maintenance = self.maintenance.lock();
             self.fail_if_being_split(&maintenance)?;
             self.unload_all_evicted_series(&mut maintenance.indexed_evicted)?;
+            *series = &*series & &self.series_with_deleted_value();
         }
-        let remaining = count();
-        if remaining == 0 {
+        if series.is_empty() {
             self.forget_values_of_unloaded_series();
             self.flush()?;
         }
-        Ok(remaining)
+        Ok(())
     }
 
     /// No log entry refers to these series any more, so replicas may differ in their values.

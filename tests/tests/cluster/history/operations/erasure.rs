@@ -271,3 +271,23 @@ fn an_erasure_waits_for_a_node_and_leaves_no_trace_beside_a_live_series() -> Res
     ensure!(world.wait_for_erasure()?["requestedAt"] == requested);
     Ok(())
 }
+
+#[test]
+fn a_deletion_is_erased_although_others_keep_following_it() -> Result<()> {
+    let world = super::run_steps(1, "cold")?;
+    world.delete("match[]=m%7Binstance=%22target-0%22%7D")?;
+    let round = world.read_erasure_status()?["round"].as_u64();
+    eventually("the first deletion is erased", || {
+        world.delete("match[]=nothing")?;
+        let status = world.read_erasure_status()?;
+        ensure!(status["state"] == "running", "{status}");
+        ensure!(status["complete"]["round"].as_u64() >= round, "{status}");
+        Ok(())
+    })?;
+    let objects = eventually("the objects are read", || {
+        decode_objects(&world.cold, "cold/")
+    })?;
+    let mut targets = objects.values().flat_map(|it| it.values());
+    ensure!(!objects.is_empty() && targets.all(|it| it != "target-0"));
+    Ok(())
+}
