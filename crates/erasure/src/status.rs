@@ -22,16 +22,20 @@ impl Erasure {
         &self,
         backups: impl Future<Output = Option<Result<Vec<String>, Failure>>>,
     ) -> Result<ErasureStatus, Failure> {
-        let Stored {
-            request, progress, ..
-        } = self.read_current().await?;
-        let Some(request) = request else {
-            return Ok(ErasureStatus::default());
-        };
-        let round = progress.round_for(request);
+        let stored = self.read_current().await.map_err(|failure| {
+            let message = format!(
+                "the status of the erasure needs a quorum: {}",
+                failure.message
+            );
+            Failure::unavailable(message, READ_INTERVAL)
+        })?;
+        let (progress, unrequested_ms) =
+            (&stored.progress, self.find_unrequested_deletion(&stored)?);
+        let request = stored.request.filter(|_| unrequested_ms.is_none());
+        let round = request.and_then(|it| progress.round_for(it));
         let mut status = ErasureStatus {
             round: round.map_or(progress.next_number(), |it| it.number),
-            requested_ms: Some(request.time_ms),
+            requested_ms: unrequested_ms.or(request.map(|it| it.time_ms)),
             complete: progress.complete_round().and_then(|it| {
                 Some(CompleteErasure {
                     round: it.number,
@@ -50,6 +54,12 @@ impl Erasure {
             replication.stateless_members()?,
         );
         let (nodes, stateless) = futures::join!(query(storage), query(stateless));
+        if status.requested_ms.is_none() {
+            // A recovery from the bucket loses the record, but not the objects that it waited for.
+            self.describe_cold_objects(progress, &nodes, &mut status)
+                .await?;
+            return Ok(status);
+        }
         for NodeState { name, pass, .. } in nodes.iter().filter(|_| erased_ms.is_none()) {
             (status.waiting_for).extend(
                 pass.as_ref()
@@ -62,7 +72,7 @@ impl Erasure {
                 .copies
                 .extend(copies.iter().map(|copy| format!("node {name}: {copy}")));
         }
-        self.describe_cold_objects(&progress, &nodes, &mut status)
+        self.describe_cold_objects(progress, &nodes, &mut status)
             .await?;
         status
             .copies

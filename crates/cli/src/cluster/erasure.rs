@@ -37,7 +37,7 @@ fn render(status: &Value) -> String {
         ("waitingFor", "It waits for:"),
         (
             "copies",
-            "These copies may still hold the samples, and the erasure does not delete them:",
+            "These copies may still hold deleted samples, and the erasure does not delete them:",
         ),
     ] {
         let list = String::from_iter(lines(&status[key]).map(|line| format!("  {line}\n")));

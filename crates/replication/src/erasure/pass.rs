@@ -13,6 +13,7 @@ use std::time::Duration;
 use model::size::format_byte_size;
 use model::time::format_duration;
 use model::{Failure, ShardId};
+use storage::Shard;
 
 use super::keys;
 use crate::context::Context;
@@ -206,10 +207,14 @@ impl Stage {
 async fn propose_entries_of_leaders(local: &LocalShards) -> Result<(), Failure> {
     for (_, handle) in local.ready_shards() {
         if let Some(term) = handle.group.leader_term() {
-            let entry =
-                (handle.shard).build_erase_series_entry(EVICT_LIMIT, local.context.clock.now_ms());
-            if !entry.is_empty() {
-                handle.propose_maintenance_entry(term, entry).await?;
+            for build in [
+                Shard::build_evict_deleted_series_entry,
+                Shard::build_release_deleted_series_entry,
+            ] {
+                let entry = build(&handle.shard, EVICT_LIMIT, local.context.clock.now_ms());
+                if !entry.is_empty() {
+                    handle.propose_maintenance_entry(term, entry).await?;
+                }
             }
         }
     }

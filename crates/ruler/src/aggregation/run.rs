@@ -251,7 +251,7 @@ impl RunningGroup {
             .inc_by(report.revised_series as u64);
 
         if report.late_samples > 0 {
-            tracing::warn!(%group, samples = report.late_samples, "input samples arrived too late for an aggregation; raise its settle to include them");
+            tracing::warn!(%group, samples = report.late_samples, "input samples arrived too late for an aggregation; raise its settle to include them, unless inputs of their time were deleted or have expired");
         }
         if report.ignored_samples > 0 {
             tracing::warn!(%group, samples = report.ignored_samples, "an aggregation ignored input samples that are not finite or have the wrong type");

@@ -81,7 +81,7 @@ pub(crate) fn is_far_future(timestamp: i64, clock: i64) -> bool {
 
 /// The delay in ms after a series eviction, by the leader times in the log, after which no log
 /// entry planned before the eviction can still refer to the series.
-const EVICTION_FINALIZE_DELAY_MS: i64 = 30_000;
+pub(crate) const EVICTION_FINALIZE_DELAY_MS: i64 = 30_000;
 
 /// A deletion, which hides the samples of some series in a time range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,8 +177,6 @@ pub(crate) struct Changes {
     pub(crate) exemplars: Vec<(u32, u64)>,
     /// The keys of exemplars that are stored in the key format of earlier versions.
     pub(crate) legacy_exemplar_keys: Vec<Vec<u8>>,
-    /// Whether a log entry has made the earlier evictions final.
-    pub(crate) finalizes_evictions: bool,
     /// The log indexes of the tombstones added since the last flush.
     pub(crate) tombstones: Vec<u64>,
     /// The total size of the sealed pages in memory, in bytes.
@@ -436,7 +434,6 @@ impl Head {
     /// (in-memory sample blocks) with many evicted series are therefore closed.
     pub(crate) fn finalize_series_evictions(&mut self, index: u64) {
         self.evicted_at = None;
-        self.changes.finalizes_evictions = true;
         for id in self.sources.sorted_ids() {
             let source = &self.sources[id];
             if source.n_evicted == 0 {

@@ -211,7 +211,8 @@ struct State {
     apply_scratch: ApplyScratch,
     /// The ids of the series that the last flush wrote to disk as evicted from memory, although the
     /// log entry that finalizes their eviction had not been applied yet.
-    unfinalized_evictions: Vec<u32>,
+    /// Each comes with the shard's time by which it was evicted.
+    unfinalized_evictions: Vec<(u32, i64)>,
     /// The first error from applying an entry. Once it is set, no further entries are applied.
     apply_error: Option<String>,
     /// If set, reads fail with this reason.

@@ -99,9 +99,10 @@ pub(crate) struct FlushImage {
     pub(crate) page_keys: Vec<PageKey>,
     /// The total size in bytes of the pages that the flush writes.
     pub(crate) page_bytes: u64,
-    /// Whether, when the flush began, a Raft log entry had already declared all evictions of series
-    /// from memory final, which guarantees that no later entry refers to those series.
-    are_evictions_finalized: bool,
+    /// The shard's time when the flush began, in ms.
+    clock: i64,
+    /// The time of the latest eviction, unless a Raft log entry had already made it final.
+    evicted_at: Option<i64>,
 }
 
 impl FlushImage {
@@ -203,7 +204,8 @@ impl FlushImage {
             days: BTreeSet::new(),
             page_keys: Vec::new(),
             page_bytes: 0,
-            are_evictions_finalized: head.evicted_at.is_none(),
+            clock: head.clock,
+            evicted_at: head.evicted_at,
         }
     }
 
@@ -326,15 +328,18 @@ impl FlushImage {
         }
     }
 
-    /// Updates the ids of the series that flushes have recorded as evicted from memory, but that later
-    /// Raft log entries may still refer to.
-    pub(crate) fn update_unfinalized_evictions(&self, ids: &mut Vec<u32>) {
-        if self.changes.finalizes_evictions || self.are_evictions_finalized {
-            *ids = Vec::new();
-        }
-        let unfinalized = (self.series.iter())
-            .filter(|series| series.is_evicted && !self.are_evictions_finalized);
-        ids.extend(unfinalized.map(|series| series.sid));
+    /// Updates the series that flushes have recorded as evicted, but that later Raft log entries may
+    /// still refer to. Each has its own time, so that further evictions do not hold it up.
+    pub(crate) fn update_unfinalized_evictions(&self, evictions: &mut Vec<(u32, i64)>) {
+        let Some(latest) = self.evicted_at else {
+            *evictions = Vec::new();
+            return;
+        };
+        let evicted = self.series.iter().filter(|series| series.is_evicted);
+        evictions.extend(evicted.map(|series| (series.sid, latest)));
+        evictions.retain(|(_, at)| {
+            self.clock < at.saturating_add(crate::head::EVICTION_FINALIZE_DELAY_MS)
+        });
     }
 
     /// Marks everything that a failed flush had taken from the head as changed again, so that the
@@ -356,7 +361,6 @@ impl FlushImage {
         changes.retired |= self.changes.retired;
         changes.series_floors |= self.changes.series_floors;
         changes.tombstones.extend(self.changes.tombstones);
-        changes.finalizes_evictions |= self.changes.finalizes_evictions;
 
         head.exemplars
             .restore_removed_exemplar_ids(self.removed_exemplars);

@@ -29,8 +29,9 @@ impl Shard {
         tombstones.iter().any(|it| !it.is_sample_replacement())
     }
 
-    /// Builds, on the leader, the log entry that precedes a deletion. It evicts the scraped series
-    /// whose newest sample is deleted, because a staleness marker would bring their labels back.
+    /// Builds, on the leader, the log entry that precedes a deletion. It evicts the series whose
+    /// newest sample is deleted, so that no scrape or rule gives them a staleness marker, which would
+    /// keep their labels.
     pub fn build_evict_before_deletion_entry(
         &self,
         tenant: &TenantId,
@@ -46,7 +47,7 @@ impl Shard {
                     .is_some_and(|sid| {
                         let (source, slot) = head.series.series_location_in_head(sid);
                         let slot = &head.sources[source].slots[slot as usize];
-                        slot.target != 0 && range.contains(slot.last_timestamp)
+                        range.contains(slot.last_timestamp)
                     })
             });
             (!refs.is_empty()).then_some(Decision::Evict { refs })
@@ -60,15 +61,11 @@ impl Shard {
         slots.map(|it| head.series.series_ref(it.series)).collect()
     }
 
-    /// Builds, on the leader, the next log entry that lets up to `limit` series whose newest sample
-    /// was deleted leave memory. It is empty while evictions cannot be made final yet.
-    pub fn build_erase_series_entry(&self, limit: usize, now_ms: i64) -> Vec<u8> {
+    /// Builds, on the leader, a log entry that evicts up to `limit` series whose newest sample was
+    /// deleted although they were not evicted before. It is empty if there are none.
+    pub fn build_evict_deleted_series_entry(&self, limit: usize, now_ms: i64) -> Vec<u8> {
         self.build_leader_decision_entry(now_ms, |head| {
-            if head.should_finalize_series_evictions(now_ms) {
-                return Some(Decision::Evict { refs: Vec::new() });
-            }
-            let sources = || head.sources.iter_with_ids();
-            let slots = sources().flat_map(|(_, source)| slots_with_deleted_value(source));
+            let slots = head.sources.iter().flat_map(slots_with_deleted_value);
             let active = slots.filter(|slot| !head.series.is_evicted(slot.series));
             let mut refs = Vec::from_iter(
                 active
@@ -76,12 +73,14 @@ impl Shard {
                     .take(limit),
             );
             refs.sort_unstable();
-            // An eviction delays the finalization of earlier ones. Rules that replace their samples
-            // supply a few series again and again, so only a full entry may do that.
-            if !refs.is_empty() && (head.evicted_at.is_none() || refs.len() == limit) {
-                return Some(Decision::Evict { refs });
-            }
+            (!refs.is_empty()).then_some(Decision::Evict { refs })
+        })
+    }
 
+    /// Builds, on the leader, the next log entry that lets those series leave memory. It closes up to
+    /// `limit` tiles, or makes the evictions final. It is empty while that has to wait.
+    pub fn build_release_deleted_series_entry(&self, limit: usize, now_ms: i64) -> Vec<u8> {
+        self.build_leader_decision_entry(now_ms, |head| {
             // A series stays in memory while an open tile may have its samples.
             let may_be_in_tile = |source: &Source| {
                 let times = source.tile.as_ref().and_then(|tile| tile.time_range());
@@ -89,7 +88,7 @@ impl Shard {
                     slots_with_deleted_value(source).any(|slot| slot.last_timestamp >= first)
                 })
             };
-            let open = sources().filter(|(_, source)| may_be_in_tile(source));
+            let open = (head.sources.iter_with_ids()).filter(|(_, source)| may_be_in_tile(source));
             let closed = Vec::from_iter(open.map(|(id, _)| id).take(limit));
             if !closed.is_empty() && self.compaction.writes_day_files() {
                 return Some(Decision::Retire {
@@ -99,7 +98,8 @@ impl Shard {
             }
 
             // A leader that has restarted does not know whether its followers still wait for this.
-            (head.evicted_at.is_none()).then_some(Decision::Evict { refs: Vec::new() })
+            (head.evicted_at.is_none() || head.should_finalize_series_evictions(now_ms))
+                .then_some(Decision::Evict { refs: Vec::new() })
         })
     }
 

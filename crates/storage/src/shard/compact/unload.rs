@@ -431,6 +431,6 @@ fn evicted_series_still_referable_by_log_entries(state: &State) -> RoaringBitmap
         .copied()
         .filter(|sid| series.is_evicted(*sid));
     changed
-        .chain(state.unfinalized_evictions.iter().copied())
+        .chain(state.unfinalized_evictions.iter().map(|(sid, _)| *sid))
         .collect()
 }

@@ -2,6 +2,11 @@
 
 use super::*;
 
+fn propose_erasure_entries(node: &mut Node) {
+    node.apply_log_entry_unless_empty(node.shard.build_evict_deleted_series_entry(100, node.now));
+    node.apply_log_entry_unless_empty(node.shard.build_release_deleted_series_entry(100, node.now));
+}
+
 #[test]
 fn a_deleted_series_leaves_memory_only_once_its_eviction_is_final() {
     let mut node = Node::new();
@@ -13,7 +18,7 @@ fn a_deleted_series_leaves_memory_only_once_its_eviction_is_final() {
     // Each round flushes, as does the write of a neighbour in between.
     let mut series = node.shard.series_with_deleted_value();
     let mut run_round = |node: &mut Node| {
-        node.apply_log_entry_unless_empty(node.shard.build_erase_series_entry(100, node.now));
+        propose_erasure_entries(node);
         node.shard.erase_series_from_head(&mut series).unwrap();
         series.len()
     };
@@ -48,7 +53,7 @@ fn series_that_are_deleted_later_do_not_hold_up_an_erasure() {
         node.now += 5_000;
         node.write_batch(build_shard_write_batch(&[(5, vec![(node.now, 8)])], None));
         node.delete_metric("m5", TimeRange::ALL);
-        node.apply_log_entry_unless_empty(node.shard.build_erase_series_entry(100, node.now));
+        propose_erasure_entries(&mut node);
         node.shard.erase_series_from_head(&mut series).unwrap();
     }
     assert_eq!(series, [].into());
@@ -56,7 +61,7 @@ fn series_that_are_deleted_later_do_not_hold_up_an_erasure() {
 }
 
 #[test]
-fn a_deleted_series_gets_no_staleness_marker() {
+fn a_deleted_series_gets_no_staleness_marker_from_a_scrape_or_a_rule() {
     let mut node = Node::new();
     let scrape = |series: &[_], timestamp| {
         build_shard_write_batch(
@@ -85,6 +90,14 @@ fn a_deleted_series_gets_no_staleness_marker() {
     node.append_and_apply_log_entry(eviction.unwrap());
     node.delete_metric("m0", TimeRange::ALL);
     node.write_batch(scrape(&[], START + 15_000));
+    let marker = build_shard_write_batch(&[(0, vec![(START + 20_000, STALE_NAN_BITS)])], None);
+    let origin = model::seam::WriteOrigin::Rule;
+    assert_eq!(
+        node.write_batch(ShardBatch { origin, ..marker })
+            .written
+            .samples,
+        1
+    );
 
     let samples = node.query_samples(all_series_matchers(), TimeRange::ALL);
     let count = |series| samples.get(&series_labels(series)).map_or(0, |it| it.len());

@@ -292,12 +292,9 @@ fn series_that_ended_leave_memory_within_the_day() {
     assert_eq!(in_head(&node), 2005);
 
     // Series evicted from the head stay in memory as long as a replay of the Raft log may refer to
-    // them, which is until a flush after the entry that makes the eviction final.
+    // them, which is until a flush after the eviction is final.
     advance_minutes(&mut node, 61);
     advance_minutes(&mut node, 1);
-    assert_eq!(in_head(&node), 2005);
-    let finalization = (node.shard).build_evict_idle_series_entry(idle, 1000, node.now);
-    node.append_and_apply_log_entry(finalization);
     advance_minutes(&mut node, 1);
     assert_eq!(in_head(&node), 5, "the ended series left memory");
     assert!(

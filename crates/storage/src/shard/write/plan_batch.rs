@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 
-use model::seam::{Counts, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
-use model::{Epoch, MetricMetadata, SeriesRef, TenantId};
+use model::seam::{Counts, ShardBatch, ShardReport, ShardSeries, ShardWriteError, WriteOrigin};
+use model::{Epoch, MetricMetadata, SeriesRef, TenantId, is_stale};
 
 use super::lookup::SampleLookup;
 use super::plan_order::{BatchOrder, SampleValue};
@@ -222,6 +222,16 @@ impl Planner {
         };
 
         let samples = batch.samples.get(floats.clone()).unwrap_or_default();
+        // The series that a rule ends is in the head unless it was deleted, and then it stays so.
+        let is_live_rule = batch.origin == WriteOrigin::Rule && !batch.ignores_window;
+        if is_live_rule
+            && series.slot_id.is_none()
+            && histograms.is_empty()
+            && matches!(samples, [only] if is_stale(only.value))
+        {
+            plan.repeated.samples += 1;
+            return;
+        }
         // A large scrape is split into pieces (`batch_split.rs`). A series without samples had
         // them in an earlier batch, and is listed only so that it is not marked stale.
         let mut is_omitted = samples.is_empty() && histograms.is_empty();

@@ -268,6 +268,7 @@ fn an_erasure_waits_for_a_node_and_leaves_no_trace_beside_a_live_series() -> Res
     // A restored cluster claims no more than the deletions before its backup.
     let requested = world.read_erasure_status()?["requestedAt"].take();
     world.restore(1, &[])?;
+    ensure!(world.read_erasure_status()?["requestedAt"] == requested);
     ensure!(world.wait_for_erasure()?["requestedAt"] == requested);
     Ok(())
 }
@@ -290,4 +291,19 @@ fn a_deletion_is_erased_although_others_keep_following_it() -> Result<()> {
     let mut targets = objects.values().flat_map(|it| it.values());
     ensure!(!objects.is_empty() && targets.all(|it| it != "target-0"));
     Ok(())
+}
+
+#[test]
+fn a_recovered_cluster_lists_the_unused_objects_of_the_lost_one() -> Result<()> {
+    let mut world = super::run_steps(1, "cold,lose-all-disks")?;
+    // The rewrite leaves an adopted object behind, as an unfinished erasure does.
+    world.send_late_samples()?;
+    eventually("the object is listed", || {
+        let status = world.read_erasure_status()?;
+        let is_listed = status["copies"]
+            .to_string()
+            .contains("of an earlier cluster");
+        ensure!(status["state"] == "none" && is_listed, "{status}");
+        Ok(())
+    })
 }
