@@ -55,8 +55,8 @@ fn run_steps(seed: u64, names: &str) -> Result<World> {
         println!("seed {seed}: {name}");
         let found = STEPS.iter().find(|(known, _)| *known == name);
         let (_, step) = found.with_context(|| format!("no step is called {name}"))?;
-        let done = world
-            .write_current_samples()
+        let done = (world.write_history_if_there_is_none())
+            .and_then(|()| world.write_current_samples())
             .and_then(|()| step(&mut world));
         (done.and_then(|()| world.check())).with_context(|| format!("after {name}"))?;
     }

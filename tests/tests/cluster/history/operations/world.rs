@@ -9,6 +9,7 @@ use testkit::bucket::MockBucket;
 use testkit::{Random, eventually};
 use tests::remote_write::Series;
 
+use super::checks::day_file_keys;
 use super::cluster::{Cluster, Settings};
 use super::samples::{Model, Value, date_of};
 use crate::history::cold::deployment::cold_metric;
@@ -67,14 +68,23 @@ impl World {
             dir,
         };
         world.cluster.add_node()?;
-        for day in world.days.clone() {
+        world.write_current_samples()?;
+        world.write_history_if_there_is_none()?;
+        Ok(world)
+    }
+
+    /// Most steps need past days, and losses can take all of them.
+    pub(super) fn write_history_if_there_is_none(&mut self) -> Result<()> {
+        let mut times = self.model.samples.values().map(|(_, time)| *time);
+        if times.any(|time| self.days.contains(&(time / DAY_MS * DAY_MS))) {
+            return Ok(());
+        }
+        for day in self.days.clone() {
             for hour in [6, 12, 18] {
-                world.write(&world.targets.clone(), day + hour * HOUR_MS)?;
+                self.write(&self.targets.clone(), day + hour * HOUR_MS)?;
             }
         }
-        world.write_current_samples()?;
-        world.wait_until_settled()?;
-        Ok(world)
+        self.wait_until_settled()
     }
 
     pub(super) fn write(&mut self, targets: &[String], time: i64) -> Result<()> {
@@ -137,14 +147,19 @@ impl World {
         if self.cluster.settings.cold != Some(true) || self.restore.is_some() {
             return Ok(());
         }
-        let (marker, mut rounds) = (self.own_cold_prefix()? + "marker", 0);
+        let prefix = self.own_cold_prefix()?;
+        let (marker, mut rounds) = (format!("{prefix}marker"), 0);
         self.cold.take_requests();
         eventually("the collector has run", || {
             let requests = self.cold.take_requests().into_iter();
             rounds += requests
                 .filter(|it| it.method == "PUT" && it.key == marker)
                 .count();
-            ensure!(rounds > 4, "{rounds} rounds");
+            // Losses can leave a cluster without any day, and the collector then has no rounds.
+            let has_days = (self.cluster.nodes.iter())
+                .any(|it| !day_file_names(&it.data).is_empty())
+                || !day_file_keys(&self.cold, &prefix).is_empty();
+            ensure!(rounds > 4 || !has_days, "{rounds} rounds");
             Ok(())
         })
     }
