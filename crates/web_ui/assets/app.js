@@ -10,6 +10,7 @@ import { cardinalityPage } from "./cardinality.js";
 import { clusterPage } from "./cluster.js";
 import { dashboardsPage } from "./dashboards.js";
 import { definitionsPage } from "./definitions.js";
+import { setEntityLabels } from "./entity.js";
 import { haPage } from "./ha.js";
 import { homePage } from "./home.js";
 import { incidentPage } from "./incident.js";
@@ -114,6 +115,7 @@ async function loadSession(here) {
   const [session, settings] = await Promise.all(["status/user", "status/ui"].map((path) => api(path).catch(() => null)));
   Object.assign(user, session?.data);
   Object.assign(sharing, settings?.data?.sharing);
+  setEntityLabels(settings?.data?.entityLabels);
   const params = new URLSearchParams(location.search);
   const requested = params.get("tenant") ?? (await { alerts: tenantOfAlerts, silences: tenantOfAlerts, incident: tenantOfIncident }[here]?.(params)) ?? null;
   tenant.name = session ? tenantToShow(requested, FOR_UNIONS.includes(here)) : (params.get("tenant") ?? "");

@@ -5,9 +5,9 @@ import { el, note } from "./base.js";
 import { loadAnnotations } from "./dashboard/annotations.js";
 import { showDashboard } from "./dashboard/view.js";
 import { reload } from "./drill_down.js";
+import { labelsOf, splitLabels } from "./entity.js";
 import { sampleIntervals } from "./sample_intervals.js";
 import { breakdownCards } from "./services/breakdown.js";
-import { SPLIT_LABELS } from "./services/catalogue.js";
 import { checkPanels, rowAnnotations, servicePanels, targetPanels } from "./services/charts.js";
 import { currentWindow } from "./services/interval.js";
 import { mappingCard, savedMappingsCard } from "./services/mapping.js";
@@ -74,7 +74,7 @@ function initialMapping({ job, labels, subject, service, state, uncounted }, map
   const edited = mappings.find(({ name }) => name === params.get("edit"));
   if (edited || isPart) return edited;
   // Other applications of the job may use the same metric with other values.
-  const stored = SPLIT_LABELS.filter((name) => name !== "__region__");
+  const stored = splitLabels().filter((name) => !labelsOf("region").includes(name));
   const matchers = [...equalTo(pick(labels, stored)), ...parseFilter(subject?.product.filter)];
   const filter = matchers.map(matcherText).join(", ");
   if (!subject) return state === "not recognised" ? { job, filter, requests: params.get("metric") } : undefined;

@@ -14,10 +14,17 @@ use super::services::write_series;
 
 const SECONDS: i64 = 600;
 
+/// Imports `loadOverview`. A module that a test imports is not the page's instance of it, so it lacks the settings.
+pub(super) const IMPORT_OVERVIEW: &str = "(async () => {
+    const { data } = await (await fetch('api/v1/status/ui')).json();
+    (await import('./ui/entity.js')).setEntityLabels(data.entityLabels);
+    return import('./ui/services/overview.js');
+  })()";
+
 /// Returns the rows of `/services` at `end`, each with its `job`, `product`, `level`, `state` and `reason`.
 pub(super) fn load_rows(browser: &mut Browser, end: i64) -> Result<Vec<Value>> {
     let rows = browser.eval_js(&format!(
-        "import('./ui/services/overview.js').then(async ({{ loadOverview }}) => {{
+        "{IMPORT_OVERVIEW}.then(async ({{ loadOverview }}) => {{
            const {{ rows, failures }} = await loadOverview({{ range: {{ start: {end}, end: {end} }} }}, {{ withAlerts: false }});
            if (failures.length) throw new Error(failures[0]);
            return rows.map(({{ job, subject, level, state, reason }}) => ({{ job, product: subject?.product.id, level, state, reason }}));

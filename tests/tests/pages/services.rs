@@ -14,6 +14,7 @@ use tests::peer::{ChildGuard, script_path};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 use super::browser::{self, Browser};
+use super::catalogue::IMPORT_OVERVIEW;
 use super::{
     HOSTILE, HOSTILE_ESCAPED, js_for_element_with_text, js_for_first_matching_element,
     open_and_check_page, write_config_file_and_build_flag,
@@ -347,7 +348,7 @@ fn hundreds_of_jobs_take_no_more_queries_than_a_few() -> Result<()> {
     browser.open_url(&format!("http://{}/status", node.address))?;
     let load = format!(
         "(async () => {{
-           const {{ loadOverview }} = await import('./ui/services/overview.js');
+           const {{ loadOverview }} = await {IMPORT_OVERVIEW};
            const [real, queries] = [window.fetch, []];
            window.fetch = (url, how) => (/query|label/.test(url) && queries.push(url), real(url, how));
            const {{ rows }} = await loadOverview({{ range: {{ start: 0, end: {end} }} }}, {{ withAlerts: true }});

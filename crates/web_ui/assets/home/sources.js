@@ -3,6 +3,7 @@
 
 import { quorumIsLost } from "../banner.js";
 import { alertmanager, api, clock, regions } from "../base.js";
+import { setEntityLabels } from "../entity.js";
 import { describeHeldRules } from "../held.js";
 import { inRegions } from "../region_filter.js";
 import { loadRoutes } from "../routes.js";
@@ -130,6 +131,8 @@ export async function loadSloEntries() {
 
 export async function loadServices() {
   const { data: settings } = await api("status/ui");
+  // The page may have been opened while the node was failing.
+  setEntityLabels(settings.entityLabels);
   const now = Date.now() + clock.ahead;
   const range = { start: now - HOUR_MS, end: now };
   // Alerts have their own area, where silences apply.

@@ -3,8 +3,8 @@
 
 import { api } from "../base.js";
 import { escapeRegex } from "../dashboard/interpolate.js";
+import { splitLabels } from "../entity.js";
 import { quoted, selectorOf } from "../series.js";
-import { SPLIT_LABELS } from "../services/catalogue.js";
 import { isService } from "../services/discovery.js";
 import { currentWindow } from "../services/interval.js";
 import { grouping } from "../services/queries.js";
@@ -139,7 +139,7 @@ export function targetsAreUp(topic, matchers) {
   const isWatched = units.length > 1 && units.length <= MAX_WATCHED_PARTS;
   const watched = isWatched ? units.map((unit) => latest(targetSelector(topic, unit), topic)) : [present];
   const gauge = part?.subject.product.upGauge;
-  const by = ["job", ...(part?.by ?? []).filter((name) => SPLIT_LABELS.includes(name) || name === "instance")];
+  const by = ["job", ...(part?.by ?? []).filter((name) => splitLabels().includes(name) || name === "instance")];
   const grouped = (/** @type {string} */ expr) => `group${grouping(by)}(${expr})`;
   // A host that pushes cannot report its own death.
   const pushed = isEachHost(part) && senders && allTargets({ ...topic, filter: [...topic.filter, ...senders] });

@@ -1,10 +1,11 @@
 // @ts-check
 // The templates of the alert editor. Each turns a few choices into a PromQL expression.
 
+import { labelsOf } from "../entity.js";
 import { selectorOf } from "../series.js";
 import { WRITABLE_DISKS } from "../services/catalogue.js";
 import { fillQuery } from "../services/checks.js";
-import { isService } from "../services/discovery.js";
+import { isService, unitLabels } from "../services/discovery.js";
 import { currentWindow } from "../services/interval.js";
 import { countOf } from "../services/queries.js";
 import { equalTo, matcherText } from "../services/selectors.js";
@@ -183,7 +184,8 @@ export const TEMPLATES = {
       const { check, interval } = topic;
       if (!check) throw new Error("No host, probe, queue or database is recognised. Use another template.");
       // The rule reads one cluster.
-      const query = fillQuery(check.query.replaceAll("__region__, ", ""), matchersOf(topic), currentWindow(interval));
+      const unit = unitLabels().filter((name) => !labelsOf("region").includes(name));
+      const query = fillQuery(check.query, matchersOf(topic), currentWindow(interval), unit);
       return check.unit === "percentunit" ? `100 * (${query})` : query;
     },
     inputs(topic) {

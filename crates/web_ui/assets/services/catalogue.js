@@ -4,8 +4,8 @@
 /**
  * @typedef {object} Check A number of a product, and when it is a problem.
  * @property {string} title
- * @property {string} query `SCOPE` stands for the matchers of the subject, and `WINDOW` for the range of a rate. The result
- *   keeps the labels of the target, and those of `split`.
+ * @property {string} query `SCOPE` stands for the matchers of the subject, `WINDOW` for the range of a rate, and `UNIT`
+ *   for the labels that identify a service. The result keeps the labels of the target, and those of `split`.
  * @property {string} unit As in Grafana, or `days`. A check without one is 1 while it holds, and is not shown as a number.
  * @property {number} [warn] The value from which the subject is degraded.
  * @property {number} [bad] The value from which it is failing.
@@ -36,15 +36,6 @@
  * @property {Check[]} [checks]
  */
 
-/** The labels that divide a job into regions, clusters, namespaces, applications and environments. */
-export const SPLIT_LABELS = [
-  "__region__",
-  ...["cluster", "k8s_cluster_name"],
-  ...["namespace", "kubernetes_namespace", "k8s_namespace_name"],
-  ...["app_kubernetes_io_name", "app", "application"],
-  ...["env", "environment", "deployment_environment_name", "deployment_environment"],
-];
-
 /** The most specific first. */
 export const ROUTE_LABELS = [
   ...["http_route", "http.route", "route", "handler", "view", "uri", "url_rule", "path", "exported_endpoint", "endpoint"],
@@ -67,8 +58,7 @@ export const LONG_LIVED = { verb: "WATCH|CONNECT", grpc_type: ".*_stream", statu
 export const WRITABLE_DISKS =
   'node_filesystem_size_bytes{SCOPE, fstype!~"tmpfs|ramfs|squashfs|iso9660|erofs"} > 0 unless node_filesystem_readonly{SCOPE} == 1';
 
-const UNIT = ["job", ...SPLIT_LABELS].join(", ");
-const NODE = `${UNIT}, instance`;
+const NODE = "UNIT, instance";
 const DISK_USED = "(node_filesystem_size_bytes{SCOPE} - node_filesystem_free_bytes{SCOPE})";
 /** Such queues have no consumer by design. */
 const WORK_QUEUES = 'SCOPE, queue!~"(?i).*(dead|dlq|dlx|retry|delay|error|fail|parking).*"';
@@ -79,7 +69,7 @@ const MESSAGES_WAIT = `(min_over_time(rabbitmq_queue_messages_ready{${WORK_QUEUE
  * @param {string} query
  */
 const inClusterWith = (query) =>
-  `(rabbitmq_identity_info{SCOPE} and on (${UNIT}, rabbitmq_cluster) (rabbitmq_identity_info{SCOPE} and on (${NODE}) ${query}))`;
+  `(rabbitmq_identity_info{SCOPE} and on (UNIT, rabbitmq_cluster) (rabbitmq_identity_info{SCOPE} and on (${NODE}) ${query}))`;
 const DELIVERIES = `sum by (${NODE}) (rate(rabbitmq_global_messages_delivered_total{SCOPE}[WINDOW]))`;
 const CADDY_REQUESTS = "sum without (code, method) (rate(caddy_http_requests_total{SCOPE}[WINDOW]))";
 const CADDY_RESPONSES = "sum without (code, method) (rate(caddy_http_request_duration_seconds_count{SCOPE}[WINDOW]))";
@@ -115,7 +105,7 @@ const occurs = (title, counter, level) => ({
  */
 function clientsGiveUp(counter, label, split) {
   const rate = (/** @type {string} */ more) =>
-    `sum by (${[UNIT, ...split].join(", ")}) (rate(${counter}{SCOPE${more}}[WINDOW]))`;
+    `sum by (${["UNIT", ...split].join(", ")}) (rate(${counter}{SCOPE${more}}[WINDOW]))`;
   const query = `${rate(`, ${label}="499"`)} / (${rate("")} > 0)`;
   return { title: "Clients give up", query, unit: "percentunit", bad: 0.5 };
 }

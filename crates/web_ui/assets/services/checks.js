@@ -2,7 +2,8 @@
 // Evaluates the checks of the catalogue, with one query for each product.
 
 import { formatValue } from "../dashboard/units.js";
-import { UNIT_LABELS } from "./discovery.js";
+import { labelName } from "../series.js";
+import { unitLabels } from "./discovery.js";
 import { grouping, queryAt } from "./queries.js";
 import { keyOf, matcherText, oneOf, pick } from "./selectors.js";
 
@@ -20,9 +21,13 @@ export const PART_LABELS = ["mountpoint", "queue", "topic", "datname", "err", "s
  * @param {string} query With the placeholders of the catalogue.
  * @param {string[]} matchers
  * @param {string} window
+ * @param {string[]} [unit] The labels that identify a service.
  */
-export const fillQuery = (query, matchers, window) =>
-  query.replace(/SCOPE|WINDOW/g, (name) => (name === "SCOPE" ? matchers.join(", ") : window));
+export function fillQuery(query, matchers, window, unit = unitLabels()) {
+  /** @type {Record<string, string>} */
+  const values = { SCOPE: matchers.join(", "), WINDOW: window, UNIT: unit.map(labelName).join(", ") };
+  return query.replace(/SCOPE|WINDOW|UNIT/g, (name) => values[name]);
+}
 
 /**
  * @param {Check} check
@@ -52,7 +57,7 @@ export function describeReading(reading) {
  */
 async function loadProductReadings(subjects, { end, window, filter, warn }) {
   const { checks = [], split = [] } = subjects[0].product;
-  const [by, jobs] = [[...UNIT_LABELS, ...split], subjects.map(({ job }) => job)];
+  const [by, jobs] = [[...unitLabels(), ...split], subjects.map(({ job }) => job)];
   const worstOf = (/** @type {Check} */ { query, isMinimum }, /** @type {number} */ position) => {
     const worst = `${isMinimum ? "bottomk" : "topk"}${grouping(by)}(1, ${fillQuery(query, [oneOf("job", jobs), ...filter.map(matcherText)], window)})`;
     return `label_replace(${worst}, "__check__", "${position}", "", "")`;

@@ -2,8 +2,9 @@
 // Finds the services, hosts, probes, queues and databases among the stored series.
 
 import { api } from "../base.js";
+import { splitLabels } from "../entity.js";
 import { labelName, quoted } from "../series.js";
-import { PROBE_ROUTES, ROUTE_LABELS, SPLIT_LABELS } from "./catalogue.js";
+import { PROBE_ROUTES, ROUTE_LABELS } from "./catalogue.js";
 import { relevantLabels, relevantMetrics } from "./conventions.js";
 import { familyOf, INCIDENTAL_METRICS } from "./names.js";
 import { countOf, queryAt } from "./queries.js";
@@ -36,7 +37,7 @@ import { equalTo, keyOf, matcherText, oneOf, parseFilter, pick } from "./selecto
  */
 
 /** The labels that identify a unit. */
-export const UNIT_LABELS = ["job", ...SPLIT_LABELS];
+export const unitLabels = () => ["job", ...splitLabels()];
 /** Has the name of a series' route label. Grouping by the routes themselves would multiply the result. */
 const ROUTE_LABEL = "__route_label__";
 
@@ -78,7 +79,9 @@ async function loadSeries({ end, mappings, filter, warn }) {
   const routes = ROUTE_LABELS.filter((name) => present.includes(name));
 
   const { ofRequests, ofMarkers } = relevantLabels(mappings);
-  const labels = ["__name__", ...UNIT_LABELS, ...ofRequests].filter((name) => name === "__name__" || present.includes(name));
+  const labels = ["__name__", ...unitLabels(), ...ofRequests].filter(
+    (name) => name === "__name__" || present.includes(name),
+  );
   const group = (/** @type {string} */ selector) => {
     const marked = routes.reduceRight(
       (query, name) => `label_replace(${query}, "${ROUTE_LABEL}", ${quoted(name)}, ${quoted(name)}, ".+")`,
@@ -89,7 +92,7 @@ async function loadSeries({ end, mappings, filter, warn }) {
   const queries = [
     // `or` ignores metric names unless they are listed.
     selectors.map(group).join(` or on (${listOf([...labels, ROUTE_LABEL])}) `),
-    `group by (${listOf(["__name__", ...UNIT_LABELS, ...ofMarkers])}) (last_over_time(${selectorOf(`__name__=~${quoted(markers)}`)}[1h]))`,
+    `group by (${listOf(["__name__", ...unitLabels(), ...ofMarkers])}) (last_over_time(${selectorOf(`__name__=~${quoted(markers)}`)}[1h]))`,
   ];
   return (await Promise.all(queries.map((query) => queryAt(query, end, warn)))).flat().map(({ metric }) => metric);
 }
@@ -107,7 +110,7 @@ async function loadInstances(units, { end, mappings, warn }) {
   });
   if (!ambiguous.length) return () => [];
 
-  const by = ["__name__", ...UNIT_LABELS];
+  const by = ["__name__", ...unitLabels()];
   const selector = `{${oneOf(
     "__name__",
     ambiguous.map(({ counter }) => counter),
@@ -137,7 +140,7 @@ async function loadBuckets(services, { end, warn }) {
   );
   if (!histograms.length) return;
 
-  const [by, names] = [["__name__", ...UNIT_LABELS], histograms.map(({ labels }) => labels.__name__)];
+  const [by, names] = [["__name__", ...unitLabels()], histograms.map(({ labels }) => labels.__name__)];
   const query = `group by (${listOf([...by, "le"])}) (last_over_time({${oneOf("__name__", names)}}[1h]))`;
   const samples = Map.groupBy(await queryAt(query, end, warn), ({ metric }) => keyOf(metric, by));
   for (const { histogram, labels } of histograms) {
@@ -215,11 +218,11 @@ function subjectsOfJob(units, { mappings, filter }, instancesOf) {
  */
 export async function findSubjects({ filter = [], warn = () => {}, ...rest }) {
   const search = { ...rest, filter, warn };
-  const units = [...Map.groupBy(await loadSeries(search), (labels) => keyOf(labels, UNIT_LABELS))]
+  const units = [...Map.groupBy(await loadSeries(search), (labels) => keyOf(labels, unitLabels()))]
     .sort(([a], [b]) => a.localeCompare(b))
     .map(([, series]) => ({
       job: series[0].job ?? "",
-      labels: pick(series[0], SPLIT_LABELS),
+      labels: pick(series[0], splitLabels()),
       metrics: Map.groupBy(series, ({ __name__: name }) => name),
     }));
   const instancesOf = await loadInstances(units, search);

@@ -3,7 +3,7 @@
 
 import { api } from "../base.js";
 import { numberOf, selectorOf } from "../series.js";
-import { UNIT_LABELS } from "./discovery.js";
+import { unitLabels } from "./discovery.js";
 import { currentWindow, spacingOf } from "./interval.js";
 import { familyOf } from "./names.js";
 import { eventRate, grouping, headlineLatency, meanOf } from "./queries.js";
@@ -85,7 +85,7 @@ export function batchesOf(members) {
 }
 
 /** @param {Member[]} batch */
-const groupingOf = (batch) => [...new Set([...UNIT_LABELS, ...(batch[0].service.product.split ?? [])])];
+const groupingOf = (batch) => [...new Set([...unitLabels(), ...(batch[0].service.product.split ?? [])])];
 
 /** @param {Member[]} batch */
 function expressionOf(batch) {

@@ -2,10 +2,10 @@
 // The state of everything, for the table of services and the home page. The number of queries does not depend on the jobs.
 
 import { api } from "../base.js";
+import { fieldOf, labelsOf } from "../entity.js";
 import { selectorOf } from "../series.js";
-import { SPLIT_LABELS } from "./catalogue.js";
 import { loadReadings } from "./checks.js";
-import { findSubjects, isService, loadMappings, matchersAmong, UNIT_LABELS } from "./discovery.js";
+import { findSubjects, isService, loadMappings, matchersAmong, unitLabels } from "./discovery.js";
 import { findShared, loadCurrent, loadDoubts, loadHistory, loadIntervals, SIGNALS } from "./history.js";
 import { currentWindow } from "./interval.js";
 import { grouping, queryAt } from "./queries.js";
@@ -26,8 +26,8 @@ const DAY_MS = 864e5;
 /** How long an instant query finds a sample, by default. */
 const LOOKBACK_MS = 300e3;
 const NOT_AN_ALERT = '__name__!~"ALERTS|ALERTS_FOR_STATE"';
-const TARGET_LABELS = [...UNIT_LABELS, "instance"];
-const ENVIRONMENT_LABELS = SPLIT_LABELS.filter((name) => name.includes("env"));
+
+const targetLabels = () => [...unitLabels(), "instance"];
 
 /**
  * Worst first. Healthy rows keep their order from one refresh to the next.
@@ -56,7 +56,7 @@ function currentTargetsQuery(intervals) {
     const jobs = same.map(([{ job }]) => job);
     return `last_over_time(up{${oneOf("job", jobs)}}[${Math.ceil((1.5 * interval) / 1000)}s])`;
   });
-  return `min${grouping(TARGET_LABELS)}(${["up", ...ofRare].join(" or ")})`;
+  return `min${grouping(targetLabels())}(${["up", ...ofRare].join(" or ")})`;
 }
 
 /**
@@ -132,9 +132,9 @@ export async function loadOverview(
   const [subjects, { data: listed }, scraped, own, mixed] = await Promise.all([
     attempt(findSubjects({ end, mappings, filter, warn }), /** @type {import("./discovery.js").Subject[]} */ ([])),
     attempt(api("label/job/values", { ...within, "match[]": `{job!="", ${NOT_AN_ALERT}}` }), { data: [] }),
-    byJob(`group${grouping(TARGET_LABELS)}(last_over_time(${selectedUp}[1h]))`),
+    byJob(`group${grouping(targetLabels())}(last_over_time(${selectedUp}[1h]))`),
     byJob("group by (job) (last_over_time(isobar_build_info[1d]))"),
-    byJob(`count by (job) (group${grouping(["job", ...ENVIRONMENT_LABELS])}(target_info)) > 1`),
+    byJob(`count by (job) (group${grouping(["job", ...labelsOf("environment")])}(target_info)) > 1`),
   ]);
 
   const subjectsByJob = Map.groupBy(subjects, ({ job }) => job);
@@ -147,7 +147,7 @@ export async function loadOverview(
     "alertname",
     "severity",
     "priority",
-    ...UNIT_LABELS,
+    ...unitLabels(),
     ...subjects.flatMap(({ labels }) => Object.keys(labels)),
   ]);
   const ofInstances = subjects.filter(({ labels }) => labels.instance).map(({ job }) => job);
@@ -174,7 +174,7 @@ export async function loadOverview(
       hadTargets: all.length > 0,
       isIsobar: own.has(job),
       isIncomplete: failures.size > 0,
-      isMixed: mixed.has(job) && !ENVIRONMENT_LABELS.some((name) => labels[name]),
+      isMixed: mixed.has(job) && !fieldOf(labels, "environment"),
       alerts: (alerts?.get(job) ?? []).filter(isOwnAlert).map(({ metric }) => metric),
       readings: (subject && readings.get(subject)) ?? [],
       ...{ isShared: false, isPresent: present?.has(job) ?? false, uncounted: "", interval: scrapeInterval },
@@ -186,12 +186,12 @@ export async function loadOverview(
   };
 
   const rows = jobs.flatMap((job) => {
-    const values = new Map((up.get(job) ?? []).map(({ metric, value }) => [keyOf(metric, TARGET_LABELS), value === 1]));
-    const silentKeys = new Set(silent?.get(job)?.map(({ metric }) => keyOf(metric, TARGET_LABELS)));
+    const values = new Map((up.get(job) ?? []).map(({ metric, value }) => [keyOf(metric, targetLabels()), value === 1]));
+    const silentKeys = new Set(silent?.get(job)?.map(({ metric }) => keyOf(metric, targetLabels())));
     const targets = (scraped.get(job) ?? []).map(({ metric }) => ({
       labels: metric,
-      isUp: values.get(keyOf(metric, TARGET_LABELS)),
-      isSilent: silentKeys.has(keyOf(metric, TARGET_LABELS)),
+      isUp: values.get(keyOf(metric, targetLabels())),
+      isSilent: silentKeys.has(keyOf(metric, targetLabels())),
     }));
     const assignments = assignTargets(subjectsByJob.get(job) ?? [], targets);
     if (!assignments.length) assignments.push({ labels: {}, targets: [], isRemoved: false });

@@ -1,7 +1,7 @@
 // @ts-check
 // Assigns the scraped targets to the subjects that they expose.
 
-import { SPLIT_LABELS } from "./catalogue.js";
+import { labelsOf, splitLabels } from "../entity.js";
 import { keyOf, pick } from "./selectors.js";
 
 /**
@@ -27,7 +27,7 @@ export const silentWithin = (selector, range) => `last_over_time((time() - times
  */
 const judgesItsTargets = ({ product, job, labels }) =>
   !product.isOutbound ||
-  [job, labels.app, labels.app_kubernetes_io_name].some((name) => /(istio|gress).*gateway/.test(name));
+  [job, ...labelsOf("application").map((name) => labels[name])].some((name) => /(istio|gress).*gateway/.test(name));
 
 /**
  * The subjects of a job with their targets, and then the remaining targets, by their split labels.
@@ -36,8 +36,8 @@ const judgesItsTargets = ({ product, job, labels }) =>
  * @returns {Assignment[]}
  */
 export function assignTargets(subjects, targets) {
-  const units = [...Map.groupBy(targets, ({ labels }) => keyOf(labels, SPLIT_LABELS)).values()].map((all) => ({
-    labels: pick(all[0].labels, SPLIT_LABELS),
+  const units = [...Map.groupBy(targets, ({ labels }) => keyOf(labels, splitLabels())).values()].map((all) => ({
+    labels: pick(all[0].labels, splitLabels()),
     all,
     byInstance: Map.groupBy(all, ({ labels }) => labels.instance),
     isPresent: all.some(({ isUp }) => isUp !== undefined),
@@ -45,12 +45,13 @@ export function assignTargets(subjects, targets) {
   const assigned = subjects.map((subject) => {
     const { labels } = subject;
     // A metric can have labels that its target lacks, so the units that have most of them are its own.
-    const fittingBut = (/** @type {string} */ ignored) =>
+    const fittingBut = (/** @type {string[]} */ ...ignored) =>
       units.filter((unit) =>
-        Object.entries(unit.labels).every(([name, value]) => name === ignored || labels[name] === value),
+        Object.entries(unit.labels).every(([name, value]) => ignored.includes(name) || labels[name] === value),
       );
     // With `honor_labels`, the metrics of a proxy have the namespace of its backends.
-    const fitting = fittingBut("").length || subject.product.kind !== "proxy" ? fittingBut("") : fittingBut("namespace");
+    const fitting =
+      fittingBut().length || subject.product.kind !== "proxy" ? fittingBut() : fittingBut(...labelsOf("namespace"));
     const most = Math.max(...fitting.map((unit) => Object.keys(unit.labels).length));
     const own = fitting.filter((unit) => Object.keys(unit.labels).length === most);
     const found = own.flatMap(({ all, byInstance }) => (labels.instance ? (byInstance.get(labels.instance) ?? []) : all));
