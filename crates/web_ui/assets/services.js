@@ -15,6 +15,7 @@ import { loadOverview } from "./services/overview.js";
 import { explainEmptyPanels, partLink, partTrail, selectsPart, withFilteredTargets } from "./services/part.js";
 import { serviceScope } from "./services/queries.js";
 import { acceptsAll, equalTo, matcherText, parseFilter, pick } from "./services/selectors.js";
+import { contraryCounter } from "./services/state.js";
 import { serviceSummary } from "./services/summary.js";
 import { jobName, rowName, serviceTable, serviceUrl, stateCounts } from "./services/table.js";
 import { replaceParams } from "./tenant.js";
@@ -69,7 +70,8 @@ function selectedRow(rows, warn) {
  * @param {Overview["mappings"]} mappings
  * @param {boolean} isPart Whether the page shows one route or instance, which may lack metrics that the service has.
  */
-function initialMapping({ job, labels, subject, service, state, uncounted }, mappings, isPart) {
+function initialMapping(row, mappings, isPart) {
+  const { job, labels, subject, service, state, uncounted } = row;
   const params = new URLSearchParams(location.search);
   const edited = mappings.find(({ name }) => name === params.get("edit"));
   if (edited || isPart) return edited;
@@ -77,7 +79,12 @@ function initialMapping({ job, labels, subject, service, state, uncounted }, map
   const stored = splitLabels().filter((name) => !labelsOf("region").includes(name));
   const matchers = [...equalTo(pick(labels, stored)), ...parseFilter(subject?.product.filter)];
   const filter = matchers.map(matcherText).join(", ");
-  if (!subject) return state === "not recognised" ? { job, filter, requests: params.get("metric") } : undefined;
+  const contrary = contraryCounter(row);
+  if (!subject) {
+    return state === "not recognised" || contrary
+      ? { job, filter, requests: params.get("metric") ?? contrary?.metric }
+      : undefined;
+  }
   if (!service || (service.errors && !uncounted) || service.product.errorsNote) return undefined;
   const { counter, duration, unit, product } = service;
   return {
@@ -210,7 +217,7 @@ export function servicesPage(main) {
     saved.replaceChildren(savedMappingsCard(mappings, mappingsChanged));
     summary.replaceChildren(
       partTrail(filter, onOpen),
-      row ? serviceSummary(row, rows.filter(({ job }) => job === row.job).length === 1) : "",
+      row ? serviceSummary(row, rows.filter(({ job }) => job === row.job).length === 1, view.range.end) : "",
     );
     if (!row) return;
     /** @type {import("./services/breakdown.js").PartLink} */

@@ -16,6 +16,7 @@ mod products;
 mod regions;
 mod saved_dashboards;
 mod services;
+mod statuses;
 mod teams;
 mod terminal;
 mod transformations;

@@ -360,13 +360,15 @@ fn hundreds_of_jobs_take_no_more_queries_than_a_few() -> Result<()> {
 
     let mut results = Vec::new();
     for numbers in [1..=3, 4..=300] {
-        let jobs = numbers.map(|number| {
+        let jobs = numbers.flat_map(|number| {
             let (job, name) = (
                 format!("job{number}"),
                 format!("app{number}_requests_total"),
             );
-            let labels = [("status", "200")];
-            linear_series(end, (&name, &job), &labels, (0.0, f64::from(number)))
+            [("200", 0.9), ("500", 0.1)].map(|(status, share)| {
+                let rate = share * f64::from(number);
+                linear_series(end, (&name, &job), &[("status", status)], (0.0, rate))
+            })
         });
         write_series(&node, None, &jobs.collect::<Vec<_>>())?;
         results.push(browser.eval_js(&load)?);

@@ -11,6 +11,7 @@
  * @property {number} [bad] The value from which it is failing.
  * @property {boolean} [isMinimum] Whether low values are the problem.
  * @property {boolean} [isEvent] Whether it holds only for one window after something has happened.
+ * @property {boolean} [isDoubt] Whether the subject is not rated while the check holds, because that may be intended.
  * @property {boolean} [isEvidence] Whether the subject cannot be healthy without a value.
  *
  * @typedef {object} Product Metric names are regular expressions, in which a dot also matches untranslated OTLP names.
@@ -39,7 +40,7 @@
 /** The most specific first. */
 export const ROUTE_LABELS = [
   ...["http_route", "http.route", "route", "handler", "view", "uri", "url_rule", "path", "exported_endpoint", "endpoint"],
-  ...["rpc_method", "rpc.method", "grpc_method", "operation"],
+  ...["rpc_method", "rpc.method", "grpc_method", "grpc.method", "operation"],
 ];
 
 /** The routes of health checks and scrapes. */
@@ -109,6 +110,52 @@ function clientsGiveUp(counter, label, split) {
   const query = `${rate(`, ${label}="499"`)} / (${rate("")} > 0)`;
   return { title: "Clients give up", query, unit: "percentunit", bad: 0.5 };
 }
+
+/**
+ * A failed gRPC call has the HTTP status 200. Envoy counts every code but OK as a failure, and each code in a metric of its
+ * own, so those that blame the client are subtracted.
+ * @returns {Check}
+ */
+function envoyGrpcFailures() {
+  const rate = (/** @type {string | number} */ name) =>
+    `rate(envoy_cluster_grpc_${name}{SCOPE, envoy_grpc_bridge_service!~"(grpc.health.v1.)?Health"}[WINDOW])`;
+  const sum = (/** @type {string} */ rates) => `sum by (UNIT, envoy_cluster_name) (${rates})`;
+  const rejected = [1, 3, 5, 6, 7, 8, 9, 10, 11, 16].map(
+    (code) => `label_replace(${rate(code)}, "code", "${code}", "", "")`,
+  );
+  const failed = sum(rate("failure"));
+  const query = `(${failed} - ${sum(rejected.join(" or "))} or ${failed}) / (${sum(rate("total"))} > 0)`;
+  return { title: "Failed gRPC calls", query, unit: "percentunit", warn: 0.01, bad: 0.05 };
+}
+
+/**
+ * A backlog goes up and down, so its lowest value must rise from one five minutes to the next, and end above all that it
+ * reached before.
+ * @param {string} backlog A selector.
+ * @param {string} [exception] What follows the query.
+ * @returns {Check}
+ */
+function keepsGrowing(backlog, exception = "") {
+  const [now, earlier, first] = ["", " offset 5m", " offset 10m"].map((offset) => `min_over_time(${backlog}[5m]${offset})`);
+  const query = `(${now} > (${earlier} > ${first}) > max_over_time(${backlog}[5m] offset 15m)) ^ 0${exception}`;
+  return { title: "The backlog keeps growing", query, unit: "", warn: 1 };
+}
+
+const KAFKA_OFFSET = "kafka_consumergroup_current_offset{SCOPE}";
+const KAFKA_GROUP = `${NODE}, consumergroup`;
+/**
+ * Kafka keeps the offsets of a topic that a group has left, and the exporter does not say which topics a group reads. So a
+ * topic counts as left if the group reads others, and has not read this one for a day, as far as its samples go back.
+ */
+const LEFT_TOPICS = [
+  `group by (${KAFKA_GROUP}, topic) (kafka_consumergroup_lag{SCOPE} > 1)`,
+  `and on (${KAFKA_GROUP}) changes(${KAFKA_OFFSET}[WINDOW]) > 0`,
+  `unless on (${KAFKA_GROUP}, topic) (changes(${KAFKA_OFFSET}[1h]) > 0 or ${KAFKA_OFFSET} != ${KAFKA_OFFSET} offset 1d)`,
+].join(" ");
+const UNLESS_LEFT = ` unless on (${KAFKA_GROUP}, topic) (${LEFT_TOPICS})`;
+/** @param {string} query */
+const ofTopic = (query) => `sum without (partition) (${query})`;
+const KAFKA_DELAY = `${ofTopic("min_over_time(kafka_consumergroup_lag{SCOPE}[WINDOW]) > 1")} / (${ofTopic(`rate(${KAFKA_OFFSET}[WINDOW])`)} > 0)`;
 
 /** A request that ends without a response has the code 0. */
 const ISTIO_ERRORS = ['{response_code=~"5..|0"}', '{grpc_response_status=~"2|4|1[2-5]"}'];
@@ -186,6 +233,20 @@ export const CATALOGUE = {
     requests: ["grpc_server_handled_total"],
     duration: ["grpc_server_handling_seconds"],
     filter: '{grpc_service!="grpc.health.v1.Health"}',
+  },
+  "grpc-opentelemetry": {
+    name: "gRPC",
+    kind: "service",
+    protocol: "RPC",
+    duration: ["grpc.server.call.duration(_seconds)?"],
+    filter: '{grpc_method!~"grpc.health.v1.Health/.*", "grpc.method"!~"grpc.health.v1.Health/.*"}',
+  },
+  "micrometer-grpc": {
+    name: "Micrometer",
+    kind: "service",
+    protocol: "RPC",
+    duration: ["grpc_server_processing_duration_seconds"],
+    filter: '{service!="grpc.health.v1.Health"}',
   },
 
   // Only the histogram has a status. Each handler of a route counts the request.
@@ -323,6 +384,7 @@ export const CATALOGUE = {
     errors: ['{envoy_response_code_class="5"}'],
     filter: '{envoy_cluster_name!~"xds-grpc|sds-grpc|prometheus_stats|agent"}',
     split: ["envoy_cluster_name"],
+    checks: [envoyGrpcFailures()],
   },
 
   node: {
@@ -423,6 +485,7 @@ export const CATALOGUE = {
         unit: "short",
         warn: 1000,
       },
+      keepsGrowing(`rabbitmq_queue_messages_ready{${WORK_QUEUES}}`),
     ],
   },
   "kafka-lag": {
@@ -441,19 +504,24 @@ export const CATALOGUE = {
       {
         title: "A partition has lag, and is not consumed",
         // The marker at the end of a transaction leaves a lag of 1.
-        query:
-          "(min_over_time(kafka_consumergroup_lag{SCOPE}[WINDOW]) > 1) ^ 0 and kafka_consumergroup_current_offset{SCOPE} == kafka_consumergroup_current_offset{SCOPE} offset 4m",
+        query: `(min_over_time(kafka_consumergroup_lag{SCOPE}[WINDOW]) > 1) ^ 0 and ${KAFKA_OFFSET} == ${KAFKA_OFFSET} offset 4m${UNLESS_LEFT}`,
         unit: "",
         bad: 1,
       },
+      { title: "Delay", query: KAFKA_DELAY, unit: "s", warn: 300, bad: 3600 },
       {
         title: "Time to catch up",
-        query:
-          "sum without (partition) (min_over_time(kafka_consumergroup_lag{SCOPE}[WINDOW]) > 1) / (sum without (partition) (rate(kafka_consumergroup_current_offset{SCOPE}[WINDOW])) > 0)",
+        // Messages keep arriving, so only the fall of the lag counts. A group less than a minute behind has caught up.
+        query: [
+          `${ofTopic("kafka_consumergroup_lag{SCOPE} >= 0")} / -(${ofTopic("deriv(kafka_consumergroup_lag{SCOPE}[WINDOW])")} < 0)`,
+          `${ofTopic("avg_over_time(kafka_consumergroup_lag{SCOPE}[5m])")} < ${ofTopic("min_over_time(kafka_consumergroup_lag{SCOPE}[5m] offset 5m)")}`,
+          `${KAFKA_DELAY} > 60`,
+        ].join(" and "),
         unit: "s",
         warn: 300,
-        bad: 3600,
       },
+      keepsGrowing("kafka_consumergroup_lag{SCOPE}", UNLESS_LEFT),
+      { title: "A topic with lag is no longer consumed", query: LEFT_TOPICS, unit: "", isDoubt: true },
     ],
   },
   postgresql: {

@@ -6,17 +6,27 @@ import { fieldOf, labelsOf } from "../entity.js";
 import { selectorOf } from "../series.js";
 import { loadReadings } from "./checks.js";
 import { findSubjects, isService, loadMappings, matchersAmong, unitLabels } from "./discovery.js";
+import { assignAlerts, loadFiring } from "./entities.js";
 import { findShared, loadCurrent, loadDoubts, loadHistory, loadIntervals, SIGNALS } from "./history.js";
 import { currentWindow } from "./interval.js";
 import { grouping, queryAt } from "./queries.js";
 import { acceptsAll, equalTo, keyOf, matcherText, oneOf, orAbsent } from "./selectors.js";
-import { current, isSignificant, lowerQuartileBefore, ratioOf, shownRatio, stateOf, STATES } from "./state.js";
+import {
+  contraryCounter,
+  current,
+  isSignificant,
+  lowerQuartileBefore,
+  ratioOf,
+  shownRatio,
+  stateOf,
+  STATES,
+} from "./state.js";
+import { assignRates, loadStatusRates, worstCounter } from "./statuses.js";
 import { assignTargets, silentWithin } from "./targets.js";
 
 /**
  * @typedef {import("./discovery.js").Service} Service
  * @typedef {import("./conventions.js").Mapping} Mapping
- * @typedef {import("./queries.js").Sample} Sample
  * @typedef {import("./state.js").Row} Row
  * @typedef {{rows: Row[], mappings: Mapping[], failures: string[], warnings: string[]}} Overview
  * @typedef {<T, F>(request: Promise<T>, fallback: F) => Promise<T | F>} Attempt
@@ -36,7 +46,8 @@ const targetLabels = () => [...unitLabels(), "instance"];
  */
 function compareRows(a, b) {
   const order = Object.keys(STATES);
-  const errors = (/** @type {Row} */ row) => (row.level === "good" ? 0 : current(row.errorRatio) || 0);
+  const errors = (/** @type {Row} */ row) =>
+    row.level === "good" ? 0 : (contraryCounter(row)?.ratio ?? (current(row.errorRatio) || 0));
   const name = (/** @type {Row} */ { job, labels }) => [job, ...Object.values(labels)].join(" ");
   return (
     order.indexOf(a.state) - order.indexOf(b.state) ||
@@ -143,30 +154,52 @@ export async function loadOverview(
   const others = jobs.filter((job) => !scraped.has(job) && !subjectsByJob.has(job));
   const intervals = await attempt(loadIntervals(services, { end, warn }), new Map());
   const intervalOf = (/** @type {Service} */ service) => intervals.get(service) ?? scrapeInterval;
-  const alertLabels = new Set([
-    "alertname",
-    "severity",
-    "priority",
-    ...unitLabels(),
-    ...subjects.flatMap(({ labels }) => Object.keys(labels)),
-  ]);
+  const servicesByJob = Map.groupBy(services, ({ job }) => job);
+  const longestWindow = (/** @type {Service[]} */ some = []) =>
+    currentWindow(some.reduce((most, one) => Math.max(most, intervalOf(one)), scrapeInterval));
+  const windows = {
+    windowOf: (/** @type {string} */ job) => longestWindow(servicesByJob.get(job)),
+    longestWindow: longestWindow(services),
+  };
   const ofInstances = subjects.filter(({ labels }) => labels.instance).map(({ job }) => job);
-  const [up, silent, signalsOf, readings, present, alerts] = await Promise.all([
+  const [up, silent, signalsOf, readings, present, firing, statusRates] = await Promise.all([
     byJob(currentTargetsQuery(intervals)),
     ofInstances.length ? byJob(silentWithin(selectorOf("up", oneOf("job", ofInstances)), "1h")) : undefined,
     loadSignals(services, { end, intervalOf, warn, attempt }),
     loadReadings(subjects, { end, window: currentWindow(scrapeInterval), filter, warn }, attempt),
     // After a failure, `others` may be every job, and this query would read every series.
     others.length && !failures.size ? byJob(`group by (job) ({${oneOf("job", others)}, ${NOT_AN_ALERT}})`) : undefined,
-    withAlerts ? byJob(`group${grouping([...alertLabels])}(ALERTS{alertstate="firing", job!=""})`) : undefined,
+    withAlerts ? attempt(loadFiring(end, warn), []) : [],
+    attempt(loadStatusRates(subjects, { end, filter, warn, ...windows }), undefined),
   ]);
 
-  /** @type {(job: string, assignment: import("./targets.js").Assignment, siblings: Record<string, string>[]) => Row} */
-  const rowOf = (job, { subject, labels, targets: all, isRemoved }, siblings) => {
+  const ofTarget = targetLabels();
+  const entries = jobs.flatMap((job) => {
+    const values = new Map((up.get(job) ?? []).map(({ metric, value }) => [keyOf(metric, ofTarget), value === 1]));
+    const silentKeys = new Set(silent?.get(job)?.map(({ metric }) => keyOf(metric, ofTarget)));
+    const targets = (scraped.get(job) ?? []).map(({ metric }) => ({
+      labels: metric,
+      isUp: values.get(keyOf(metric, ofTarget)),
+      isSilent: silentKeys.has(keyOf(metric, ofTarget)),
+    }));
+    const assignments = assignTargets(subjectsByJob.get(job) ?? [], targets);
+    if (!assignments.length) assignments.push({ labels: {}, targets: [], isRemoved: false });
+    const siblings = assignments.filter(({ subject }) => !subject).map(({ labels }) => labels);
+    // An instance that is down has no subject, and only its target has the label `instance`.
+    const isSelected = (/** @type {{labels: Record<string, string>}} */ { labels }) =>
+      acceptsAll(filter, { ...labels, job });
+    const selected = assignments
+      .filter((assignment) => assignment.subject || [assignment, ...assignment.targets].some(isSelected))
+      .map((assignment) => ({ ...assignment, job, siblings }));
+    return [...assignRates(statusRates?.get(job) ?? [], selected)].map(([entry, rates]) => ({ ...entry, rates }));
+  });
+
+  /** @type {Row[]} */
+  const rows = [...assignAlerts(firing, entries)].map(([entry, alerts]) => {
+    const { job, subject, labels, targets: all, isRemoved, siblings, rates } = entry;
     const [service, targets] = [isService(subject) ? subject : undefined, all.filter(({ isUp }) => isUp !== undefined)];
     const matchers = subject?.matchers ?? [...equalTo({ job }), ...matchersAmong(labels, siblings)];
-    const isOwnAlert = (/** @type {Sample} */ { metric }) =>
-      Object.entries(labels).every(([name, value]) => (metric[name] ?? value) === value);
+    const signals = service && signalsOf(service);
     /** @type {import("./state.js").Facts} */
     const facts = {
       ...{ job, labels, subject, service, isRemoved, matchers, targetMatchers: subject?.targetMatchers ?? matchers },
@@ -175,33 +208,15 @@ export async function loadOverview(
       isIsobar: own.has(job),
       isIncomplete: failures.size > 0,
       isMixed: mixed.has(job) && !fieldOf(labels, "environment"),
-      alerts: (alerts?.get(job) ?? []).filter(isOwnAlert).map(({ metric }) => metric),
+      alerts,
       readings: (subject && readings.get(subject)) ?? [],
+      worstCounter: signals?.isShared ? undefined : worstCounter(rates, current(signals?.requests ?? [])),
       ...{ isShared: false, isPresent: present?.has(job) ?? false, uncounted: "", interval: scrapeInterval },
       ...{ requests: [], errorRatio: [], latency: [], mean: { now: NaN, usual: NaN } },
-      ...(service && signalsOf(service)),
+      ...signals,
     };
     const [state, reason] = stateOf(facts);
     return { ...facts, state, reason, level: STATES[state] };
-  };
-
-  const rows = jobs.flatMap((job) => {
-    const values = new Map((up.get(job) ?? []).map(({ metric, value }) => [keyOf(metric, targetLabels()), value === 1]));
-    const silentKeys = new Set(silent?.get(job)?.map(({ metric }) => keyOf(metric, targetLabels())));
-    const targets = (scraped.get(job) ?? []).map(({ metric }) => ({
-      labels: metric,
-      isUp: values.get(keyOf(metric, targetLabels())),
-      isSilent: silentKeys.has(keyOf(metric, targetLabels())),
-    }));
-    const assignments = assignTargets(subjectsByJob.get(job) ?? [], targets);
-    if (!assignments.length) assignments.push({ labels: {}, targets: [], isRemoved: false });
-    const siblings = assignments.filter(({ subject }) => !subject).map(({ labels }) => labels);
-    // An instance that is down has no subject, and only its target has the label `instance`.
-    const isSelected = (/** @type {{labels: Record<string, string>}} */ { labels }) =>
-      acceptsAll(filter, { ...labels, job });
-    return assignments
-      .filter((assignment) => assignment.subject || [assignment, ...assignment.targets].some(isSelected))
-      .map((assignment) => rowOf(job, assignment, siblings));
   });
   return { rows: rows.sort(compareRows), mappings, failures: [...failures], warnings: [...warnings] };
 }

@@ -165,6 +165,26 @@ function hides(earlier, { convention, signals: { counter, duration } }) {
   return earlier.signals.counter === counter && (isReplaced || earlier.convention.filter === convention.filter);
 }
 
+/**
+ * The candidate, but if its requests have no status, with the counter of another one that has it for the same requests.
+ * @param {Candidate} candidate
+ * @param {Candidate[]} all
+ * @param {Metrics} metrics
+ * @returns {Candidate}
+ */
+function withStatus(candidate, all, metrics) {
+  const hasStatus = (/** @type {Candidate} */ { signals: { counter } }) =>
+    classifyRequests(counter, metrics.get(counter) ?? []);
+  const { convention, signals } = candidate;
+  if (convention.kind !== "service" || convention.mapping || convention.isOwnName || hasStatus(candidate)) return candidate;
+  const countsTheSame = (/** @type {Candidate} */ other) =>
+    other.convention.isOwnName
+      ? signals.duration && other.signals.duration?.metric === signals.duration.metric
+      : other.convention.protocol === convention.protocol;
+  const { counter, requests } = all.find((other) => countsTheSame(other) && hasStatus(other))?.signals ?? signals;
+  return { convention, signals: { ...signals, counter, requests } };
+}
+
 /** @param {Candidate} candidate */
 const isOwnWork = ({ convention }) => !convention.isSidecar;
 
@@ -190,7 +210,8 @@ export function candidatesOf(metrics, mappings, job) {
       (markedSeries(metrics, convention).length || matchConvention(metrics, convention)),
   );
   const known = matchAll(conventions.filter(({ isOwnName }) => !isProduct || !isOwnName));
-  const all = [...known, ...(isProduct ? [] : matchAll(plainConventions(metrics, known.some(isOwnWork))))];
+  const matched = [...known, ...(isProduct ? [] : matchAll(plainConventions(metrics, known.some(isOwnWork))))];
+  const all = matched.map((candidate) => withStatus(candidate, matched, metrics));
   return all.filter((candidate, position) => !all.slice(0, position).some((earlier) => hides(earlier, candidate)));
 }
 

@@ -21,10 +21,11 @@ import { headlineLatency, lastBound } from "./queries.js";
  * @property {boolean} isIncomplete Whether a query failed.
  * @property {boolean} isShared Whether several senders write its series.
  * @property {boolean} isMixed Whether it has several environments, and no label for them.
- * @property {Labels[]} alerts Those that fire with its labels.
+ * @property {Labels[]} alerts Those that fire with its labels, or about its workloads.
  * @property {import("./checks.js").Reading[]} readings
  * @property {number[]} requests The last hour, oldest first; NaN where there is no value.
  * @property {number[]} errorRatio
+ * @property {{metric: string, ratio: number} | undefined} worstCounter Of all counters of its requests with a status.
  * @property {number[]} latency
  * @property {{now: number, usual: number}} mean Of the latency.
  * @property {string} uncounted The events that could make it unhealthy if they were counted as errors.
@@ -56,6 +57,8 @@ export const STATES = /** @type {const} */ ({
 
 const FAILING_RATIO = 0.05;
 const DEGRADED_RATIO = 0.01;
+/** A quotient of rates can fall just short of a share that the counts reach exactly. */
+const ROUNDING = 1e-9;
 /** The mean latency must exceed its usual level by both the factor and the time. */
 const SLOW = { factor: 3, seconds: 0.05 };
 const VERY_SLOW = { factor: 10, seconds: 1 };
@@ -69,7 +72,8 @@ export const current = (points) => points.at(-1) ?? NaN;
  * @param {number} ratio
  * @returns {Level}
  */
-export const errorLevel = (ratio) => (ratio >= FAILING_RATIO ? "bad" : ratio >= DEGRADED_RATIO ? "warn" : "neutral");
+export const errorLevel = (ratio) =>
+  ratio + ROUNDING >= FAILING_RATIO ? "bad" : ratio + ROUNDING >= DEGRADED_RATIO ? "warn" : "neutral";
 
 /**
  * How much attention a firing alert needs. One without a severity is not assumed to be harmless.
@@ -128,6 +132,15 @@ function slowness({ service, mean: { now, usual }, requests, latency }, { factor
 }
 
 /**
+ * The counter that shows worse failures than the metrics of the row do, if there is one.
+ * @param {Pick<Facts, "worstCounter" | "errorRatio">} facts
+ */
+export function contraryCounter({ worstCounter, errorRatio }) {
+  const [own, other] = [errorLevel(current(errorRatio)), errorLevel(worstCounter?.ratio ?? NaN)];
+  return other !== "neutral" && other !== own && own !== "bad" ? worstCounter : undefined;
+}
+
+/**
  * The state of a subject without requests, if no check fails.
  * @param {Facts} facts
  * @returns {[keyof typeof STATES, string]}
@@ -142,6 +155,8 @@ function stateOfComponent({ subject, targets, readings, isPresent }) {
     return ["no data", "its metrics have no recent samples"];
   }
   if (missing.length) return ["errors unknown", `no value for ${missing.join(", ")}`];
+  const doubts = readings.filter(({ check, value }) => check.isDoubt && value > 0);
+  if (doubts.length) return ["errors unknown", doubts.map(describeReading).join("; ")];
   return evidence.length ? ["healthy", ""] : ["errors unknown", "it counts no requests"];
 }
 
@@ -154,10 +169,14 @@ export function stateOf(facts) {
   const { service, targets, hadTargets, alerts, readings, requests, errorRatio, latency, uncounted } = facts;
   const firing = (/** @type {Level} */ level) =>
     [...new Set(alerts.filter((labels) => alertLevel(labels) === level).map(({ alertname }) => alertname))].join(", ");
+  const contrary = contraryCounter(facts);
   const failure = (/** @type {Level} */ level) =>
     [
       ...(errorLevel(current(errorRatio)) === level
         ? [`${formatValue(current(errorRatio), "percentunit")} of requests fail`]
+        : []),
+      ...(contrary && errorLevel(contrary.ratio) === level
+        ? [`${formatValue(contrary.ratio, "percentunit")} of requests fail in ${contrary.metric}`]
         : []),
       ...readings.filter((reading) => reading.level === level).map(describeReading),
     ].join("; ");

@@ -51,12 +51,13 @@ const HTTP_LABELS = [
 const GRPC_LABELS = [
   "grpc_code",
   "grpc_status",
+  "grpc.status",
   "rpc_response_status_code",
   "rpc.response.status_code",
   "rpc_grpc_status_code",
   "rpc.grpc.status_code",
 ];
-const GENERAL_LABELS = ["status_code", "response_code", "code", "status", "result", "outcome"];
+const GENERAL_LABELS = ["status_code", "statusCode", "response_code", "code", "status", "result", "outcome"];
 const TYPE_LABELS = ["error_type", "error.type"];
 
 /** The most specific first. */
@@ -66,6 +67,34 @@ export const STATUS_LABELS = [...HTTP_LABELS, ...GRPC_LABELS, ...GENERAL_LABELS,
 const TYPE_LABEL_BESIDE = { http_response_status_code: "error_type", "http.response.status_code": "error.type" };
 
 const MAX_LISTED_VALUES = 3;
+
+/** The words of a status label's name, in any case and with any separators. `zip_code` and `exit_code` have others. */
+const STATUS_NAME =
+  /^(exported|envoy|https?|g?rpc|server|request|response|resp?|reply|return)*(status|code|result|outcome|response)+(class|group|family|range)?$/;
+/** In these spellings, the words are gRPC's codes also in a metric that does not say so. */
+const GRPC_SPELLINGS =
+  "DeadlineExceeded|DEADLINE_EXCEEDED|Unimplemented|UNIMPLEMENTED|Internal|INTERNAL|Unavailable|UNAVAILABLE|DataLoss|DATA_LOSS";
+
+/**
+ * Whether a label may hold an HTTP or gRPC status.
+ * @param {string} name
+ */
+export const isStatusLabel = (name) => STATUS_NAME.test(name.toLowerCase().replace(/[_.]/g, ""));
+
+/**
+ * Selects the HTTP and gRPC statuses that blame the server.
+ * @param {string} name That of a status label.
+ * @param {string} [metric] Without it, the matcher selects those of any metric.
+ * @returns {Matcher}
+ */
+export function serverFaults(name, metric = "rpc") {
+  const patterns = [HTTP.failure, "5XX"];
+  if (/(class|group|family|range)$/i.test(name)) patterns.push("5");
+  else if (/rpc/i.test(name + metric)) patterns.push(`(?i:${GRPC_NAMES.failure})`, GRPC_NUMBERS.failure);
+  // HTTP libraries report a status that they do not know as UNKNOWN.
+  else patterns.push(GRPC_SPELLINGS, ...(name === "code" ? ["Unknown|UNKNOWN"] : []));
+  return { name, op: "=~", value: patterns.join("|") };
+}
 
 /**
  * @param {Labels[]} series

@@ -3,12 +3,17 @@
 
 import { el, note } from "../base.js";
 import { formatValue } from "../dashboard/units.js";
+import { pageOf } from "../link.js";
 import { selectorOf } from "../series.js";
+import { loadWorkloads } from "./entities.js";
 import { headlineLatency, lastBound, matcherTexts } from "./queries.js";
-import { current } from "./state.js";
+import { oneOf } from "./selectors.js";
+import { contraryCounter, current } from "./state.js";
 import { rowName, statePill } from "./table.js";
 
 /** @typedef {import("./state.js").Row} Row */
+
+const MAX_WORKLOADS = 5;
 
 /**
  * @param {Row} row
@@ -37,10 +42,21 @@ function alertLinks({ job, subject, service, hadTargets }, isOnlyRow) {
   return links.length > 0 && el("div", { class: "alert-links" }, el("span", { class: "soft" }, "New alert"), links);
 }
 
-/** @param {Row} row */
-function sources({ job, service, targets, alerts }) {
+/**
+ * @param {Row} row
+ * @param {number} end
+ */
+function sources(row, end) {
+  const { job, service, targets, alerts } = row;
   const link = (/** @type {string} */ page, /** @type {Record<string, string>} */ params, /** @type {string} */ text) =>
     el("a", { href: `${page}?${new URLSearchParams(params)}` }, text);
+  // An alert about a workload has the job of its exporter.
+  const alertSearch = alerts.every((labels) => labels.job === job)
+    ? `job=${JSON.stringify(job)}`
+    : oneOf(
+        "alertname",
+        alerts.map(({ alertname }) => alertname),
+      );
   const errors = service?.errors;
   const metrics = [
     ["requests", service?.counter],
@@ -56,10 +72,11 @@ function sources({ job, service, targets, alerts }) {
   return el(
     "p",
     { class: "sources" },
+    workloadsOf(row, end),
     metrics.map(([signal, metric]) => el("span", { class: "soft" }, `${signal}: `, el("span", { class: "mono" }, metric))),
     link("metrics-browser", { "var-job": job }, "All metrics"),
     targets && link("targets", { pool: job }, "Targets"),
-    alerts.length > 0 && link("alerts", { search: `job=${JSON.stringify(job)}` }, "Alerts"),
+    alerts.length > 0 && link("alerts", { search: alertSearch }, "Alerts"),
     el("span", { class: "marks soft" }, el("i", { class: "restart" }), "restart", el("i", { class: "alert" }), "alert"),
   );
 }
@@ -95,17 +112,51 @@ function caveats({ service, latency, isShared, isMixed }) {
   ];
 }
 
+/** @param {Row} row */
+function contraryNote(row) {
+  const [{ job, service }, contrary] = [row, contraryCounter(row)];
+  if (!contrary) return null;
+  return note(
+    "warn",
+    `${formatValue(contrary.ratio, "percentunit")} of the requests in `,
+    el("span", { class: "mono" }, contrary.metric),
+    " have a status that blames the server. ",
+    service && `The charts and a new alert count only the errors of ${service.errors?.metric ?? service.counter}. `,
+    el("a", { href: pageOf(selectorOf(contrary.metric, oneOf("job", [job]))) }, "Show its series"),
+  );
+}
+
+/**
+ * Filled in later, because the rest of the heading needs no further request.
+ * @param {Row} row
+ * @param {number} end
+ */
+function workloadsOf(row, end) {
+  const node = el("span", { class: "soft workloads" });
+  loadWorkloads(row, end).then(
+    (names) => {
+      const rest = names.length - MAX_WORKLOADS;
+      const listed = names.slice(0, MAX_WORKLOADS).join(", ") + (rest > 0 ? ` and ${rest} more` : "");
+      if (names.length) node.append("runs as ", listed);
+    },
+    (error) => node.append(`failed to load its workloads: ${error.message}`),
+  );
+  return node;
+}
+
 /**
  * @param {Row} row
  * @param {boolean} isOnlyRow Of its job.
+ * @param {number} end Of the time range.
  */
-export function serviceSummary(row, isOnlyRow) {
+export function serviceSummary(row, isOnlyRow, end) {
   const reason = el("span", { class: "soft" }, row.reason);
   return el(
     "section",
     { class: "service-summary" },
     el("div", { class: "head" }, el("h2", {}, rowName(row)), statePill(row), reason, alertLinks(row, isOnlyRow)),
-    sources(row),
+    sources(row, end),
+    contraryNote(row),
     caveats(row),
   );
 }
