@@ -74,7 +74,11 @@ fn the_verdict_follows_a_node_from_empty_to_failing() -> Result<()> {
     expect_tiles(browser, &[("Targets", "1 up"), ("Isobar", "Healthy")])?;
 
     write_series(&node, None, &job_series("shop", 0.0))?;
-    open_and_check_page(browser, &node, "home", &["Everything is all right"])?;
+    let checked = [
+        "All checks pass",
+        "Checked 1 service, 1 target and Isobar itself.",
+    ];
+    open_and_check_page(browser, &node, "home", &checked)?;
     browser.wait_for_js(&js_for_first_matching_element(
         ".next-step a[href='new-alert?template=error-rate&job=shop']",
     ))?;
@@ -150,7 +154,7 @@ fn a_reader_of_one_tenant_sees_only_its_state() -> Result<()> {
     let browser = &mut Browser::start()?;
     // The browser remembers the password, but a page with one in its URL cannot use `fetch`.
     browser.open_url(&format!("http://alice:pw@{}/favicon.svg", node.address))?;
-    open_and_check_page(browser, &node, "home", &["Everything is all right", "shop"])?;
+    open_and_check_page(browser, &node, "home", &["All checks pass", "shop"])?;
     expect_tiles(
         browser,
         &[("Services", "1 healthy"), ("Isobar", "No notices")],
@@ -185,7 +189,7 @@ fn a_frontend_shows_the_state_of_its_regions() -> Result<()> {
     let frontend = Node::start(&dir.path().join("unused"), &[&flag, "--role=query"])?;
 
     let browser = &mut Browser::start()?;
-    open_and_check_page(browser, &frontend, "home", &["Everything is all right"])?;
+    open_and_check_page(browser, &frontend, "home", &["All checks pass"])?;
     expect_tiles(
         browser,
         &[

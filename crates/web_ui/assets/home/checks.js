@@ -13,6 +13,7 @@ import { rowName } from "../services/table.js";
  * @property {string} headline
  * @property {string} detail
  * @property {string} [problem] A phrase for the verdict, if the level is bad or warn.
+ * @property {string} [checked] What a good status covers, for the verdict.
  * @property {string} [caveat] A sentence for a good verdict, on what it does not cover.
  * @property {string} [unrated] A sentence on what could not be judged. With one, the verdict is not green.
  */
@@ -73,7 +74,7 @@ export function checkAlerts({ alerts, pending, rules, failingRules }) {
     return { level: "warn", headline: `${counted(failingRules, "rule")} failing`, detail, problem };
   }
   if (!rules && !alerts.length) return { level: "neutral", headline: "No rules", detail: "nothing can fire" };
-  if (!muted) return { level: "good", headline: "None firing", detail };
+  if (!muted) return { level: "good", headline: "None firing", detail, checked: counted(rules, "alerting rule") };
   return { level: "neutral", headline: "None active", detail, caveat: `Muted: ${counted(muted, "alert")}.` };
 }
 
@@ -102,7 +103,7 @@ export function checkSlos({ entries }) {
   if (count) return { level, headline: `${count} at risk`, detail, problem: `${counted(count, "SLO")} at risk` };
   const met = entries.filter((entry) => sloLevel(entry) === "good").length;
   return met
-    ? { level, headline: `${met} on track`, detail }
+    ? { level, headline: `${met} on track`, detail, checked: counted(met, "SLO") }
     : { level, headline: "No events", detail: stateSummary(entries) };
 }
 
@@ -125,7 +126,7 @@ export function checkServices({ rows: all }) {
   }
   const healthy = rows.filter((row) => row.level === "good").length;
   const headline = healthy ? `${healthy} healthy` : rows.length ? "Not rated" : "None";
-  return { level, headline, detail: stateSummary(others), unrated };
+  return { level, headline, detail: stateSummary(others), unrated, checked: counted(healthy, "service") };
 }
 
 /**
@@ -135,7 +136,14 @@ export function checkServices({ rows: all }) {
 export function checkTargets({ total, down }) {
   if (!total) return { level: "neutral", headline: "None", detail: "nothing is scraped" };
   const detail = `of ${counted(total, "target")}`;
-  if (!down.length) return { level: "good", headline: `${total.toLocaleString()} up`, detail: "none down" };
+  if (!down.length) {
+    return {
+      level: "good",
+      headline: `${total.toLocaleString()} up`,
+      detail: "none down",
+      checked: counted(total, "target"),
+    };
+  }
   const count = down.length;
   return { level: "warn", headline: `${count.toLocaleString()} down`, detail, problem: `${counted(count, "target")} down` };
 }
@@ -192,7 +200,7 @@ export function checkHealth(health) {
     return { level: problems[0].level, headline, detail, problem: `${headline} in Isobar` };
   }
   if (isRestricted) return { level: "neutral", headline: "No notices", detail: "the cluster is hidden from your user" };
-  return { level: "good", headline: "Healthy", detail };
+  return { level: "good", headline: "Healthy", detail, checked: "Isobar itself" };
 }
 
 /**
@@ -229,13 +237,14 @@ export function verdictOf(areas, isEmpty) {
     };
   }
   const caveats = statuses.flatMap(({ caveat }) => caveat ?? []);
+  const covered = statuses.flatMap((status) => (status.level === "good" && status.checked) || []);
+  const checked = `Checked ${new Intl.ListFormat("en-GB").format(covered)}.`;
   if (unrated.length) {
     return {
       level: "neutral",
       headline: "No trouble found",
-      detail: [`${detail}. Trouble there would not show.`, ...caveats].join(" "),
+      detail: [checked, `${detail}. Trouble there would not show.`, ...caveats].join(" "),
     };
   }
-  const sentences = ["No alert, SLO, service or target needs attention.", ...caveats];
-  return { level: "good", headline: "Everything is all right", detail: sentences.join(" ") };
+  return { level: "good", headline: "All checks pass", detail: [checked, ...caveats].join(" ") };
 }
