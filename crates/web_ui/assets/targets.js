@@ -4,6 +4,7 @@ import { api, el, note } from "./base.js";
 import { pageOf } from "./link.js";
 import { live } from "./live.js";
 import { card, cell, counted, number, pill, some, table } from "./parts.js";
+import { loadStoredTargets, notScraped, pushedTable } from "./pushed_targets.js";
 import { inRegions, setAddress } from "./region_filter.js";
 import { stepsButton } from "./relabel.js";
 import { badges, labelName, quoted, selectorOf, seriesNodes } from "./series.js";
@@ -101,14 +102,14 @@ function emptyJob(pool, dropped, notActive) {
 }
 
 async function loadTargets() {
-  const [{ data, warnings }, { data: { scrapePools } }] = await Promise.all([api("targets", { ...inRegions(), state: "active" }), api("scrape_pools", inRegions())]);
+  const [{ data, warnings }, { data: { scrapePools } }, stored] = await Promise.all([api("targets", { ...inRegions(), state: "active" }), api("scrape_pools", inRegions()), loadStoredTargets()]);
   const found = Map.groupBy(data.activeTargets, ({ scrapePool }) => scrapePool);
   const byPool = new Map(scrapePools.map((pool) => [pool, found.get(pool) ?? []]));
   const without = [...byPool.values()].some((targets) => !targets.length);
   const [dropped, notActive] = without
     ? await Promise.all([api("targets", { ...inRegions(), state: "dropped" }).then((answer) => answer.data.droppedTargetCounts), api("status/not_active").then((answer) => answer.data)])
     : [{}, []];
-  return { all: data.activeTargets, byPool, dropped, notActive, warnings: (warnings ?? []).filter((text) => !/^region \S+ is not available/.test(text)) };
+  return { all: data.activeTargets, pushed: notScraped(stored, data.activeTargets), byPool, dropped, notActive, warnings: (warnings ?? []).filter((text) => !/^region \S+ is not available/.test(text)) };
 }
 
 /** How many targets there are in each state, worst first. */
@@ -130,25 +131,30 @@ export async function targetsPage(main) {
   const illFirst = (keyed) => (a, b) => ill.has(keyed(b)) - ill.has(keyed(a));
   const opened = new Set();
 
-  const draw = ({ all, byPool, dropped, notActive, warnings }) => {
+  const draw = ({ all, pushed, byPool, dropped, notActive, warnings }) => {
     const shared = all.some(({ node }) => node);
-    controls.offer([...byPool.keys()]);
+    const pushedByJob = Map.groupBy(pushed, ({ scrapePool }) => scrapePool);
+    const jobs = [...new Set([...byPool.keys(), ...pushedByJob.keys()])];
+    controls.offer(jobs);
     const { words, pool, unwell } = controls.wanted();
-    for (const target of all) if (target.health === "down" || target.lastWarning) ill.add(keyOf(target)).add(target.scrapePool);
+    for (const target of [...all, ...pushed]) if (target.health === "down" || target.lastWarning) ill.add(keyOf(target)).add(target.scrapePool);
     let room = MAX_ROWS;
-    const cards = [...byPool].sort(illFirst(([name]) => name)).flatMap(([name, targets]) => {
+    const groups = [...byPool, ...[...pushedByJob].map((group) => [...group, true])];
+    const cards = groups.sort(illFirst(([name]) => name)).flatMap(([name, targets, isPushed]) => {
       if ((pool && name !== pool) || room <= 0) return [];
       if (!targets.length) return words.every((word) => name.toLowerCase().includes(word)) ? [emptyJob(name, dropped[name], notActive)] : [];
       const fitting = targets.filter((target) => !(unwell && isWell(target)) && fits(target, words)).sort(illFirst(keyOf));
       if (!fitting.length) return [];
-      const [shown, more] = some(fitting, fewOf(byPool.size), name, opened, () => page.redraw());
+      const [shown, more] = some(fitting, fewOf(groups.length), isPushed ? `\n${name}` : name, opened, () => page.redraw());
       room -= shown.length;
       const up = targets.filter((target) => target.health === "up").length;
-      return [card([name, " ", pill(up === targets.length ? "good" : up ? "warn" : "bad", `${up.toLocaleString()} of ${targets.length.toLocaleString()} up`)],
+      const title = [name || "(no job)", " ", pill(up === targets.length ? "good" : up ? "warn" : "bad", `${up.toLocaleString()} of ${targets.length.toLocaleString()} up`)];
+      if (isPushed) return [card(title, pushedTable(shown), more)];
+      return [card(title,
         table(["Target", "State", ...(shared ? ["Node"] : []), "Labels", "#Last scrape", "#Took", "#Every"], shown.flatMap((target) => targetRows(target, shared))), more)];
     });
-    const nothing = byPool.size ? (unwell ? "No target is unhealthy." : "No targets match.") : "There are no targets: the configuration has no scrape_configs.";
-    return [summaryOf(all, byPool.size), ...warnings.map((text) => note("warn", text)), ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),
+    const nothing = jobs.length ? (unwell ? "No target is unhealthy." : "No targets match.") : "There are no targets: the configuration has no scrape_configs.";
+    return [summaryOf([...all, ...pushed], jobs.length), ...warnings.map((text) => note("warn", text)), ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),
       ...(room > 0 ? [] : [note("info", "Not all jobs are shown: choose one, or search.")])];
   };
 
