@@ -15,6 +15,9 @@ export function niceStep(span, wanted) {
   return [1, 2, 5, 10].map((f) => f * power).find((s) => s >= raw) ?? raw;
 }
 
+/** The live region that all charts share. It cannot be inside one, because screen readers skip the content of an image. */
+let spoken;
+
 /**
  * A drawing from `start` to `end` (ms). `inside` is what is drawn: `marks(height)` gives the lines of its y axis as [[share of
  * the height, text]], an optional `rightMarks()` those of a second axis, `paint(c, area)` draws, `hover(c, area, pointer)` draws what is under the pointer and tells of it as
@@ -30,6 +33,7 @@ export function frame({ label, start, end, zoom, inside, question = /** @type {a
   let area = null;
   let pointer = null;
   let drag = null;
+  let isByKeys = false;
 
   const context = (canvas) => {
     const scale = window.devicePixelRatio || 1;
@@ -108,8 +112,10 @@ export function frame({ label, start, end, zoom, inside, question = /** @type {a
     });
     if (told || !tip.hidden) node.closest(".dashboard")?.querySelectorAll(".chart").forEach((chart) => chart.dispatchEvent(new CustomEvent("cursor", { detail: told?.time })));
     tip.hidden = !told;
+    if (told) tip.replaceChildren(el("div", { class: "soft" }, `${formatTime(told.time)} ${zoneName()}`), ...told.rows);
+    if (isByKeys && spoken) spoken.textContent = told ? tip.innerText : pointer ? "No values" : "";
+    isByKeys = false;
     if (!told) return;
-    tip.replaceChildren(el("div", { class: "soft" }, `${formatTime(told.time)} ${zoneName()}`), ...told.rows);
     const x = area.x(told.time);
     const room = node.clientWidth - tip.offsetWidth - 4;
     tip.style.left = `${Math.max(4, x + 16 > room ? x - tip.offsetWidth - 16 : x + 16)}px`;
@@ -188,9 +194,16 @@ export function frame({ label, start, end, zoom, inside, question = /** @type {a
         pointer = { x: move(from.x, step[0], area.left, area.right), y: move(from.y, step[1], area.top, area.bottom) };
       }
       event.preventDefault();
+      isByKeys = true;
       overSoon();
     },
+    focus() {
+      // A live region must be in the page before its text changes.
+      spoken ??= el("div", { class: "spoken", role: "status" });
+      (node.closest("dialog") ?? document.body).append(spoken);
+    },
     blur() {
+      spoken?.replaceChildren();
       pointer = null;
       overSoon();
     },
