@@ -3,6 +3,7 @@
 import { el, store } from "./base.js";
 import { frame, niceStep } from "./frame.js";
 import { questionAbout } from "./incident/offer.js";
+import { podFirst } from "./label_order.js";
 import { commonNote, formatNumber, formatTick, seriesNodes, shared } from "./series.js";
 
 const COLORS = 12;
@@ -158,7 +159,7 @@ export function chart({ series, start, end, gap, zoom, expr, stacked, least, exe
         c.fill();
       }
       const same = found.filter(({ time: one }) => one === best.time);
-      const rows = same.slice(0, NEAR).map(({ at, value }) => el("div", { class: "row" }, swatch(colors[at]), el("b", {}, formatNumber(value)), el("span", { class: "mono clip" }, seriesNodes(own[at]))));
+      const rows = same.slice(0, NEAR).map(({ at, value }) => el("div", { class: "row" }, swatch(colors[at]), el("b", {}, formatNumber(value)), el("span", { class: "mono clip" }, seriesNodes(podFirst(own[at])))));
       if (same.length > NEAR) rows.push(el("div", { class: "soft" }, `and ${same.length - NEAR} more`));
       return { time: best.time, rows };
     },

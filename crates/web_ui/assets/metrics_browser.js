@@ -2,6 +2,7 @@
 
 import { api, el } from "./base.js";
 import { chartPanel, inGrid } from "./dashboard/build.js";
+import { POD_FIRST } from "./dashboard/queries.js";
 import { showDashboard } from "./dashboard/view.js";
 import { loadSplit, metricTrail, paramsWith } from "./metrics_browser/split.js";
 import { quoted, selectorOf } from "./series.js";
@@ -45,7 +46,7 @@ function panelOf({ name, type, help, unit, kind }, matchers) {
   if (type === "counter") return chart("rate", { "sum per second": `sum(rate(${select("")}[$__rate_interval]))` }, { unit });
   // A sum of gauges often means nothing.
   const largest = `${select("")} and topk(${MAX_SERIES}, max_over_time(${select("")}[$__range] @ end()))`;
-  return chart(`largest ${MAX_SERIES} series`, { __auto: `max without (job) (${largest})` }, { unit, custom: { fillOpacity: 0 } });
+  return chart(`largest ${MAX_SERIES} series`, { [POD_FIRST]: `max without (job) (${largest})` }, { unit, custom: { fillOpacity: 0 } });
 }
 
 /** {panels, above, below}: the charts of all metrics or of the one that the URL names, and the nodes around them. */

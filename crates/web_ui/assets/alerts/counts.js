@@ -3,6 +3,7 @@
 
 import { weight } from "../alert.js";
 import { el } from "../base.js";
+import { fieldsFirst } from "../label_order.js";
 import { badges } from "../series.js";
 
 /**
@@ -18,8 +19,8 @@ const FEW_VALUES = 4;
 const MAX_VALUES = 200;
 
 /**
- * The labels that all alerts share, and the counts of the others. The name comes first, and then the labels with the
- * fewest values, because those show what the alerts have in common.
+ * The labels that all alerts share, and the counts of the others. The name comes first, and then where the alerts are
+ * from. The labels with the fewest values follow, because those show what the alerts have in common.
  * @param {{labels: Labels}[]} alerts
  * @returns {{common: Labels, facets: Facet[]}}
  */
@@ -44,9 +45,11 @@ export function countLabels(alerts) {
     return { name, counts, coverage: ofName.length };
   });
   const isCommon = (/** @type {Facet} */ { name, counts }) => name !== "alertname" && counts[0].count === alerts.length;
+  const byPlace = fieldsFirst("region", "cluster", "environment", "namespace");
   all.sort(
     (a, b) =>
       Number(b.name === "alertname") - Number(a.name === "alertname") ||
+      byPlace(a.name, b.name) ||
       b.coverage / b.counts.length - a.coverage / a.counts.length ||
       a.name.localeCompare(b.name),
   );

@@ -1,6 +1,7 @@
 // Runs the queries of a panel, and turns their results into frames (see fields.js).
 
 import { api } from "../base.js";
+import { podFirst } from "../label_order.js";
 import { numberOf } from "../series.js";
 import { parseDuration } from "../time.js";
 import { extended, inQuery, namesIn } from "./interpolate.js";
@@ -88,7 +89,11 @@ export async function run(request, how, withExemplars) {
 /** Replaces each `{{label}}` with its value. */
 export const withLabels = (template, metric) => template.replace(/\{\{\s*(.+?)\s*\}\}/g, (_, label) => (Object.hasOwn(metric, label) ? metric[label] : ""));
 
+/** A legend like `__auto` for Isobar's own pages. Dashboards keep Grafana's order of labels, on which their overrides depend. */
+export const POD_FIRST = "__pod_first";
+
 function nameOf(metric, legend, query) {
+  if (legend === POD_FIRST) return nameOf(podFirst(metric), "__auto", query);
   if (legend === "__auto") return Object.keys(metric).length === 1 ? Object.values(metric)[0] : seriesText(metric) || query;
   return withLabels(legend, metric).trim() || seriesText(metric) || query;
 }

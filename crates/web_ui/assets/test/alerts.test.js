@@ -27,6 +27,16 @@ test("counts begin with the worst name and the labels that group most alerts", (
   );
 });
 
+test("counts by namespace come before those of labels with fewer values", () => {
+  const alerts = Array.from({ length: 6 }, (_, n) => ({
+    labels: { alertname: "A", endpoint: `e${n % 2}`, namespace: `n${n % 3}` },
+  }));
+  assert.deepEqual(
+    countLabels(alerts).facets.map(({ name }) => name),
+    ["alertname", "namespace", "endpoint"],
+  );
+});
+
 test("a firing continues from one response to the next, and the newest comes first", () => {
   const edges = [edgesOf([2, 1], [3, -1], [10, 1]), edgesOf([31, -1], [50, 1])];
   assert.deepEqual(spans({ edges, current: [{ metric }] }), [
