@@ -206,3 +206,22 @@ fn a_frontend_shows_the_state_of_its_regions() -> Result<()> {
     open_and_check_page(browser, &frontend, "home", &missing)?;
     expect_tiles(browser, &[("Alerts", "Unknown"), ("Services", "Unknown")])
 }
+
+#[test]
+fn a_pushed_target_that_is_down_is_on_the_page_of_targets() -> Result<()> {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+        return Ok(());
+    }
+
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(dir.path(), &[])?;
+    let end = SystemClock::new().now_ms();
+    let targets = [("web-1:80", 1.0), ("web-2:80", 0.0)].map(|(instance, value)| {
+        linear_series(end, ("up", "shop"), &[("instance", instance)], (value, 0.0))
+    });
+    write_series(&node, None, &targets)?;
+
+    let browser = &mut Browser::start()?;
+    open_and_check_page(browser, &node, "home", &["1 target down"])?;
+    open_and_check_page(browser, &node, "targets", &["shop 1 of 2 up", "web-2:80"])
+}
