@@ -81,8 +81,8 @@ async function request(url, how, again = !how.method) {
 const addressOf = (path, form) => path + (form.size ? "?" + form : "");
 
 function ask(path, params, { signal, post, method, headers }) {
-  const own = (queryScope.isLocal && /^(query(_\w+)?|changes|rules|label\/.*)$/.test(path)) || undefined;
-  const isPartial = queryScope.isPartial && /^(query|query_range|changes|series|labels|label\/.*)$/.test(path);
+  const own = (queryScope.isLocal && /^(query(_\w+)?|changes|entities|rules|label\/.*)$/.test(path)) || undefined;
+  const isPartial = queryScope.isPartial && /^(query|query_range|changes|entities|series|labels|label\/.*)$/.test(path);
   const restriction = queryScope.region && /^query(_\w+)?$/.test(path) ? `__region__=${queryScope.region}` : undefined;
   const form = formOf({ own, partial_response: isPartial || undefined, extra_label: restriction, ...params });
   // `post` only reads, so it can be repeated.
