@@ -451,3 +451,84 @@ fn the_default_metrics_of_python_libraries_are_recognised() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn an_alert_about_a_pod_colours_its_service() -> Result<()> {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+        return Ok(());
+    }
+
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(dir.path(), &[])?;
+    let end = SystemClock::new().now_ms();
+    let gauge =
+        |name, job, labels: &[(&str, &str)]| linear_series(end, (name, job), labels, (1.0, 0.0));
+    let (exporter, firing) = ("kube-state-metrics", ("alertstate", "firing"));
+    let (shop, pod) = (("namespace", "shop"), ("pod", "cart-7d4b9c6f58-x2x9z"));
+    let owner = [
+        shop,
+        pod,
+        ("owner_kind", "ReplicaSet"),
+        ("owner_name", "cart-7d4b9c6f58"),
+    ];
+    let crash = [shop, pod, firing, ("alertname", "KubePodCrashLooping")];
+    let failure = [
+        shop,
+        ("job_name", "backup"),
+        firing,
+        ("alertname", "KubeJobFailed"),
+    ];
+    let series = [
+        gauge("up", exporter, &[("namespace", "monitoring")]),
+        gauge("kube_pod_owner", exporter, &owner),
+        gauge("up", "cart", &[shop, pod]),
+        gauge("ALERTS", exporter, &crash),
+        gauge("ALERTS", exporter, &failure),
+    ];
+    write_series(&node, None, &series)?;
+
+    let browser = &mut Browser::start()?;
+    open_and_check_page(
+        browser,
+        &node,
+        "services?var-job=cart",
+        &["runs as Deployment cart"],
+    )?;
+    expect_text(
+        browser,
+        &table_row("cart"),
+        "alert firing KubePodCrashLooping 1/1 up",
+    )?;
+    expect_text(
+        browser,
+        &table_row(exporter),
+        "alert firing KubeJobFailed 1/1 up",
+    )
+}
+
+#[test]
+fn the_arrow_keys_announce_the_values_of_a_chart() -> Result<()> {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+        return Ok(());
+    }
+
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(dir.path(), &[])?;
+    let end = SystemClock::new().now_ms();
+    let series = linear_series(end, ("queue_length", "shop"), NO_LABELS, (4711.0, 0.0));
+    write_series(&node, None, &[series])?;
+
+    let browser = &mut Browser::start()?;
+    open_and_check_page(
+        browser,
+        &node,
+        "graph?g0.expr=queue_length&g0.tab=graph",
+        &[],
+    )?;
+    // A canvas is 300 pixels wide until the chart has been drawn.
+    browser.wait_for_js("document.querySelector('.chart canvas').width > 300")?;
+    browser.eval_js("document.querySelector('.chart').focus()")?;
+    browser.press_key("ArrowLeft", 0)?;
+    let spoken = "document.querySelector('body > [role=status]').textContent.includes('4711')";
+    browser.wait_for_js(spoken).map(drop)
+}
