@@ -60,6 +60,7 @@ impl RestrictionPolicy {
             | "/query_range"
             | "/query_exemplars"
             | "/series"
+            | "/entities"
             | "/labels"
             | "/label/{name}/values"
             | "/search/metric_names"

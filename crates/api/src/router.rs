@@ -234,6 +234,15 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             route_get_or_post(changes::find_changes),
         )
         .add_route(
+            "/api/v1/entities",
+            GET_OR_POST,
+            SERIES,
+            ResponseMedia::Json,
+            WorkBound::Query,
+            "The service, workload, pod and node that each series belongs to",
+            route_get_or_post(changes::list_entities),
+        )
+        .add_route(
             "/api/v1/region",
             GET_OR_POST,
             NO_PARAMETERS,

@@ -7,6 +7,7 @@ use query::QueryError;
 
 use crate::curve::Group;
 use crate::describe::{Candidate, matches_all};
+use crate::entity::{Directory, names_object};
 use crate::family::{Family, group_rows};
 use crate::grid::Grid;
 use crate::reader::Reader;
@@ -28,20 +29,7 @@ pub(crate) fn is_daily(yesterday: Option<bool>, day_before: Option<bool>) -> boo
     yesterday == Some(true) && day_before != Some(false)
 }
 
-/// Turns the failure of a comparison with other days into a warning, because the changes of the
-/// period are known without it.
-pub(crate) fn or_warn<T>(
-    outcome: Result<T, QueryError>,
-    warnings: &mut Vec<String>,
-) -> Result<Option<T>, QueryError> {
-    match outcome {
-        Err(error) if !matches!(error, QueryError::Cancelled(_)) => {
-            warnings.push(format!("failed to compare with the previous days: {error}"));
-            Ok(None)
-        }
-        outcome => outcome.map(Some),
-    }
-}
+pub(crate) const COMPARE: &str = "compare with the previous days";
 
 /// Returns for each candidate whether it is daily.
 pub(crate) async fn find_daily(
@@ -74,11 +62,19 @@ async fn compare_with_day(
     let selectors = selectors_of(candidates.iter().map(|it| &it.1));
     let table = reader.new_table(grid, types.clone(), BTreeSet::new());
     let table = reader.read_into(table, &selectors).await?;
+    let mut directory = Directory::default();
+    let needs = Directory::needs_of(table.rows().map(|it| &it.labels));
+    Box::pin(directory.load(reader, needs, &[], grid.whole_range())).await?;
     let compare = move |budget: &model::seam::QueryBudget| {
         let Table { metrics, clues, .. } = table;
-        let targets = Targets::new(metrics.values().flat_map(|it| &it.rows), &clues, &grid);
+        let targets = Targets::new(
+            metrics.values().flat_map(|it| &it.rows),
+            &clues,
+            &directory,
+            &grid,
+        );
         let mut verdicts = BTreeMap::new();
-        for (key, rows) in group_rows(metrics) {
+        for (key, rows) in group_rows(metrics, &directory) {
             budget.check_cancellation_and_limits()?;
             let own = Vec::from_iter(candidates.iter().filter(|it| it.1.family == key));
             if own.is_empty() {
@@ -133,7 +129,7 @@ fn same_group(family: &Family<'_>, candidate: &Candidate) -> Group {
         matchers.retain(|matcher| {
             let mut dimensions = family.dimensions.iter();
             let is_of_replica = dimensions.any(|it| it.name == matcher.name() && it.is_of_replica);
-            !is_of_replica && !matches!(matcher.name(), "instance" | "pod")
+            !is_of_replica && !names_object(matcher.name())
         });
     }
     Group {

@@ -6,13 +6,25 @@ use std::ops::Range;
 use model::time::format_duration;
 use model::{Labels, METRIC_NAME, Matcher, TYPE_LABEL, UNIT_LABEL};
 
+use crate::entity::{Directory, Entity, names_object};
 use crate::family::{Family, FamilyKey, FamilyType};
 use crate::locate::{Criteria, Finding};
-use crate::report::{Change, Direction, Measure};
+use crate::report::{Change, Direction, Measure, Relation};
 use crate::scope::{Selector, any_of, format_selector};
 use crate::shift::{Curve, Shift};
-
+use crate::subject::Subject;
 use crate::targets::VERSION_LABEL;
+
+/// Labels that name the exporter of an object, or name the object in a way that nobody reads.
+const OPAQUE_LABELS: [&str; 7] = [
+    "instance",
+    "id",
+    "name",
+    "uid",
+    "pod_uid",
+    "container_id",
+    "image_id",
+];
 
 /// A change, with what its ranking and its comparison with other days need.
 #[derive(Clone)]
@@ -34,6 +46,12 @@ pub(crate) struct Describer<'a> {
     pub(crate) criteria: Criteria<'a>,
     /// The labels that tell the families of its metric apart.
     pub(crate) key_labels: &'a BTreeSet<String>,
+    /// Whether another family has the same labels, and differs only in what other series say of it.
+    pub(crate) has_namesake: bool,
+    pub(crate) subject: &'a Subject,
+    pub(crate) directory: &'a Directory,
+    /// The labels of the signal's series.
+    pub(crate) signal_labels: &'a Labels,
     /// The selectors of the search.
     pub(crate) scope: &'a [Selector],
     /// The selectors that the signal is computed from.
@@ -93,8 +111,21 @@ impl Describer<'_> {
         let input = self.inputs.iter().find(|it| self.reads_family(it));
         let is_borrowed =
             |member: &usize| family.replica_of(*member).born_at > grid.baseline_steps / 2;
+        let entity = self.entity_of(&involved, &finding);
+        let relation = self.subject.relation_of(&entity);
+        let is_in_signal = |name: &String| {
+            let is_selected = |it: &Matcher| it.name() == name && !it.matches_empty();
+            self.signal_labels.get(name).is_some()
+                || input.is_some_and(|it| it.iter().any(is_selected))
+        };
+        let input = input.filter(|_| relation != Relation::Foreign);
+        let repeats_signal = input.is_some() && location.iter().all(is_in_signal);
         let change = Change {
-            score: self.score(&finding, &location, input),
+            score: self.score(&finding, relation, input.map(|_| repeats_signal)),
+            entity,
+            relation,
+            repeats_signal,
+            repeats_fact: false,
             expr: self.expr_of(&finding, &matchers),
             labels,
             location,
@@ -171,10 +202,29 @@ impl Describer<'_> {
         }
     }
 
+    /// Returns what the `involved` members of a finding belong to.
+    fn entity_of(&self, involved: &[usize], finding: &Finding) -> Entity {
+        let members = if involved.is_empty() {
+            &finding.group.members
+        } else {
+            involved
+        };
+        let labels = members.iter().map(|it| &self.family.members[*it].labels);
+        let distinct = BTreeSet::from_iter(labels.map(Directory::identifying_labels));
+        let entities = Vec::from_iter(distinct.iter().map(|it| self.directory.entity_of(it)));
+        Entity::common(entities.iter())
+    }
+
     fn location_of(&self, labels: &Labels) -> Vec<String> {
         let family = self.family;
+        let first = family.members.first().map(|it| &it.labels);
+        let describes_object = first.is_some_and(|it| self.directory.object_of(it).is_some());
         let is_distinctive = |name: &&str| match *name {
             VERSION_LABEL => true,
+            name if describes_object && OPAQUE_LABELS.contains(&name) => false,
+            "container" | "reason" if describes_object => {
+                *name == "reason" || labels.metric_name().contains("container")
+            }
             "instance" if family.service.targets > 1 => true,
             _ => family.dimensions.iter().any(|it| it.name == *name),
         };
@@ -217,6 +267,15 @@ impl Describer<'_> {
                 }
             }),
         );
+
+        let of_object = |name: &str| names_object(name.strip_prefix("exported_").unwrap_or(name));
+        let first = labels().next().filter(|_| self.has_namesake);
+        for (name, _) in first.into_iter().flatten().filter(|it| of_object(it.0)) {
+            let values = BTreeSet::from_iter(labels().map(|it| it.get(name).unwrap_or("")));
+            if matchers.iter().all(|it| it.name() != name) {
+                matchers.extend(any_of(name, values));
+            }
+        }
 
         // A version from an info metric, or the absence of a label, is no label of the series.
         for dimension in &family.dimensions {
@@ -298,18 +357,15 @@ impl Describer<'_> {
         self.has_metric_of(selector) && selector.iter().filter(is_for_members).all(fits)
     }
 
-    fn score(&self, finding: &Finding, location: &[String], input: Option<&Selector>) -> f64 {
+    /// `repeats_signal` is `None` unless the signal is computed from the finding's metric.
+    fn score(&self, finding: &Finding, relation: Relation, repeats_signal: Option<bool>) -> f64 {
         let coincidence = self.criteria.coincidence(&finding.curve, &finding.shift);
-        let is_named_by = |selector: &Selector, name: &String| {
-            (selector.iter()).any(|it| it.name() == name && !it.matches_empty())
-        };
-        let relevance = match input {
+        let relevance = match repeats_signal {
             // It shows where the signal changed.
-            Some(input) if location.iter().any(|name| !is_named_by(input, name)) => 1.5,
-            // It only repeats the signal.
-            Some(_) => 0.5,
-            // It may only have begun to be monitored.
-            None if self.family.service.is_new => 0.2,
+            Some(false) => 1.5,
+            Some(true) => 0.5,
+            // It may only have begun to be monitored, or it cannot affect the subject.
+            None if self.family.service.is_new || relation == Relation::Foreign => 0.2,
             // It repeats the metrics that it is recorded from.
             None if self.family.key.0.metric_name().contains(':') => 0.7,
             // It shows where else the symptom is.

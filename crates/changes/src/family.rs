@@ -10,12 +10,11 @@ use std::hash::Hash;
 
 use model::{Labels, METRIC_NAME, TYPE_LABEL, UNIT_LABEL};
 
+use crate::entity::{Directory, Entity, is_service_label};
 use crate::grid::Grid;
 use crate::resample::Part;
 use crate::table::{Metric, Row, base_name};
-use crate::targets::{
-    SERVICE_LABELS, Service, Target, Targets, VERSION_LABEL, service_of, target_of,
-};
+use crate::targets::{Service, Target, Targets, VERSION_LABEL, service_of, target_of};
 
 /// Series that differ in these labels are no peers, in addition to those of different services.
 const SEPARATING_LABELS: [&str; 4] = ["container", "deployment", "quantile", "le"];
@@ -71,8 +70,9 @@ impl FamilyType {
     }
 }
 
-/// What identifies a family: its metric name and the labels of its service, and its type.
-pub(crate) type FamilyKey = (Labels, FamilyType);
+/// What identifies a family: its metric name and the labels of its service, its type, and what other
+/// series say about its workload and environment.
+pub(crate) type FamilyKey = (Labels, FamilyType, Entity);
 
 /// One series of a family, or all series of one histogram.
 pub(crate) struct Member {
@@ -119,15 +119,20 @@ pub(crate) struct Family<'t> {
 }
 
 /// Sorts the rows of all metrics into families. The count of a histogram is also a counter.
-pub(crate) fn group_rows(metrics: BTreeMap<String, Metric>) -> BTreeMap<FamilyKey, Vec<Row>> {
+pub(crate) fn group_rows(
+    metrics: BTreeMap<String, Metric>,
+    directory: &Directory,
+) -> BTreeMap<FamilyKey, Vec<Row>> {
     let mut families: BTreeMap<FamilyKey, Vec<Row>> = BTreeMap::new();
     let mut add = |row: Row, family_type| {
         let key = row.labels.filter_labels_by_name(|name| {
-            name == METRIC_NAME
-                || SERVICE_LABELS.contains(&name)
-                || SEPARATING_LABELS.contains(&name)
+            name == METRIC_NAME || is_service_label(name) || SEPARATING_LABELS.contains(&name)
         });
-        families.entry((key, family_type)).or_default().push(row);
+        let peers = directory.peer_group_of(&row.labels);
+        families
+            .entry((key, family_type, peers))
+            .or_default()
+            .push(row);
     };
     for (name, metric) in metrics {
         for row in metric.rows {

@@ -132,6 +132,18 @@ impl Grid {
         }
     }
 
+    /// Returns the time at which the first step of the period begins.
+    pub(crate) fn period_start(&self) -> i64 {
+        self.period_first - self.step
+    }
+
+    /// Returns the range in which facts are looked for: the period, and the baseline if that leads
+    /// up to it.
+    pub(crate) fn objects_range(&self) -> TimeRange {
+        let mut ranges = self.windows().into_iter().map(|it| it.range_to_read());
+        ranges.next_back().unwrap_or(self.whole_range())
+    }
+
     /// Whether the period follows the baseline directly.
     pub(crate) fn is_contiguous(&self) -> bool {
         self.time(self.baseline_steps - 1) + self.step == self.period_first

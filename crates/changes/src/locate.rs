@@ -7,28 +7,35 @@ use model::Failure;
 use model::seam::QueryBudget;
 
 use crate::curve::Group;
+use crate::effect::Effect;
 use crate::family::{Dimension, Family};
 use crate::grid::Grid;
 use crate::report::Measure;
-use crate::shift::{Curve, Resolution, Shift};
+use crate::shift::{Curve, Shift};
 
 /// The share by which a change is unusual by itself, and by which it is even if the signal shows
 /// nothing of it.
-const CLEAR_SHARE: (f64, f64) = (0.25, 0.6);
-/// The distance in units of noise and the share that suffice for a change that coincides with one of the signal.
-const WEAK: (f64, f64) = (3.0, 0.01);
+pub(crate) const CLEAR_SHARE: f64 = 0.25;
+const CLEAR_SHARE_IF_UNRELATED: f64 = 0.6;
+/// The same for a brief change.
+const DRASTIC_SHARE: f64 = 0.9;
+const DRASTIC_SHARE_IF_UNRELATED: f64 = 0.99;
+/// The distance in units of noise and the share that suffice for a change that coincides with one
+/// of the signal.
+const WEAK_DEVIATIONS: f64 = 3.0;
+const WEAK_SHARE: f64 = 0.01;
 /// The correlation with which a weak change coincides with the signal's, and with which a certain
 /// but small one shows that a noisy signal has changed too.
-const MIN_CORRELATION: (f64, f64) = (0.4, 0.8);
+const MIN_CORRELATION: f64 = 0.4;
+const MIN_CORRELATION_IF_CALM: f64 = 0.8;
 /// A change that is confined to more values of a label than this counts as one of all.
 const MAX_VALUES: usize = 3;
 /// The factor by which the change of a part must exceed that of the rest for the part to be named.
 const CONTRAST: f64 = 3.0;
 const MAX_PEERS: usize = 16;
 /// How many changes of one metric and service are kept, without and with a label to rank.
-const MAX_FINDINGS: (usize, usize) = (50, 500);
-/// What [`CLEAR_SHARE`] is for a brief change.
-const DRASTIC_SHARE: (f64, f64) = (0.9, 0.99);
+const MAX_FINDINGS: usize = 50;
+const MAX_FINDINGS_BY_LABEL: usize = 500;
 
 /// Decides which shifts count as changes.
 #[derive(Clone, Copy)]
@@ -58,12 +65,12 @@ impl Criteria<'_> {
         Some(curve.correlation(signal, self.grid).abs())
     }
 
-    fn find_change(&self, curve: &Curve) -> Option<Shift> {
+    pub(crate) fn find_change(&self, curve: &Curve) -> Option<Shift> {
         let grid = self.grid;
         // The more series there are, the further some of them stray by chance.
         let clear = 4.0 + 1.5 * (self.series.max(10) as f64).log10();
         let (min_steps, deviations) = match self.signal_shift {
-            Some(signal) => (min_steps(grid).min(signal.steps.len()), WEAK.0),
+            Some(signal) => (min_steps(grid).min(signal.steps.len()), WEAK_DEVIATIONS),
             None => (min_steps(grid), clear),
         };
         let shift = curve.find_shift(grid, min_steps, deviations)?;
@@ -72,26 +79,27 @@ impl Criteria<'_> {
         let is_old = shift.onset < grid.baseline_steps * 3 / 4;
         let coincidence = self.coincidence(curve, &shift);
         let is_unrelated =
-            self.signal_shift.is_none() && coincidence.is_some_and(|it| it < MIN_CORRELATION.0);
+            self.signal_shift.is_none() && coincidence.is_some_and(|it| it < MIN_CORRELATION);
         let share = if is_unrelated {
-            CLEAR_SHARE.1
+            CLEAR_SHARE_IF_UNRELATED
         } else {
-            CLEAR_SHARE.0
+            CLEAR_SHARE
         };
         let is_brief = shift.steps.len() < grid.period_steps / 5
             && match is_unrelated {
-                true => shift.share() < DRASTIC_SHARE.1,
-                false => shift.is_over && shift.share() < DRASTIC_SHARE.0,
+                true => shift.share() < DRASTIC_SHARE_IF_UNRELATED,
+                false => shift.is_over && shift.share() < DRASTIC_SHARE,
             };
         let is_clear = reaches((clear, share))
             && shift.is_sustained
             && !is_brief
             && (!is_old || self.signal_shift.is_some());
         let correlation = match self.signal_shift {
-            Some(_) => MIN_CORRELATION.0,
-            None => MIN_CORRELATION.1,
+            Some(_) => MIN_CORRELATION,
+            None => MIN_CORRELATION_IF_CALM,
         };
-        (is_clear || reaches(WEAK) && coincidence >= Some(correlation)).then_some(shift)
+        (is_clear || reaches((WEAK_DEVIATIONS, WEAK_SHARE)) && coincidence >= Some(correlation))
+            .then_some(shift)
     }
 }
 
@@ -196,24 +204,6 @@ fn groups_to_test(family: &Family<'_>) -> Vec<Group> {
     groups
 }
 
-/// How far a group moved in the direction of a shift.
-#[derive(Clone, Copy, Default)]
-struct Effect {
-    /// As a multiple of the lower of its two levels.
-    relative: f64,
-    /// In its unit, for the durations and sizes of a histogram. A delay that all routes suffer is a
-    /// large share of only the fast ones.
-    absolute: Option<f64>,
-}
-
-impl Effect {
-    /// Whether it is at least `factor` times `other` in either respect.
-    fn reaches(self, factor: f64, other: Self) -> bool {
-        let absolute = self.absolute.zip(other.absolute);
-        self.relative >= factor * other.relative || absolute.is_some_and(|(a, b)| a >= factor * b)
-    }
-}
-
 /// The search of a family for the changes of one measure.
 struct Search<'a> {
     family: &'a Family<'a>,
@@ -274,7 +264,7 @@ impl Search<'_> {
             }
             _ => self.findings.push(finding),
         }
-        if self.findings.len() > 2 * MAX_FINDINGS.1 {
+        if self.findings.len() > 2 * MAX_FINDINGS_BY_LABEL {
             self.keep_strongest();
         }
     }
@@ -282,8 +272,8 @@ impl Search<'_> {
     fn keep_strongest(&mut self) {
         (self.findings).sort_by(|a, b| b.shift.strength().total_cmp(&a.shift.strength()));
         self.findings.truncate(match self.criteria.by {
-            None => MAX_FINDINGS.0,
-            Some(_) => MAX_FINDINGS.1,
+            None => MAX_FINDINGS,
+            Some(_) => MAX_FINDINGS_BY_LABEL,
         });
     }
 
@@ -294,35 +284,31 @@ impl Search<'_> {
 
     /// Returns how far a group moved in the steps of `shift`, or `None` if it had no values then.
     fn effect(&self, group: &Group, curve: &Curve, shift: &Shift) -> Option<Effect> {
-        let (before, after) = curve.levels(shift, self.criteria.grid)?;
-        // Rises from zero are compared by their size per series.
-        let least = match curve.resolution {
-            Resolution::Events(replicas) => group.members.len() as f64 / replicas / 3600.0,
-            _ => (shift.before.abs() / 100.0).max(1e-12),
-        };
-        let distance = shift.sign() * (after - before);
         let is_distribution = self.family.measures().contains(&Measure::Mean);
-        Some(Effect {
-            relative: distance / (before.abs().min(after.abs()) + least),
-            absolute: is_distribution.then_some(distance),
-        })
+        Effect::of(
+            curve,
+            group.members.len(),
+            is_distribution,
+            shift,
+            self.criteria.grid,
+        )
     }
 
     fn own_effect(&self, finding: &Finding) -> Effect {
         (self.effect(&finding.group, &finding.curve, &finding.shift)).unwrap_or_default()
     }
 
-    /// Returns whether `group` moved at least `factor` times as far as a finding, in its steps.
+    /// Returns whether `group` may have moved at least `factor` times as far as a finding, in its steps.
     fn has_moved(&self, group: &Group, factor: f64, finding: &Finding) -> Option<bool> {
         let effect = self.effect(group, &self.curve_of(group), &finding.shift)?;
-        Some(effect.reaches(factor, self.own_effect(finding)))
+        Some(effect.may_reach(factor, self.own_effect(finding)))
     }
 
     fn is_explained(&self, finding: &Finding) -> bool {
         let (effect, side) = (self.own_effect(finding), finding.shift.sign() > 0.0);
         let is_explained = |member: &usize| {
             let explained = self.explained[*member][usize::from(side)];
-            explained.relative > 0.0 && explained.reaches(1.0 / CONTRAST, effect)
+            explained.relative > 0.0 && explained.may_reach(1.0 / CONTRAST, effect)
         };
         finding.group.members.iter().all(is_explained)
     }

@@ -33,6 +33,14 @@ fn subsystem(change: &Change) -> Vec<&str> {
     words.take(2).collect()
 }
 
+/// Whether `recorded` is named `level:metric:operations` after the metric of `other`, for the same
+/// entity.
+fn is_recorded_from(recorded: &Change, other: &Change) -> bool {
+    let stem = |name: &'_ str| base_name(name).trim_end_matches("_total").to_owned();
+    let metric = recorded.labels.metric_name().split(':').nth(1).map(stem);
+    metric == Some(stem(other.labels.metric_name())) && recorded.entity.is_same_thing(&other.entity)
+}
+
 /// Whether `b` says nothing that `a` does not. All steps at one time correlate, so that alone would
 /// hide a cause behind its symptom.
 fn is_near_duplicate(a: &Candidate, b: &Candidate, grid: &Grid) -> bool {
@@ -50,9 +58,20 @@ fn is_near_duplicate(a: &Candidate, b: &Candidate, grid: &Grid) -> bool {
         return a.family.1.is_counter() && is_same_place && correlation() < -0.5;
     }
 
+    if let Some((recorded, other)) = [(first, second), (second, first)]
+        .into_iter()
+        .find(|it| it.0.labels.metric_name().contains(':'))
+        && is_recorded_from(recorded, other)
+    {
+        return correlation() >= MIN_DUPLICATE_CORRELATION;
+    }
+
     let is_same_target = ["job", "instance"]
         .iter()
         .all(|name| first.labels.get(name) == second.labels.get(name));
+    if !first.entity.is_same_thing(&second.entity) {
+        return false;
+    }
     if first.direction == Direction::Vanished && second.direction == Direction::Vanished {
         return is_same_target && (first.since - second.since).abs() <= 2 * grid.step;
     }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use model::seam::QueryBudget;
-use model::{Failure, METRIC_NAME, MatchOp, Matcher, StepGrid, TimeRange};
+use model::seam::{QueryBudget, SeriesData};
+use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, StepGrid, TimeRange};
 use promql::Expr;
 use query::{
     Frontend, MissingRegions, Options, QueryError, REGION_LABEL, RawSelection, ResultMemory,
@@ -19,6 +19,27 @@ use crate::table::{MetricTypes, Table};
 const MAX_SERIES: usize = 2_000_000;
 /// The memory for the searched series if that of a query is unlimited.
 const DEFAULT_CAPACITY: u64 = 1 << 30;
+
+fn too_many_series() -> QueryError {
+    QueryError::Execution(format!(
+        "the search covers more than {MAX_SERIES} series; select fewer with match[]"
+    ))
+}
+
+/// Turns the failure of a `task` into a warning, because the rest of the result is known without it.
+pub(crate) fn or_warn<T>(
+    outcome: Result<T, QueryError>,
+    task: &str,
+    warnings: &mut Vec<String>,
+) -> Result<Option<T>, QueryError> {
+    match outcome {
+        Err(error) if !matches!(error, QueryError::Cancelled(_)) => {
+            warnings.push(format!("failed to {task}: {error}"));
+            Ok(None)
+        }
+        outcome => outcome.map(Some),
+    }
+}
 
 pub(crate) struct Reader<'a> {
     pub(crate) frontend: &'a Frontend,
@@ -92,6 +113,33 @@ impl<'a> Reader<'a> {
         Ok(Box::pin(lookup).await?.iter().map(str::to_owned).collect())
     }
 
+    /// Returns the label sets of `selectors`. A `limit` of 0 is none.
+    pub(crate) async fn series(
+        &self,
+        selectors: Vec<Selector>,
+        range: TimeRange,
+        limit: usize,
+    ) -> Result<Vec<Labels>, QueryError> {
+        if selectors.is_empty() {
+            return Ok(Vec::new());
+        }
+        let options = Options {
+            counts_as_metric_read: false,
+            ..self.next_options()?
+        };
+        let limit = (1..=MAX_SERIES).contains(&limit).then_some(limit);
+        let limit = limit.unwrap_or(MAX_SERIES + 1);
+        let series = Box::pin(
+            self.frontend
+                .lookup_series(selectors, range, limit, &options),
+        )
+        .await?;
+        match series.len() > MAX_SERIES {
+            true => Err(too_many_series()),
+            false => Ok(series),
+        }
+    }
+
     pub(crate) async fn metric_types(&self) -> Result<MetricTypes, QueryError> {
         // The search may not need a region that is missing. If it does, its other lookups say so.
         let options = Options {
@@ -127,32 +175,52 @@ impl<'a> Reader<'a> {
         }
         table.expect_names(names.iter().map(String::as_str));
 
-        let available = self.available_regions()?;
         let mut selections = Vec::new();
         for window in grid.windows() {
-            selections.extend(selectors.iter().map(|selector| RawSelection {
-                matchers: selector.iter().chain(&available).cloned().collect(),
-                range: window.range_to_read(),
-            }));
+            selections.extend((selectors.iter()).map(|it| (it.clone(), window.range_to_read())));
         }
-        let (per_window, mut count) = (selectors.len(), 0);
-        let add = move |table: &mut Table, selection: usize, series: &_| {
+        let per_window = selectors.len();
+        let add = move |table: &mut Table, selection: usize, series: &SeriesData| {
+            table.add(selection / per_window, series)
+        };
+        self.read_raw(selections, table, add).await
+    }
+
+    /// Passes each series of `selections` to `add`, with the position of its selection. `add`
+    /// returns the bytes that it retains.
+    pub(crate) async fn read_raw<T: Send + 'static>(
+        &mut self,
+        selections: Vec<(Selector, TimeRange)>,
+        accumulator: T,
+        mut add: impl FnMut(&mut T, usize, &SeriesData) -> usize + Send + 'static,
+    ) -> Result<T, QueryError> {
+        let available = self.available_regions()?;
+        let selections =
+            Vec::from_iter(
+                selections
+                    .into_iter()
+                    .map(|(selector, range)| RawSelection {
+                        matchers: selector.into_iter().chain(available.clone()).collect(),
+                        range,
+                    }),
+            );
+        let mut count = 0;
+        let add = move |accumulator: &mut T, selection: usize, series: &SeriesData| {
             count += 1;
             if count > MAX_SERIES {
-                return Err(QueryError::Execution(format!(
-                    "the search covers more than {MAX_SERIES} series; select fewer with match[]"
-                )));
+                return Err(too_many_series());
             }
-            Ok(table.add(selection / per_window, series) as u64)
+            Ok(add(accumulator, selection, series) as u64)
         };
         let options = Options {
             counts_as_metric_read: false,
             ..self.next_options()?
         };
-        let read = (self.frontend).select_raw_samples("changes", selections, &options, table, add);
-        let table = Box::pin(read).await?;
+        let frontend = self.frontend;
+        let read = frontend.select_raw_samples("changes", selections, &options, accumulator, add);
+        let accumulator = Box::pin(read).await?;
         self.held.push(options.memory);
-        Ok(table)
+        Ok(accumulator)
     }
 
     /// Returns a matcher that leaves out the optional regions that have not responded. A read of

@@ -2,6 +2,8 @@
 
 use model::Labels;
 
+use crate::entity::Entity;
+
 /// What a search has found.
 #[derive(Clone, Debug)]
 pub struct Report {
@@ -9,6 +11,13 @@ pub struct Report {
     pub step: i64,
     /// The signal, if the request had one and it has values.
     pub signal: Option<SignalSummary>,
+    /// The fields that all entities of the signal share.
+    pub subject: Entity,
+    /// What happened to workloads and nodes. The facts of one follow each other in order, and the
+    /// most relevant one is first.
+    pub facts: Vec<Fact>,
+    /// What the facts cannot cover.
+    pub missing_sources: Vec<MissingSource>,
     /// The changes, the most relevant first.
     pub changes: Vec<Change>,
     /// The changes that also happened at this time on the previous days.
@@ -36,10 +45,130 @@ pub struct SignalSummary {
     pub threshold: Option<Threshold>,
     /// When the series began to change, if it did.
     pub since: Option<i64>,
+    /// How it moves, if that is steady and did not change.
+    pub trend: Option<Trend>,
     /// Whether the request's expression is a condition that was met in the period.
     pub meets_condition: bool,
     /// Whether it also changed at this time on the previous days.
     pub is_daily: bool,
+}
+
+/// A steady rise or fall.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Trend {
+    /// The slope.
+    pub per_second: f64,
+    /// The threshold or else zero, and when it gets there, if it moves towards either.
+    pub reaches: Option<(f64, i64)>,
+}
+
+/// How an entity relates to what the signal is about, the closest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Relation {
+    /// The signal is about it.
+    Own,
+    /// The subject or a dependency runs on this node, or needs one.
+    Node,
+    /// The subject calls it, directly or through others.
+    Dependency,
+    /// It is in the subject's namespace, or runs on the node that the signal is about.
+    Neighbour,
+    /// No relation is known.
+    Elsewhere,
+    /// It is in another region, tenant, cluster or environment.
+    Foreign,
+}
+
+impl Relation {
+    /// Returns the name in the HTTP API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Own => "own",
+            Self::Node => "node",
+            Self::Dependency => "dependency",
+            Self::Neighbour => "neighbour",
+            Self::Elsewhere => "elsewhere",
+            Self::Foreign => "foreign",
+        }
+    }
+}
+
+/// What a fact is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FactKind {
+    /// A new image, limit, request or revision.
+    Rollout,
+    /// An edit of another object or setting.
+    Configuration,
+    /// More requests, or more use of a node.
+    Load,
+    /// Another number of replicas.
+    Scaling,
+    /// The state of a node.
+    Node,
+    /// A volume that is full or not bound.
+    Volume,
+    /// A quota that is used up.
+    Quota,
+    /// Pods that cannot be created or scheduled.
+    Unschedulable,
+    /// Containers that cannot be pulled or started.
+    Waiting,
+    /// Containers, pods or jobs that were killed or have failed.
+    Termination,
+    /// Pods that are not ready.
+    Readiness,
+}
+
+impl FactKind {
+    /// Returns the name in the HTTP API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Rollout => "rollout",
+            Self::Configuration => "configuration",
+            Self::Load => "load",
+            Self::Scaling => "scaling",
+            Self::Node => "node",
+            Self::Volume => "volume",
+            Self::Quota => "quota",
+            Self::Unschedulable => "unschedulable",
+            Self::Waiting => "waiting",
+            Self::Termination => "termination",
+            Self::Readiness => "readiness",
+        }
+    }
+}
+
+/// Something that happened to a workload, a service, a node or a namespace.
+#[derive(Clone, Debug)]
+pub struct Fact {
+    /// What it is about.
+    pub kind: FactKind,
+    /// What it happened to.
+    pub entity: Entity,
+    /// The name of that for people.
+    pub name: String,
+    /// How that relates to the signal.
+    pub relation: Relation,
+    /// What happened, without the name and the time.
+    pub text: String,
+    /// When it began, unless that was before the baseline.
+    pub time: Option<i64>,
+    /// When it ended, if it lasted and is over.
+    pub until: Option<i64>,
+    /// Whether it is a state, and not a single event.
+    pub is_lasting: bool,
+    /// Whether something went wrong, and was not only done.
+    pub is_failure: bool,
+}
+
+/// A metric that lacks samples in the period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MissingSource {
+    /// Its name.
+    pub metric: &'static str,
+    /// What is unknown without it.
+    pub shows: &'static str,
 }
 
 /// The comparison of a signal with a constant.
@@ -113,6 +242,10 @@ pub struct Change {
     pub labels: Labels,
     /// The names of those labels that tell the series from the others of their job.
     pub location: Vec<String>,
+    /// What all the series belong to.
+    pub entity: Entity,
+    /// How that relates to the signal.
+    pub relation: Relation,
     /// What `before` and `after` are.
     pub measure: Measure,
     /// How it changed.
@@ -129,6 +262,10 @@ pub struct Change {
     pub is_compared_with_peers: bool,
     /// Whether the signal is computed from this metric.
     pub is_signal_input: bool,
+    /// Whether it says no more than the signal does.
+    pub repeats_signal: bool,
+    /// Whether it says no more than the facts about its entity do.
+    pub repeats_fact: bool,
     /// A PromQL expression that draws the change.
     pub expr: String,
     /// The relevance, which is comparable only within one report.
@@ -174,4 +311,6 @@ pub struct Event {
     pub kind: EventKind,
     /// The labels of the target, and `version` for a new version.
     pub labels: Labels,
+    /// What the target belongs to.
+    pub entity: Entity,
 }

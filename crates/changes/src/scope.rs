@@ -1,5 +1,5 @@
-//! Selects the series that are related to a signal: those of its jobs, namespaces and hosts, and of
-//! the jobs that its services call.
+//! Selects the series that are related to a subject: those of its jobs, namespaces and hosts, and
+//! of the services that it calls.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,10 @@ use model::{METRIC_NAME, MatchOp, Matcher, TimeRange};
 use promql::{ExprKind, ParseOptions};
 use query::{QueryError, format_matcher};
 
+use crate::calls::Party;
+use crate::entity::{Directory, Field};
 use crate::reader::Reader;
-use crate::table::Table;
-use crate::targets::SERVICE_LABELS;
+use crate::subject::Subject;
 
 /// Of a job with more instances, only those of the signal are searched, if they are fewer.
 const MAX_INSTANCES: usize = 200;
@@ -49,117 +50,107 @@ pub(crate) fn format_selector(matchers: &[Matcher]) -> String {
     }
 }
 
-/// The series to search for a signal.
-pub(crate) struct Scope {
-    pub(crate) selectors: Vec<Selector>,
-    jobs: BTreeSet<String>,
-    /// The region, tenant, cluster and environment of the signal.
-    surroundings: Vec<Matcher>,
-}
-
 fn as_strs(values: &BTreeSet<String>) -> impl Iterator<Item = &str> {
     values.iter().map(String::as_str)
 }
 
-impl Scope {
-    /// Returns `None` if the series of `inputs` have no job.
-    pub(crate) async fn related_to(
-        reader: &Reader<'_>,
-        inputs: &[Selector],
-        range: TimeRange,
-    ) -> Result<Option<Self>, QueryError> {
-        if inputs.is_empty() {
-            return Ok(None);
-        }
-        let values = async |name: &str| reader.label_values(name, inputs, range).await;
-        let jobs = values("job").await?;
-        let Some(job) = any_of("job", as_strs(&jobs)) else {
-            return Ok(None);
-        };
-        // Related series need not have these labels, but must not have other values.
-        let unless_absent = async |name: &str| -> Result<Option<Matcher>, QueryError> {
-            let values = values(name).await?;
-            let values = as_strs(&values).chain([""]);
-            Ok(any_of(name, values).filter(|it| it.match_op() == MatchOp::Regex))
-        };
-        let mut surroundings = Vec::new();
-        for name in [
-            query::REGION_LABEL,
-            "__tenant_id__",
-            "cluster",
-            "env",
-            "environment",
-        ] {
-            surroundings.extend(unless_absent(name).await?);
-        }
+/// Returns selectors for the metrics `names` of the objects in `namespaces`.
+pub(crate) fn in_namespaces(names: &[&str], namespaces: &BTreeSet<String>) -> Vec<Selector> {
+    let selector = |label| {
+        let names = any_of(METRIC_NAME, names.iter().copied()).into_iter();
+        Vec::from_iter(names.chain(any_of(label, as_strs(namespaces))))
+    };
+    let mut honoured = selector("namespace");
+    honoured.push(Matcher::equal("exported_namespace", ""));
+    vec![honoured, selector("exported_namespace")]
+}
 
-        let instances = values("instance").await?;
-        let mut of_jobs =
-            Vec::from_iter([job].into_iter().chain(unless_absent("namespace").await?));
-        let all = (reader.label_values("instance", std::slice::from_ref(&of_jobs), range)).await?;
-        let is_fleet = all.len() > MAX_INSTANCES && instances.len() <= MAX_INSTANCES;
-        of_jobs.extend(any_of("instance", as_strs(&instances)).filter(|_| is_fleet));
-
-        let other_jobs = Matcher::new("job", MatchOp::NotRegex, alternatives(as_strs(&jobs))).ok();
-        let namespace = any_of("namespace", as_strs(&values("namespace").await?));
-        let nodes = values("node").await?;
-        let others = (namespace.map(|it| vec![it]).into_iter())
-            .chain(selectors_of_hosts(&instances, &nodes))
-            .map(|selector| selector.into_iter().chain(other_jobs.clone()).collect());
-        let selectors = [of_jobs].into_iter().chain(others);
-        let selectors = selectors.map(|it: Selector| [it, surroundings.clone()].concat());
-        Ok(Some(Self {
-            selectors: selectors.collect(),
-            jobs,
-            surroundings,
-        }))
-    }
-
-    /// Returns a selector for all jobs in the signal's surroundings.
-    pub(crate) fn all_jobs(&self) -> Selector {
-        let has_job = Matcher::new("job", MatchOp::NotEqual, "");
-        has_job
-            .into_iter()
-            .chain(self.surroundings.clone())
-            .collect()
-    }
-
-    /// Returns a selector for the jobs that a label of the signal's jobs names, such as
-    /// `upstream="db"`, unless `table` has them already.
-    pub(crate) fn called_jobs(&self, table: &Table, jobs: &BTreeSet<String>) -> Option<Selector> {
-        let (mut named, mut known) = (BTreeSet::new(), BTreeSet::new());
-        for row in table.rows() {
-            let job = row.labels.get("job").unwrap_or("");
-            known.insert(job);
-            if self.jobs.contains(job) {
-                let labels = row.labels.iter();
-                let values = labels.filter(|(name, _)| !SERVICE_LABELS.contains(name));
-                // A value may be an address, such as `db.shop.svc:5432`.
-                let values = values.flat_map(|(_, it)| [Some(it), it.split(['.', ':']).next()]);
-                named.extend(values.flatten().filter(|value| jobs.contains(*value)));
-            }
-        }
-        let job = any_of("job", named.difference(&known).copied())?;
-        Some([&[job], &self.surroundings[..]].concat())
+/// Returns an address without its port.
+pub(crate) fn host_of(instance: &str) -> &str {
+    match instance.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        _ => instance,
     }
 }
 
-/// Returns selectors for the other exporters on the hosts of `instances`, and for the node
-/// exporters of the Kubernetes `nodes`.
-fn selectors_of_hosts(instances: &BTreeSet<String>, nodes: &BTreeSet<String>) -> Vec<Selector> {
-    let hosts = as_strs(instances).map(|instance| match instance.rsplit_once(':') {
-        Some((host, port)) if port.parse::<u16>().is_ok() => host,
-        _ => instance,
-    });
-    let hosts = BTreeSet::from_iter(hosts.chain(as_strs(nodes)));
+/// Returns the selectors of the series to search, or none if the subject has no job, namespace or
+/// node. `inputs` select its own series, and everything on the `strained` nodes is searched.
+pub(crate) async fn selectors_around(
+    reader: &Reader<'_>,
+    subject: &Subject,
+    inputs: &[Selector],
+    strained: &BTreeSet<String>,
+    directory: &Directory,
+    range: TimeRange,
+) -> Result<Vec<Selector>, QueryError> {
+    let origins = subject.origins.iter().map(|it| &it.0);
+    let (targets, others): (Vec<_>, Vec<_>) = (origins.clone())
+        .partition(|it| it.get("job").is_some() && directory.object_of(it).is_none());
+    let values = |name: &str| BTreeSet::from_iter(targets.iter().filter_map(|it| it.get(name)));
+    let (jobs, instances) = (values("job"), values("instance"));
+
+    let mut selectors = Vec::new();
+    if let Some(job) = any_of("job", jobs.iter().copied()) {
+        let namespace = any_of("namespace", values("namespace").into_iter().chain([""]));
+        let mut of_jobs = vec![job];
+        of_jobs.extend(namespace.filter(|it| it.match_op() == MatchOp::Regex));
+        let all = (reader.label_values("instance", std::slice::from_ref(&of_jobs), range)).await?;
+        let is_fleet = all.len() > MAX_INSTANCES && instances.len() <= MAX_INSTANCES;
+        of_jobs.extend(any_of("instance", instances.iter().copied()).filter(|_| is_fleet));
+        selectors.push(of_jobs);
+    }
+
+    let spellings = Field::Namespace.label_names().iter().copied();
+    let is_used =
+        |name: &&str| *name == "namespace" || origins.clone().any(|it| it.get(name).is_some());
+    let spellings = spellings.chain(["exported_namespace"]).filter(is_used);
+    let namespaces = spellings.filter_map(|name| any_of(name, as_strs(&subject.namespaces)));
+    let hosts = directory.hosts_of(&subject.hosts);
+    let hosts = as_strs(&hosts).chain(instances.into_iter().map(host_of));
+    let other_jobs = Matcher::new("job", MatchOp::NotRegex, alternatives(jobs.iter().copied()));
+    let other_jobs = other_jobs.ok().filter(|_| !jobs.is_empty());
+    let around = (namespaces.chain(any_of("node", as_strs(strained))))
+        .map(|matcher| vec![matcher])
+        .chain(selectors_of_hosts(&hosts.collect(), &subject.hosts));
+    selectors.extend(around.map(|it| it.into_iter().chain(other_jobs.clone()).collect()));
+    if !selectors.is_empty() && !others.is_empty() {
+        selectors.extend_from_slice(inputs);
+    }
+    let surroundings = subject.matchers();
+    Ok(Vec::from_iter(
+        selectors.iter().map(|it| [&it[..], &surroundings].concat()),
+    ))
+}
+
+/// Returns selectors for the other exporters on `hosts`, and for the node exporters of the
+/// Kubernetes `nodes`.
+fn selectors_of_hosts(hosts: &BTreeSet<&str>, nodes: &BTreeSet<String>) -> Vec<Selector> {
     if hosts.is_empty() || hosts.len() > MAX_INSTANCES {
         return Vec::new();
     }
-    let pattern = format!("({})(:[0-9]+)?", alternatives(hosts));
+    let pattern = format!("({})(:[0-9]+)?", alternatives(hosts.iter().copied()));
     let on_hosts = Matcher::new("instance", MatchOp::Regex, pattern).ok();
-    let of_nodes = Matcher::new(METRIC_NAME, MatchOp::Regex, "node_.+").ok();
+    let on_hosts = on_hosts.map(|it| vec![it]);
+    // Rules record the use of each pod under names such as `node_namespace_pod:…`.
+    let of_nodes = Matcher::new(METRIC_NAME, MatchOp::Regex, "node_[^:]+").ok();
     let of_nodes = of_nodes.zip(any_of("node", as_strs(nodes)));
-    (on_hosts.map(|it| vec![it]).into_iter())
+    (on_hosts.into_iter())
         .chain(of_nodes.map(|(name, node)| vec![name, node]))
         .collect()
+}
+
+/// Returns a selector for those of `jobs` that belong to `parties`.
+pub(crate) fn selector_of_parties(
+    parties: &BTreeSet<Party>,
+    jobs: &BTreeSet<String>,
+    subject: &Subject,
+) -> Option<Selector> {
+    let names = BTreeSet::from_iter(parties.iter().map(|it| it.name.as_str()));
+    let is_named = |job: &&str| names.contains(job.rsplit('/').next().unwrap_or(job));
+    let mut selector = vec![any_of("job", as_strs(jobs).filter(is_named))?];
+    if parties.iter().all(|it| !it.namespace.is_empty()) {
+        let namespaces = BTreeSet::from_iter(parties.iter().map(|it| it.namespace.as_str()));
+        selector.extend(any_of("namespace", namespaces.into_iter().chain([""])));
+    }
+    Some([selector, subject.matchers()].concat())
 }

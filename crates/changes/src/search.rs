@@ -3,27 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::seam::QueryBudget;
-use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher};
+use model::{Failure, Labels, Matcher};
 use query::{Frontend, Options, QueryError};
 
+use crate::context::Context;
 use crate::coverage::Coverage;
-use crate::daily::{find_daily, or_warn};
+use crate::daily::{COMPARE, find_daily};
 use crate::describe::{Candidate, Describer};
+use crate::entity::Entity;
+use crate::facts;
 use crate::family::{Family, group_rows};
 use crate::grid::{Grid, Period};
 use crate::locate::{Criteria, find_changes_in_family};
 use crate::rank::{merge_by_label, merge_near_duplicates, sort_by_score};
-use crate::reader::Reader;
-use crate::report::{Change, Event, Report};
-use crate::scope::{Scope, Selector, format_selector};
+use crate::reader::{Reader, or_warn};
+use crate::report::{Change, Direction, Event, Fact, MissingSource, Relation, Report};
+use crate::scope::{Selector, format_selector};
 use crate::shift::Shift;
-use crate::signal::{Evaluator, Inputs, Position, Signal};
+use crate::signal::{Evaluator, Position, Signal};
 use crate::table::Table;
 use crate::targets::Targets;
 
 /// How many changes are compared with the previous days and ranked.
 const MAX_CANDIDATES: usize = 500;
 const MAX_EVENTS: usize = 500;
+const MAX_FACTS: usize = 500;
 
 /// What to search.
 #[derive(Clone, Debug)]
@@ -77,7 +81,10 @@ pub async fn find_changes(
         warnings: &mut warnings,
     };
     let (signal, inputs) = Box::pin(evaluator.find_signal()).await?;
-    let (table, selectors) = Box::pin(read_series(reader, request, &inputs, grid)).await?;
+    let (context, table) =
+        Box::pin(Context::read(reader, request, &inputs, grid, &mut warnings)).await?;
+    let selectors = Vec::from_iter(context.selectors.iter().map(|it| format_selector(it)));
+    let subject = context.subject.common();
     let (series, types) = (table.series_count(), table.types.clone());
     let signal_jobs = match &inputs.of_changed_series[..] {
         [] => BTreeSet::new(),
@@ -89,12 +96,18 @@ pub async fn find_changes(
         signal,
         signal_jobs,
         signal_metrics: inputs.base_names(),
-        scope: selectors.clone(),
+        context,
+        is_selected: !request.selectors.is_empty(),
         inputs: inputs.selectors,
         by: request.by.clone(),
     };
-    let (candidates, mut events, coverage) =
-        reader.compute(|budget| analysis.run(table, budget)).await?;
+    let Outcome {
+        candidates,
+        mut facts,
+        missing_sources,
+        mut events,
+        coverage,
+    } = reader.compute(|budget| analysis.run(table, budget)).await?;
     reader.release_results();
     warnings.extend(coverage.warnings);
     if (request.by.as_ref()).is_some_and(|by| count_values(&candidates, by) == MAX_CANDIDATES) {
@@ -102,13 +115,20 @@ pub async fn find_changes(
             "only the {MAX_CANDIDATES} strongest values are ranked"
         ));
     }
+    if facts.len() > MAX_FACTS {
+        warnings.push(format!(
+            "only the {MAX_FACTS} most relevant facts are listed"
+        ));
+        facts.truncate(MAX_FACTS);
+    }
     if events.len() > MAX_EVENTS {
         warnings.push(format!("only the latest {MAX_EVENTS} events are listed"));
         events.drain(..events.len() - MAX_EVENTS);
     }
 
     let is_daily = Box::pin(find_daily(reader, &candidates, &grid, &types)).await;
-    let is_daily = or_warn(is_daily, &mut warnings)?.unwrap_or(vec![false; candidates.len()]);
+    let is_daily =
+        or_warn(is_daily, COMPARE, &mut warnings)?.unwrap_or(vec![false; candidates.len()]);
     let rank = |of_every_day: bool| -> Vec<Change> {
         let selected = std::iter::zip(&candidates, &is_daily).filter(|it| *it.1 == of_every_day);
         let selected = selected.map(|it| it.0.clone()).collect();
@@ -120,50 +140,17 @@ pub async fn find_changes(
     Ok(Report {
         step: grid.step,
         signal: summary,
+        subject,
+        facts,
+        missing_sources,
         changes: rank(false),
         daily: rank(true),
         events,
-        selectors: selectors.iter().map(|it| format_selector(it)).collect(),
+        selectors,
         series,
         first_sample: coverage.first_step.map(|step| grid.time(step)),
         warnings,
     })
-}
-
-/// Returns the series to search, and their selectors.
-async fn read_series(
-    reader: &mut Reader<'_>,
-    request: &Request,
-    inputs: &Inputs,
-    grid: Grid,
-) -> Result<(Table, Vec<Selector>), QueryError> {
-    let range = grid.whole_range();
-    let mut types = reader.metric_types().await?;
-    types.declare_counters(&inputs.counters);
-    let table = reader.new_table(grid, types, inputs.base_names());
-    let mut selectors = request.selectors.clone();
-    if selectors.is_empty() {
-        // The signal's labels select no inputs if it has rewritten them.
-        for inputs in [&inputs.of_changed_series, &inputs.selectors] {
-            let Some(scope) = Scope::related_to(reader, inputs, range).await? else {
-                continue;
-            };
-            let mut table = reader.read_into(table, &scope.selectors).await?;
-            let jobs = reader
-                .label_values("job", &[scope.all_jobs()], range)
-                .await?;
-            let called = Vec::from_iter(scope.called_jobs(&table, &jobs));
-            if !called.is_empty() {
-                table = reader.read_into(table, &called).await?;
-            }
-            return Ok((table, [scope.selectors, called].concat()));
-        }
-        let all = Matcher::new(METRIC_NAME, MatchOp::NotEqual, "");
-        selectors.push(vec![
-            all.map_err(|it| QueryError::Internal(it.to_string()))?,
-        ]);
-    }
-    Ok((reader.read_into(table, &selectors).await?, selectors))
 }
 
 /// The part of a search that only computes.
@@ -171,20 +158,27 @@ struct Analysis {
     signal: Option<Signal>,
     signal_jobs: BTreeSet<String>,
     signal_metrics: BTreeSet<String>,
-    scope: Vec<Selector>,
+    context: Context,
+    /// Whether the request has selected the series, so that those of other surroundings count.
+    is_selected: bool,
     inputs: Vec<Selector>,
     by: Option<String>,
 }
 
+struct Outcome {
+    /// The best ones, in order.
+    candidates: Vec<Candidate>,
+    facts: Vec<Fact>,
+    missing_sources: Vec<MissingSource>,
+    events: Vec<Event>,
+    coverage: Coverage,
+}
+
 impl Analysis {
-    /// Returns the best candidates in order, the events, and what could not be compared.
-    fn run(
-        self,
-        table: Table,
-        budget: &QueryBudget,
-    ) -> Result<(Vec<Candidate>, Vec<Event>, Coverage), Failure> {
-        let grid = &table.grid;
-        let targets = Targets::new(table.rows(), &table.clues, grid);
+    fn run(mut self, table: Table, budget: &QueryBudget) -> Result<Outcome, Failure> {
+        let objects = std::mem::take(&mut self.context.objects);
+        let (grid, context) = (&table.grid.clone(), &self.context);
+        let targets = Targets::new(table.rows(), &table.clues, &context.directory, grid);
         let criteria = Criteria {
             grid,
             signal_shift: self.unusual_signal(&targets, grid),
@@ -193,42 +187,93 @@ impl Analysis {
             series: table.series_count(),
             by: self.by.as_deref(),
         };
-        let mut candidates = Vec::new();
-        let coverage = Coverage::of(&table, &self.signal_jobs, criteria.by);
-        let families = match coverage.has_baseline {
-            true => group_rows(table.metrics),
-            false => BTreeMap::new(),
+        let search = facts::Search {
+            subject: &context.subject,
+            directory: &context.directory,
+            table: &table,
+            criteria,
+            strained: &context.strained,
+            is_wide: context.subject.is_empty() || self.is_selected && self.signal.is_some(),
         };
+        let (facts, missing_sources) = search.run(objects, budget)?;
+
+        let coverage = Coverage::of(&table, &self.signal_jobs, criteria.by);
+        let mut candidates = match coverage.has_baseline {
+            true => self.find_candidates(table, &targets, criteria, budget)?,
+            false => Vec::new(),
+        };
+        context.calls.prefer_slow_callees(&mut candidates);
+        keep_best(&mut candidates, criteria.by);
+        for Candidate { change, .. } in &mut candidates {
+            change.repeats_fact = repeats_fact(change, &facts, grid);
+        }
+        let mut events = targets.events;
+        events.retain(|it| self.is_wanted(&it.entity));
+        Ok(Outcome {
+            candidates,
+            facts,
+            missing_sources,
+            events,
+            coverage,
+        })
+    }
+
+    fn is_wanted(&self, entity: &Entity) -> bool {
+        self.is_selected || self.context.subject.relation_of(entity) != Relation::Foreign
+    }
+
+    fn find_candidates(
+        &self,
+        table: Table,
+        targets: &Targets,
+        criteria: Criteria<'_>,
+        budget: &QueryBudget,
+    ) -> Result<Vec<Candidate>, Failure> {
+        let families = group_rows(table.metrics, &self.context.directory);
         let mut key_labels: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for (labels, _) in families.keys() {
+        let mut namesakes: BTreeMap<Labels, BTreeSet<Entity>> = BTreeMap::new();
+        for (labels, _, peers) in families.keys() {
             let names = key_labels
                 .entry(labels.metric_name().to_owned())
                 .or_default();
             names.extend(labels.iter().map(|(name, _)| name.to_owned()));
+            namesakes
+                .entry(labels.clone())
+                .or_default()
+                .insert(peers.clone());
         }
+        let no_labels = Labels::empty();
+        let mut candidates = Vec::new();
         for (key, rows) in families {
-            let family = Family::new(key, rows, &targets, grid, criteria.signal_shift.is_some());
+            let has_signal = criteria.signal_shift.is_some();
+            let family = Family::new(key, rows, targets, criteria.grid, has_signal);
             let describer = Describer {
                 family: &family,
                 key_labels: &key_labels[family.key.0.metric_name()],
+                has_namesake: namesakes[&family.key.0].len() > 1,
                 criteria,
-                scope: &self.scope,
+                subject: &self.context.subject,
+                directory: &self.context.directory,
+                signal_labels: self
+                    .signal
+                    .as_ref()
+                    .map_or(&no_labels, |it| &it.shared_labels),
+                scope: &self.context.selectors,
                 inputs: &self.inputs,
             };
             let findings = find_changes_in_family(&family, criteria, budget)?.into_iter();
             let described = findings.filter_map(|it| describer.describe(it));
-            let has_label = |it: &Candidate| {
-                criteria
-                    .by
-                    .is_none_or(|by| it.change.labels.get(by).is_some())
+            let is_wanted = |Candidate { change, .. }: &Candidate| {
+                self.is_wanted(&change.entity)
+                    && (criteria.by).is_none_or(|by| change.labels.get(by).is_some())
             };
-            candidates.extend(described.filter(has_label));
+            candidates.extend(described.filter(is_wanted));
             if candidates.len() > 4 * MAX_CANDIDATES {
                 keep_best(&mut candidates, criteria.by);
             }
         }
         keep_best(&mut candidates, criteria.by);
-        Ok((candidates, targets.events, coverage))
+        Ok(candidates)
     }
 
     /// Returns the change of the signal if it is worth explaining.
@@ -243,6 +288,21 @@ impl Analysis {
             && shift.is_warm_up(&own, grid);
         (!is_routine).then_some(shift)
     }
+}
+
+/// Whether a change only shows the state of an object, or that its pods came or went, while the
+/// period has a fact about that object.
+fn repeats_fact(change: &Change, facts: &[Fact], grid: &Grid) -> bool {
+    let name = change.labels.metric_name();
+    let is_about_entity = |fact: &Fact| {
+        fact.entity.is_same_thing(&change.entity)
+            && (fact.is_lasting || fact.time >= Some(grid.period_start()))
+    };
+    let is_new_container =
+        change.direction == Direction::Appeared && name.starts_with("container_");
+    let has_ended = change.direction == Direction::Vanished;
+    (name.starts_with("kube_") || name == "up" || is_new_container || has_ended)
+        && facts.iter().any(is_about_entity)
 }
 
 /// Keeps the best candidates, in order. With `by`, the best of each of its values come first.

@@ -2,6 +2,7 @@
 
 mod expression;
 mod series;
+mod trend;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +16,11 @@ use self::expression::{
 };
 pub(crate) use self::series::Position;
 use self::series::{SignalSeries, curves_of, select_series};
+use self::trend::trend_of;
 use crate::Request;
-use crate::daily::{has_recurred, is_daily};
+use crate::daily::{COMPARE, has_recurred, is_daily};
 use crate::grid::Grid;
-use crate::reader::Reader;
+use crate::reader::{Reader, or_warn};
 use crate::report::{SignalSummary, Threshold};
 use crate::scope::{Selector, any_of};
 use crate::shift::Curve;
@@ -36,7 +38,7 @@ pub(crate) struct Signal {
     pub(crate) summary: SignalSummary,
     pub(crate) series: SignalSeries,
     /// The labels that its changed series share, or else all its series.
-    shared_labels: Labels,
+    pub(crate) shared_labels: Labels,
 }
 
 /// What a signal is computed from.
@@ -109,7 +111,11 @@ impl Evaluator<'_, '_> {
             selector.extend(missing);
         }
         let own = labels.iter().filter(|(name, _)| *name != METRIC_NAME);
-        let own = Vec::from_iter(own.filter_map(|(name, value)| any_of(name, [value, ""])));
+        let mut own = Vec::from_iter(own.filter_map(|(name, value)| any_of(name, [value, ""])));
+        if signal.is_none() {
+            let equal = (self.request.filter.iter()).filter(|it| it.match_op() == MatchOp::Equal);
+            own.extend(equal.filter_map(|it| any_of(it.name(), [it.value(), ""])));
+        }
         let restrict = |selector: &Selector| [&selector[..], &own].concat();
         let inputs = Inputs {
             of_changed_series: selectors.iter().map(restrict).collect(),
@@ -198,6 +204,9 @@ impl Evaluator<'_, '_> {
                     value,
                 }),
                 since: series.shift.as_ref().map(|it| grid.time(it.onset)),
+                trend: (series.shift.is_none())
+                    .then(|| trend_of(&series.curve, threshold.map(|it| it.1), &grid))
+                    .flatten(),
                 meets_condition: false,
                 is_daily: false,
             },
@@ -263,7 +272,7 @@ impl Evaluator<'_, '_> {
             }
         }
         let is_daily = self.is_signal_daily(signal).await;
-        signal.summary.is_daily = crate::daily::or_warn(is_daily, self.warnings)?.unwrap_or(false);
+        signal.summary.is_daily = or_warn(is_daily, COMPARE, self.warnings)?.unwrap_or(false);
         Ok(())
     }
 

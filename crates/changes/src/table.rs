@@ -89,7 +89,7 @@ impl MetricTypes {
 
 /// Whether a metric says nothing by its value, or changes with every new target.
 fn is_never_news(name: &str) -> bool {
-    let suffixes = ["_info", "_created", "_start_time_seconds"];
+    let suffixes = ["_info", "_created", "_start_time_seconds", "_last_seen"];
     suffixes.iter().any(|suffix| name.ends_with(suffix))
         || name.starts_with("ALERTS")
         || name == "scrape_series_added"

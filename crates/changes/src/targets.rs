@@ -4,30 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use model::seam::SeriesData;
-use model::{Labels, SCRAPE_REPORT_NAMES};
+use model::{Labels, METRIC_NAME, SCRAPE_REPORT_NAMES};
 
+use crate::entity::{Directory, Entity, Field, is_label_of, is_service_label};
 use crate::grid::{Grid, LOOKBACK, MINUTE, Window};
 use crate::report::{Event, EventKind};
 use crate::table::Row;
 
-/// The labels that tell apart the services of one job, as on the page *Services*.
-pub(crate) const SERVICE_LABELS: [&str; 15] = [
-    "job",
-    "__region__",
-    "__tenant_id__",
-    "cluster",
-    "k8s_cluster_name",
-    "namespace",
-    "kubernetes_namespace",
-    "k8s_namespace_name",
-    "app_kubernetes_io_name",
-    "app",
-    "application",
-    "env",
-    "environment",
-    "deployment_environment_name",
-    "deployment_environment",
-];
 pub(crate) const VERSION_LABEL: &str = "version";
 const VERSION_LABELS: [&str; 3] = [
     VERSION_LABEL,
@@ -35,7 +18,7 @@ const VERSION_LABELS: [&str; 3] = [
     "app_kubernetes_io_version",
 ];
 /// Samples may take this long to arrive, so a job without newer ones has not vanished.
-const DELIVERY_TIME: i64 = 2 * MINUTE;
+pub(crate) const DELIVERY_TIME: i64 = 2 * MINUTE;
 /// How long after its start a process may behave differently.
 const WARM_UP: i64 = 5 * MINUTE;
 const CLUE_BYTES: usize = 64;
@@ -43,12 +26,22 @@ const CLUE_BYTES: usize = 64;
 /// Returns the labels of the target that a series belongs to.
 pub(crate) fn target_of(labels: &Labels) -> Labels {
     labels.filter_labels_by_name(|name| {
-        matches!(name, "instance" | "pod") || SERVICE_LABELS.contains(&name)
+        name == "instance" || is_label_of(&[Field::Pod], name) || is_service_label(name)
     })
 }
 
 pub(crate) fn service_of(labels: &Labels) -> Labels {
-    labels.filter_labels_by_name(|name| SERVICE_LABELS.contains(&name))
+    labels.filter_labels_by_name(is_service_label)
+}
+
+/// Returns an event whose entity is not known yet.
+fn event(time: i64, kind: EventKind, labels: Labels) -> Event {
+    Event {
+        time,
+        kind,
+        labels,
+        entity: Entity::default(),
+    }
 }
 
 /// What single metrics say about their targets. It is collected while the series are read.
@@ -80,8 +73,7 @@ impl Clues {
         for values in series.values.chunk_by(|a, b| a == b) {
             let time = (values[0] * 1000.0) as i64;
             if (window.first..=window.last()).contains(&time) {
-                let labels = target_of(labels);
-                self.events.insert(Event { time, kind, labels });
+                self.events.insert(event(time, kind, target_of(labels)));
             }
         }
         (self.events.len() - count) * (CLUE_BYTES + labels.as_bytes().len())
@@ -109,6 +101,8 @@ pub(crate) struct Target {
     pub(crate) lost_at: Option<usize>,
     /// Its latest version, and whether that was deployed within the grid.
     pub(crate) version: Option<(String, bool)>,
+    /// Whether any of its series is about itself, and not about an object that it describes.
+    is_real: bool,
     moving_counters: usize,
     resets: BTreeMap<usize, usize>,
 }
@@ -152,8 +146,13 @@ pub(crate) struct Targets {
 }
 
 impl Targets {
-    pub(crate) fn new<'r>(rows: impl Iterator<Item = &'r Row>, clues: &Clues, grid: &Grid) -> Self {
-        let mut targets = collect_targets(rows, grid);
+    pub(crate) fn new<'r>(
+        rows: impl Iterator<Item = &'r Row>,
+        clues: &Clues,
+        directory: &Directory,
+        grid: &Grid,
+    ) -> Self {
+        let mut targets = collect_targets(rows, directory, grid);
         let mut by_service: BTreeMap<Labels, Vec<(&Labels, &mut Target)>> = BTreeMap::new();
         for target in &mut targets {
             let of_service = by_service.entry(service_of(target.0)).or_default();
@@ -185,17 +184,29 @@ impl Targets {
             services.insert(labels, service);
         }
         add_reported_events(&mut targets, clues, grid, &mut events);
+        // The pods that an exporter describes come and go, but the exporter does not.
+        events.retain(|it| {
+            targets
+                .get(&target_of(&it.labels))
+                .is_none_or(|it| it.is_real)
+        });
+        let mut events = without_implied_events(events, grid);
+        for event in &mut events {
+            let series = event.labels.with_label(METRIC_NAME, "up");
+            event.entity = directory.entity_of(&series);
+        }
 
         Self {
             targets,
             services,
-            events: without_implied_events(events, grid),
+            events,
         }
     }
 }
 
 fn collect_targets<'r>(
     rows: impl Iterator<Item = &'r Row>,
+    directory: &Directory,
     grid: &Grid,
 ) -> HashMap<Labels, Target> {
     let mut targets = HashMap::new();
@@ -206,9 +217,11 @@ fn collect_targets<'r>(
             starts: Vec::new(),
             lost_at: None,
             version: None,
+            is_real: false,
             moving_counters: 0,
             resets: BTreeMap::new(),
         });
+        target.is_real = target.is_real || directory.object_of(&row.labels).is_none();
         // The scraper also reports a target that is down.
         let name = row.labels.metric_name();
         if name == "up" || !SCRAPE_REPORT_NAMES.contains(&name) {
@@ -252,8 +265,7 @@ fn find_starts_and_stops(
     let mut latest_start = 0;
     for (labels, target) in targets.iter_mut() {
         let mut add = |kind, step| {
-            let (time, labels) = (grid.time(step), (*labels).clone());
-            events.push(Event { time, kind, labels });
+            events.push(event(grid.time(step), kind, (*labels).clone()));
         };
         target.starts = target.steps_with_restart(grid);
         (target.starts.iter()).for_each(|step| add(EventKind::Restart, *step));
@@ -302,11 +314,8 @@ fn find_versions(
             };
             target.version = Some((version.clone(), is_new));
             if is_new {
-                events.push(Event {
-                    time: *time,
-                    kind: EventKind::Version,
-                    labels: labels.with_label(VERSION_LABEL, version),
-                });
+                let labels = labels.with_label(VERSION_LABEL, version);
+                events.push(event(*time, EventKind::Version, labels));
             }
         }
     }

@@ -1,22 +1,24 @@
-//! `changes`: compares a period with a baseline, and ranks what changed.
+//! `changes` compares a period with a baseline and ranks what changed, and `entities` says what
+//! series belong to.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
-use changes::{Change, Event, Period, RecordingRule, Report, Request, SignalSummary};
+use changes::{Change, Entity, Event, Fact, Period, RecordingRule, Report, Request, SignalSummary};
 use model::Labels;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::query::frontend_for_request;
+use super::query::{build_list_response, frontend_for_request, limit_to_detect_truncation};
 use super::region::lists::recording_rules_of_regions;
 use super::region::partial_success_response;
 use crate::encode::labels_json;
 use crate::error::ApiError;
 use crate::options::{
-    parse_evaluation_options, parse_selectors, regions_missing_from_query_result,
+    parse_evaluation_options, parse_query_options, parse_selectors,
+    regions_missing_from_query_result,
 };
 use crate::params::{Params, ReadParams};
 use crate::state::{ApiState, SharedState};
@@ -71,6 +73,30 @@ pub(crate) async fn find_changes(
     Ok(partial_success_response(&missing, warnings, |out| {
         out.push_str(&data.to_string())
     }))
+}
+
+pub(crate) async fn list_entities(
+    State(state): SharedState,
+    ReadParams(params): ReadParams,
+) -> Result<Response, ApiError> {
+    if params.get_all("match[]").next().is_none() {
+        return Err(ApiError::bad_data("no match[] parameter provided"));
+    }
+    let (limit, range) = (params.parse_limit("limit")?, params.parse_time_range()?);
+    let (selectors, options) = (
+        parse_selectors(&state, &params)?,
+        parse_query_options(&params)?,
+    );
+    let (frontend, enough) = (
+        frontend_for_request(&state, &params)?,
+        limit_to_detect_truncation(limit),
+    );
+    let found = changes::find_entities(&frontend, selectors, range, enough, &options);
+    let push = |out: &mut String, (labels, entity): &(Labels, Entity)| {
+        let item = json!({"labels": labels_json(labels), "entity": labels_json(entity.fields())});
+        out.push_str(&item.to_string());
+    };
+    build_list_response(Box::pin(found).await?.into_iter(), limit, &options, push)
 }
 
 fn parse_request(state: &ApiState, params: &Params) -> Result<Request, ApiError> {
@@ -146,7 +172,8 @@ fn rounded(value: f64) -> f64 {
 
 fn report_json(request: &Request, report: &Report, limit: usize, is_complete: bool) -> Value {
     let list = |changes: &[Change]| Vec::from_iter(changes.iter().take(limit).map(change_json));
-    let event_json = |Event { time, kind, labels }: &Event| json!({"time": seconds(*time), "type": kind.as_str(), "labels": labels_json(labels)});
+    let missing = report.missing_sources.iter();
+    let missing = missing.map(|it| json!({"metric": it.metric, "shows": it.shows}));
     json!({
         "start": seconds(request.period.start),
         "end": seconds(request.period.end),
@@ -154,6 +181,8 @@ fn report_json(request: &Request, report: &Report, limit: usize, is_complete: bo
         "baselineEnd": seconds(request.baseline.end),
         "step": seconds(report.step),
         "signal": report.signal.as_ref().map(signal_json),
+        "subject": labels_json(report.subject.fields()),
+        "facts": Vec::from_iter(report.facts.iter().map(fact_json)),
         "changes": list(&report.changes),
         "omittedChanges": report.changes.len().saturating_sub(limit),
         "daily": list(&report.daily),
@@ -163,11 +192,39 @@ fn report_json(request: &Request, report: &Report, limit: usize, is_complete: bo
             "series": report.series,
             "firstSample": report.first_sample.map(seconds),
             "isComplete": is_complete,
+            "missingSources": Vec::from_iter(missing),
         },
     })
 }
 
+fn fact_json(fact: &Fact) -> Value {
+    json!({
+        "type": fact.kind.as_str(),
+        "name": fact.name,
+        "entity": labels_json(fact.entity.fields()),
+        "relation": fact.relation.as_str(),
+        "text": fact.text,
+        "time": fact.time.map(seconds),
+        "until": fact.until.map(seconds),
+        "isLasting": fact.is_lasting,
+        "isFailure": fact.is_failure,
+    })
+}
+
+fn event_json(event: &Event) -> Value {
+    json!({
+        "time": seconds(event.time),
+        "type": event.kind.as_str(),
+        "labels": labels_json(&event.labels),
+        "entity": labels_json(event.entity.fields()),
+    })
+}
+
 fn signal_json(signal: &SignalSummary) -> Value {
+    let trend = signal.trend.map(|trend| {
+        let reaches = |(value, time)| json!({"value": value, "time": seconds(time)});
+        json!({"perSecond": rounded(trend.per_second), "reaches": trend.reaches.map(reaches)})
+    });
     let threshold =
         (signal.threshold).map(|it| json!({"operator": it.operator, "value": it.value}));
     json!({
@@ -175,6 +232,7 @@ fn signal_json(signal: &SignalSummary) -> Value {
         "labels": labels_json(&signal.labels),
         "threshold": threshold,
         "since": signal.since.map(seconds),
+        "trend": trend,
         "meetsCondition": signal.meets_condition,
         "isDaily": signal.is_daily,
     })
@@ -185,6 +243,8 @@ fn change_json(change: &Change) -> Value {
     json!({
         "labels": labels_json(&change.labels),
         "where": change.location,
+        "entity": labels_json(change.entity.fields()),
+        "relation": change.relation.as_str(),
         "measure": change.measure.as_str(),
         "change": change.direction.as_str(),
         "before": change.before.map(rounded),
@@ -193,6 +253,8 @@ fn change_json(change: &Change) -> Value {
         "until": change.until.map(seconds),
         "isComparedWithPeers": change.is_compared_with_peers,
         "isSignalInput": change.is_signal_input,
+        "repeatsSignal": change.repeats_signal,
+        "repeatsFact": change.repeats_fact,
         "expr": change.expr,
         "score": rounded(change.score),
         "similar": Vec::from_iter(similar),

@@ -127,6 +127,8 @@ pub(crate) async fn get_ui_settings(State(state): SharedState) -> Response {
         .iter()
         .map(|(name, value)| (name, json!(value)))
         .collect();
+    let fields = changes::Field::OF_LABELS.into_iter();
+    settings["entityLabels"] = fields.map(|it| (it.as_str(), it.label_names())).collect();
     let ha = state.ha.as_ref();
     settings["hasHaPairs"] = ha
         .is_some_and(|it| it.ha_config(&state.settings.default_tenant).enabled)

@@ -217,7 +217,7 @@ fn render_annotations(annotations: &[Annotation], text: &str) -> (Vec<String>, V
 
 /// Returns the limit to pass to storage: one more than `limit`, so that truncation can be detected.
 /// 0 means no limit.
-fn limit_to_detect_truncation(limit: usize) -> usize {
+pub(super) fn limit_to_detect_truncation(limit: usize) -> usize {
     if limit == 0 {
         0
     } else {
@@ -225,7 +225,7 @@ fn limit_to_detect_truncation(limit: usize) -> usize {
     }
 }
 
-fn build_list_response<T>(
+pub(super) fn build_list_response<T>(
     items: impl ExactSizeIterator<Item = T> + Send + Unpin + 'static,
     limit: usize,
     options: &Options,

@@ -105,6 +105,39 @@ fn render_change(out: &mut String, number: usize, change: &Value) {
     let _ = writeln!(out, "\n   {}", text(&change["expr"]));
 }
 
+/// Writes the facts, each with the name of what it is about, and the sources that were missing.
+fn render_facts(out: &mut String, data: &Value) {
+    let facts = items(&data["facts"]);
+    if !facts.is_empty() {
+        out.push_str("Facts:\n");
+    }
+    for fact in facts {
+        let place = ["region", "cluster", "environment", "namespace"].into_iter();
+        let place = label_pairs(&fact["entity"], place);
+        let _ = write!(
+            out,
+            "- {}{place}: {}",
+            text(&fact["name"]),
+            text(&fact["text"])
+        );
+        let start = if fact["isLasting"] == true {
+            "since"
+        } else {
+            "at"
+        };
+        for (word, key) in [(start, "time"), ("until", "until")] {
+            if !fact[key].is_null() {
+                let _ = write!(out, " {word} {}", time(&fact[key]));
+            }
+        }
+        out.push('\n');
+    }
+    for source in items(&data["searched"]["missingSources"]) {
+        let (shows, metric) = (text(&source["shows"]), text(&source["metric"]));
+        let _ = writeln!(out, "Not checked: {shows}, because {metric} is missing.");
+    }
+}
+
 /// Renders the `data` of a response.
 pub(super) fn render_changes(data: &Value) -> String {
     let mut out = String::new();
@@ -119,13 +152,29 @@ pub(super) fn render_changes(data: &Value) -> String {
             "The signal changed at {}{daily}.",
             time(&signal["since"])
         );
+    } else if let Some(slope) = signal["trend"]["perSecond"].as_f64() {
+        let _ = write!(out, "The signal is a trend of {slope:+e} per second");
+        let reaches = &signal["trend"]["reaches"];
+        if !reaches.is_null() {
+            let _ = write!(
+                out,
+                ", and reaches {} at {}",
+                reaches["value"],
+                time(&reaches["time"])
+            );
+        }
+        out.push_str(".\n");
     } else if !signal.is_null() {
         out.push_str("The signal did not change clearly.\n");
     }
+    render_facts(&mut out, data);
 
     let (changes, searched) = (items(&data["changes"]), &data["searched"]);
     let is_signal_unusual = signal["meetsCondition"] == true || !signal["since"].is_null();
     let _ = match (changes.is_empty(), searched["isComplete"] == true) {
+        (true, true) if !items(&data["facts"]).is_empty() => {
+            writeln!(out, "No other change in {} series.", searched["series"])
+        }
         (true, true) if is_signal_unusual => writeln!(
             out,
             "Nothing in {} series explains the signal. Try an earlier --start, or --match.",
