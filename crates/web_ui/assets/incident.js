@@ -4,10 +4,12 @@
 import { el, errorNote, note, queryScope, regions, when } from "./base.js";
 import { findAlert } from "./incident/alert.js";
 import { changeCards, signalCard } from "./incident/cards.js";
+import { factList } from "./incident/facts.js";
 import { alertCard, rangeCard } from "./incident/head.js";
 import { labelsIn } from "./incident/link.js";
+import { loadOtherAlerts, loadRedServices } from "./incident/others.js";
 import { searchChanges } from "./incident/search.js";
-import { loadOtherAlerts, timelineCard } from "./incident/timeline.js";
+import { timelineCard } from "./incident/timeline.js";
 import { answerOf, scopeNodes } from "./incident/words.js";
 import { isOwnRegion, loadPlace, requireRegion } from "./own_region.js";
 import { withTenant } from "./tenant.js";
@@ -63,9 +65,21 @@ export async function incidentPage(main) {
 
   try {
     const search = await searchChanges(address, incident);
-    const others = await loadOtherAlerts(search.view);
+    /** @type {{services?: import("./incident/others.js").Services}} */
+    const loaded = {};
+    const drawAnswer = () => {
+      const paragraphs = answerOf(search, loaded.services, addressWith).map((nodes) => el("div", {}, nodes));
+      answer.replaceChildren(...factList(search, loaded.services?.red ?? []), ...paragraphs);
+    };
+    drawAnswer();
+    const [fired, end] = [incident?.time ?? 0, search.end * 1000];
+    const loading = loadRedServices(search, fired > search.start * 1000 ? Math.min(fired, end) : end).catch((error) => ({
+      red: [],
+      gaps: [error.message],
+    }));
+    const others = await loadOtherAlerts(search).catch((/** @type {Error} */ error) => error);
     const draw = () => {
-      answer.replaceChildren(...answerOf(search, addressWith));
+      drawAnswer();
       results.replaceChildren(
         ...search.warnings.map((text) => note("warn", `Incomplete: ${text}.`)),
         signalCard(search, selectRange) ?? "",
@@ -77,6 +91,8 @@ export async function incidentPage(main) {
     draw();
     when("zone", results, draw);
     head.linkToService(search);
+    loaded.services = await loading;
+    drawAnswer();
   } catch (error) {
     answer.replaceChildren("The search failed, so it is unknown what changed.");
     results.replaceChildren(errorNote(error));

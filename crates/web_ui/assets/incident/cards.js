@@ -6,7 +6,7 @@ import { pageOf } from "../link.js";
 import { counted } from "../parts.js";
 import { badges } from "../series.js";
 import { smallChart } from "./chart.js";
-import { placeOf, sentenceOf, signalSentence, unitOf, versionSentence } from "./words.js";
+import { distinctChanges, placeOf, sentenceOf, signalSentence, unitOf, versionSentence } from "./words.js";
 
 /**
  * @typedef {import("./search.js").Change} Change
@@ -84,7 +84,9 @@ function changeCard(change, search, select) {
  * @returns {HTMLElement[]}
  */
 export function changeCards(search, select) {
-  const { changes, daily, signal } = search;
+  const { daily, signal } = search;
+  const changes = distinctChanges(search);
+  const repeated = search.changes.filter((change) => !changes.includes(change));
   const list = (/** @type {Change[]} */ some) =>
     el(
       "ol",
@@ -100,6 +102,8 @@ export function changeCards(search, select) {
     first.length && el("h2", {}, signal?.since ? "Changed at the same time" : "Changed in this period"),
     first.length && list(first),
     rest.length && folded(counted(rest.length, "weaker change"), () => list(rest)),
+    repeated.length &&
+      folded(`${counted(repeated.length, "change")} that the facts or the signal already show`, () => list(repeated)),
     daily.length && ofEveryDay,
   ].filter(Boolean);
 }

@@ -72,8 +72,9 @@ function draw({ label, unit, level, search, select }, points, step) {
     c.globalAlpha = 0.07;
     c.fillRect(left, area.top, area.right - left, area.bottom - area.top);
     c.globalAlpha = 1;
-    for (const { time } of search.events.filter(({ type }) => type === "version")) {
-      line("call", [2, 3], [area.x(time * 1000), area.top], [area.x(time * 1000), area.bottom]);
+    for (const { time } of [...search.events, ...search.facts].filter(({ type }) => ["version", "rollout"].includes(type))) {
+      const x = area.x((time ?? 0) * 1000);
+      line("call", [2, 3], [x, area.top], [x, area.bottom]);
     }
 
     c.lineWidth = 1.5;

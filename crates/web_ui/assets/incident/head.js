@@ -3,11 +3,11 @@
 
 import { aboutNodes, moment, summaryOf } from "../alert.js";
 import { el, note } from "../base.js";
+import { splitLabels } from "../entity.js";
 import { safeUrl } from "../markdown.js";
 import { filterOf, matchersOf } from "../matchers.js";
 import { pill } from "../parts.js";
 import { badges } from "../series.js";
-import { SPLIT_LABELS } from "../services/catalogue.js";
 import { pick } from "../services/selectors.js";
 import { openSilence, saySilenced } from "../silence.js";
 import { withTenant } from "../tenant.js";
@@ -23,19 +23,20 @@ import { incidentLink, labelsIn } from "./link.js";
 const STATE_COLORS = { firing: "bad", pending: "warn", unknown: "warn", silenced: "info", inhibited: "info" };
 
 /**
- * A link to the service of an alert. The search adds its time, and finds the job of an alert that has none.
+ * A link to the service of an alert. The search adds its time, and finds the job of what the alert is about.
  * @param {Record<string, string>} labels
  */
 function serviceLink(labels) {
   const node = el("a", { class: "action" }, "Service");
   /** @param {Search} [search] */
   function update(search) {
-    const own = labels.job ? labels : (search?.changes.find(({ isSignalInput }) => isSignalInput)?.labels ?? {});
-    const job = own.job ?? search?.signal?.labels.job ?? /^\{job="([^"\\]+)"/.exec(search?.searched.match[0] ?? "")?.[1];
+    const job = search ? search.subject.job : labels.job;
     const params = new URLSearchParams({ "var-job": job ?? "" });
     // An alert's `cluster` may be an external label, which the service's series lack.
     const region = pick({ ...labels, ...labelsIn(new URLSearchParams(location.search)) }, ["__region__"]);
-    const part = matchersOf({ ...region, ...pick(labels.job ? (search?.signal?.labels ?? {}) : own, SPLIT_LABELS) });
+    const series = [...(search?.changes ?? []).filter(({ relation }) => relation === "own"), search?.signal];
+    const own = series.find((one) => one?.labels.job === job) ?? search?.signal;
+    const part = matchersOf({ ...region, ...pick(own?.labels ?? {}, splitLabels()) });
     if (part.length) params.set("labels", part.map(filterOf).join(","));
     if (search) Object.entries({ from: search.view.start, to: search.view.end }).forEach(([k, v]) => params.set(k, `${v}`));
     node.href = withTenant(`services?${params}`);
@@ -100,9 +101,9 @@ export function alertCard(incident, answer) {
     said,
     el("div", { class: "head" }, el("h2", {}, alertname), statePill, time && el("span", { class: "soft" }, moment(time))),
     summary ? el("p", {}, summary) : badges(rest),
-    description && description !== summary ? el("p", { class: "soft text" }, description) : null,
     expr ? null : note("info", "The alert's expression is unknown, so the changes are not ranked by it."),
     answer,
+    description && description !== summary ? el("p", { class: "soft text" }, description) : null,
     el(
       "div",
       { class: "next" },

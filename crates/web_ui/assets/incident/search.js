@@ -2,15 +2,29 @@
 // Chooses the period of an incident, and requests its changes.
 
 import { api, clock } from "../base.js";
-import { equalTo, matcherText, orAbsent, pick } from "../services/selectors.js";
+import { equalTo, matcherText, orAbsent } from "../services/selectors.js";
 import { parseDuration } from "../time.js";
 
 /**
  * The fields of `/api/v1/changes`, whose times are in seconds.
  * @typedef {Record<string, string>} Labels
+ * @typedef {import("../entity.js").Entity} Entity
+ * @typedef {"own" | "node" | "dependency" | "neighbour" | "elsewhere" | "foreign"} Relation
+ * @typedef {object} Fact
+ * @property {string} type
+ * @property {string} name
+ * @property {Entity} entity
+ * @property {Relation} relation
+ * @property {string} text
+ * @property {number | null} time
+ * @property {number | null} until
+ * @property {boolean} isLasting
+ * @property {boolean} isFailure
  * @typedef {object} Change
  * @property {Labels} labels
  * @property {string[]} where
+ * @property {Entity} entity
+ * @property {Relation} relation
  * @property {"value" | "rate" | "mean" | "p95" | "median"} measure
  * @property {"rose" | "fell" | "appeared" | "vanished"} change
  * @property {number | null} before
@@ -19,18 +33,27 @@ import { parseDuration } from "../time.js";
  * @property {number | null} until
  * @property {boolean} isComparedWithPeers
  * @property {boolean} isSignalInput
+ * @property {boolean} repeatsSignal
+ * @property {boolean} repeatsFact
  * @property {string} expr
  * @property {Change[]} similar
  * @property {number} omittedSimilar
- * @typedef {{time: number, type: "version" | "restart" | "reload" | "start" | "stop", labels: Labels}} Event
+ * @typedef {{time: number, type: "version" | "restart" | "reload" | "start" | "stop", labels: Labels, entity: Entity}} Event
  * @typedef {{operator: string, value: number}} Threshold
  * @typedef {object} Signal
  * @property {string} expr
  * @property {Labels} labels
  * @property {Threshold | null} threshold
  * @property {number | null} since
+ * @property {{perSecond: number, reaches: {value: number, time: number} | null} | null} trend
  * @property {boolean} meetsCondition
  * @property {boolean} isDaily
+ * @typedef {object} Searched
+ * @property {string[]} match
+ * @property {number} series
+ * @property {number | null} firstSample
+ * @property {boolean} isComplete
+ * @property {{metric: string, shows: string}[]} missingSources
  * @typedef {object} Report
  * @property {number} start
  * @property {number} end
@@ -38,11 +61,13 @@ import { parseDuration } from "../time.js";
  * @property {number} baselineEnd
  * @property {number} step
  * @property {Signal | null} signal
+ * @property {Entity} subject
+ * @property {Fact[]} facts
  * @property {Change[]} changes
  * @property {number} omittedChanges
  * @property {Change[]} daily
  * @property {Event[]} events
- * @property {{match: string[], series: number, firstSample: number | null, isComplete: boolean}} searched
+ * @property {Searched} searched
  */
 
 /**
@@ -91,19 +116,12 @@ export function periodOf(address, incident, now) {
 export async function searchChanges(address, incident) {
   const query = incident ? (incident.expr ?? []) : address.getAll("expr");
   const labels = incident?.labels ?? {};
-  // An alert without an expression has only its labels to show what it is about.
-  const [own, place] = [pick(labels, labels.job ? ["job"] : ["namespace"]), pick(labels, ["cluster"])];
-  const region = equalTo(pick(labels, ["__region__"]));
-  const related =
-    query.length || !Object.keys(own).length
-      ? ""
-      : selectorOf([...equalTo(own), ...region, ...equalTo(place).map(orAbsent)]);
   // A global rule also reads the series of other global rules, which have no region.
   const series = equalTo(incident?.seriesLabels ?? {}).map((one) =>
     labels.__scope__ && one.name === "__region__" ? orAbsent(one) : one,
   );
   const filter = incident ? selectorOf(series) : (address.get("filter") ?? "");
-  const match = address.has("all") ? EVERYTHING : related;
+  const match = address.has("all") ? EVERYTHING : "";
   const request = (/** @type {Range} */ { start, end }) => {
     const times = { start: Math.floor(start / 1000), end: Math.floor(end / 1000) };
     return api("changes", { query, filter, "match[]": match, ...times }, { post: true });

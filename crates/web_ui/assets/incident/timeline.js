@@ -1,17 +1,19 @@
 // @ts-check
-// The timeline of an incident: new versions, restarts, reloads and alerts.
+// The timeline of an incident: facts, new versions, restarts, reloads and alerts.
 
 import { moment } from "../alert.js";
-import { api, el, errorNote } from "../base.js";
+import { el, errorNote } from "../base.js";
 import { card, counted } from "../parts.js";
+import { factSubject } from "./facts.js";
 import { incidentLink } from "./link.js";
+import { keyOfThing, nameOf, placeText } from "./place.js";
 
 /**
  * @typedef {import("./search.js").Event} Event
- * @typedef {{time: number, labels: Record<string, string>}} Firing The time is in seconds.
+ * @typedef {import("./search.js").Search} Search
+ * @typedef {import("./others.js").Firing} Firing
  */
 
-const STEPS = 200;
 /** The events of a rollout are one entry if they follow each other within this many seconds. */
 const MAX_GAP = 300;
 const MAX_NAMES = 3;
@@ -19,68 +21,76 @@ const MAX_ENTRIES = 30;
 const VERBS = { restart: "restarted", reload: "reloaded the configuration", start: "started", stop: "stopped" };
 
 /**
- * The alerts that began to fire within `view`, by name and job.
- * @param {import("./search.js").Range} view
- * @returns {Promise<Firing[] | Error>}
- */
-export async function loadOtherAlerts(view) {
-  const [start, end] = [view.start / 1000, view.end / 1000];
-  const step = Math.ceil((end - start) / STEPS);
-  // An alert may begin and end between two steps.
-  const firing = 'ALERTS{alertstate="firing"}';
-  const query = `group by (alertname, job, __region__) (${firing} or present_over_time(${firing}[${step}s]))`;
-  try {
-    const { data } = await api("query_range", { query, start: end - STEPS * step, end, step }, { post: true });
-    return data.result.flatMap((/** @type {{metric: Firing["labels"], values: [number][]}} */ { metric, values }) =>
-      values
-        .filter(([time], at) => time > (at ? values[at - 1][0] + 1.5 * step : start + step))
-        .map(([time]) => ({ time, labels: metric })),
-    );
-  } catch (error) {
-    return /** @type {Error} */ (error);
-  }
-}
-
-/**
- * Joins the events of one type, job and version that are close in time.
- * @param {Event[]} events In order.
- * @returns {Event[][]}
+ * Joins the events or firings that are of one kind and one workload or service, and close in time.
+ * @template {Event | Firing} T
+ * @param {T[]} events In order.
+ * @returns {T[][]}
  */
 export function groupEvents(events) {
-  const alike = Map.groupBy(events, ({ type, labels }) => JSON.stringify([type, labels.job, labels.version]));
+  const kindOf = (/** @type {T} */ one) => ("type" in one ? [one.type, one.labels.version] : one.labels.alertname);
+  const alike = Map.groupBy(events, (one) => JSON.stringify([kindOf(one), keyOfThing(one.entity)]));
   return [...alike.values()].flatMap((all) => {
     const starts = all.flatMap(({ time }, at) => (!at || time - all[at - 1].time > MAX_GAP ? [at] : []));
     return starts.map((start, at) => all.slice(start, starts[at + 1]));
   });
 }
 
-/** @param {Event[]} events */
-function eventEntry(events) {
-  const [{ time, type, labels }] = events;
-  const names = [...new Set(events.map((event) => event.labels.pod ?? event.labels.instance).filter(Boolean))];
-  const targets = names.length > MAX_NAMES ? counted(names.length, "instance") : names.join(", ");
-  const times = events.length > Math.max(names.length, 1) ? ` ${events.length} times` : "";
-  const content =
-    type === "version"
-      ? [el("b", {}, `Version ${labels.version}`), ` of ${labels.job} started${targets && ` on ${targets}`}`]
-      : `${[labels.job, targets].filter(Boolean).join(": ")} ${VERBS[type]}${times}`;
-  return { time, content, isRoutine: type === "start" || type === "stop" };
-}
-
-/** @param {Firing} firing */
-function alertEntry({ time, labels }) {
-  const link = el("a", { href: incidentLink(labels, time * 1000) }, labels.alertname);
-  return { time, content: [link, labels.job ? ` of ${labels.job}` : "", " began to fire"], isRoutine: false };
+/**
+ * @param {import("../entity.js").Entity} entity
+ * @param {Search} search
+ */
+function nameAndPlace(entity, { subject }) {
+  const place = placeText(entity, subject);
+  return [nameOf(entity), place && `(${place})`].filter(Boolean).join(" ");
 }
 
 /**
- * @param {import("./search.js").Search} search
+ * @param {Event[]} events
+ * @param {Search} search
+ */
+function eventEntry(events, search) {
+  const [{ time, type, labels, entity }] = events;
+  const names = [...new Set(events.map((event) => event.entity.pod ?? event.labels.instance).filter(Boolean))];
+  const targets = names.length > MAX_NAMES ? counted(names.length, "instance") : names.join(", ");
+  const times = events.length > Math.max(names.length, 1) ? ` ${events.length} times` : "";
+  const name = nameAndPlace(entity, search);
+  const content =
+    type === "version"
+      ? [el("b", {}, `Version ${labels.version}`), ` of ${name} started${targets && ` on ${targets}`}`]
+      : `${[name, targets].filter(Boolean).join(": ")} ${VERBS[type]}${times}`;
+  return { time, content, isRoutine: type === "start" || type === "stop" };
+}
+
+/**
+ * @param {Firing[]} firings
+ * @param {Search} search
+ */
+function alertEntry([{ time, labels, entity }], search) {
+  const link = el("a", { href: incidentLink(labels, time * 1000) }, labels.alertname);
+  const name = nameAndPlace(entity, search);
+  return { time, content: [link, name && ` of ${name}`, " began to fire"], isRoutine: false };
+}
+
+/**
+ * @param {Search} search
  * @param {Firing[] | Error} alerts
  */
-export function timelineCard({ events, view, signal, start, searched }, alerts) {
+export function timelineCard(search, alerts) {
+  const { events, facts, view, signal, start, searched } = search;
+  const isInView = (/** @type {{time: number | null}} */ { time }) => (time ?? 0) * 1000 >= view.start;
+  // The facts about a workload already say why its pods came and went.
+  const known = new Set(
+    facts.filter((fact) => fact.type !== "load" && isInView(fact)).map(({ entity }) => keyOfThing(entity)),
+  );
+  const isNews = (/** @type {Event} */ event) => event.type === "reload" || !known.has(keyOfThing(event.entity));
   const all = [
-    ...groupEvents(events.filter(({ time }) => time * 1000 >= view.start)).map(eventEntry),
-    ...(alerts instanceof Error ? [] : alerts.map(alertEntry)),
+    ...facts.filter(isInView).map((fact) => ({
+      time: fact.time ?? 0,
+      content: [factSubject(fact, search), fact.text],
+      isRoutine: false,
+    })),
+    ...groupEvents(events.filter(isInView).filter(isNews)).map((group) => eventEntry(group, search)),
+    ...(alerts instanceof Error ? [] : groupEvents(alerts).map((group) => alertEntry(group, search))),
   ];
   const distance = (/** @type {number} */ time) => Math.abs(time - (signal?.since ?? start));
   all.sort((a, b) => Number(a.isRoutine) - Number(b.isRoutine) || distance(a.time) - distance(b.time));

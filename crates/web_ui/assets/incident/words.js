@@ -1,5 +1,5 @@
 // @ts-check
-// Says in plain words what a search has found. It never claims a cause.
+// Says in plain words what the statistics of a search have found. They never prove a cause.
 
 import { moment } from "../alert.js";
 import { el } from "../base.js";
@@ -15,6 +15,7 @@ import { pick } from "../services/selectors.js";
  */
 
 const MEASURES = { value: "It", rate: "The rate", mean: "The mean", p95: "The 95th percentile", median: "The median" };
+const MAX_NAMED_SOURCES = 3;
 
 /** @param {number} seconds */
 const at = (seconds) => moment(seconds * 1000);
@@ -30,11 +31,17 @@ export function unitOf({ labels: { __name__: name }, measure }) {
 }
 
 /**
- * The labels that say where a change is.
+ * What a change belongs to, and the labels that say where in that it is.
  * @param {Change} change
  */
-export const placeOf = ({ labels, where }) =>
-  pick(labels, ["__tenant_id__", "__region__", "cluster", "namespace", "job", ...where]);
+export function placeOf({ labels, where, entity }) {
+  const { job, workloadKind = "", workload, node } = entity;
+  const isOfExporter = labels.job !== job && Object.keys(entity).length > 0;
+  const owner = isOfExporter ? (workload ? { [workloadKind.toLowerCase()]: workload } : { node }) : { job };
+  const place = pick(entity, ["tenant", "region", "cluster", "environment", "namespace"]);
+  const all = { ...place, ...owner, ...pick(entity, isOfExporter ? [] : ["application"]), ...pick(labels, where) };
+  return pick(/** @type {Record<string, string>} */ (all), Object.keys(all));
+}
 
 /** @param {Change} change */
 export function sentenceOf(change) {
@@ -64,32 +71,102 @@ export function versionSentence({ labels }, { events }) {
 }
 
 /**
- * The most relevant change, or else what its absence means.
+ * The changes that say more than the facts and the signal. The signal's own change stands for all that repeat it.
  * @param {Search} search
+ */
+export function distinctChanges({ changes }) {
+  const own = changes.find(({ repeatsSignal }) => repeatsSignal);
+  return changes.filter((change) => !change.repeatsFact && (!change.repeatsSignal || change === own));
+}
+
+/**
+ * @param {NonNullable<import("./search.js").Signal["trend"]>} trend
+ * @param {number} end
+ */
+function trendSentence({ perSecond, reaches }, end) {
+  const course = `The signal did not change suddenly: it has been ${perSecond > 0 ? "rising" : "falling"} steadily.`;
+  if (!reaches) return course;
+  const [limit, left] = [formatValue(reaches.value, "short"), formatValue(reaches.time - end, "s")];
+  return `${course} At this pace it reaches ${limit} in ${left}, at about ${at(reaches.time)}.`;
+}
+
+/**
+ * @param {Change} change
+ * @param {Search} search
+ */
+function changeNodes(change, search) {
+  const title = search.signal?.since ? "Changed at the same time: " : "Changed most: ";
+  const name = el("b", { class: "mono" }, change.labels.__name__);
+  const sentence = sentenceOf(change) + versionSentence(change, search);
+  return [change.repeatsSignal ? "The signal's own change: " : title, name, badges(placeOf(change)), sentence];
+}
+
+/**
+ * What the absence of further changes means.
+ * @param {Search} search
+ * @param {{hasLead: boolean, gaps: string[]}} context `hasLead`: whether something precedes it.
  * @param {AddressWith} addressWith
  */
-export function answerOf(search, addressWith) {
-  const { changes, daily, signal, searched, start, end } = search;
-  const [first] = changes;
-  if (first) {
-    const title = signal?.since ? "Changed at the same time: " : "Changed most: ";
-    const name = el("b", { class: "mono" }, first.labels.__name__);
-    return [title, name, badges(placeOf(first)), sentenceOf(first) + versionSentence(first, search)];
+function absenceNodes(search, { hasLead, gaps }, addressWith) {
+  const { daily, signal, searched, start, end } = search;
+  const series = `${searched.series.toLocaleString()} ${search.isEverything ? "" : "related "}series`;
+  const longer = el(
+    "a",
+    { href: addressWith({ start: Math.floor(end - 4 * (end - start)), end: Math.floor(end) }) },
+    "Search a longer period",
+  );
+  if (!searched.isComplete || searched.missingSources.length || gaps.length) {
+    return [`No ${hasLead ? "other " : ""}change was found, but the search is incomplete. `, longer];
   }
-  if (daily.length) return ["Nothing changed that did not also change at this time on the previous days."];
-  const series = `${searched.series.toLocaleString()} series`;
+  if (daily.length) {
+    return [`Nothing ${hasLead ? "else " : ""}changed that did not also change at this time on the previous days.`];
+  }
+  if (hasLead) return [`Nothing else changed in ${series}.`];
   const isUnexplained = search.hasAlert || signal?.since || signal?.meetsCondition;
-  if (searched.isComplete && !isUnexplained) return [`Nothing unusual was found in ${series}.`];
-  const longer = addressWith({ start: Math.floor(end - 4 * (end - start)), end: Math.floor(end) });
+  return isUnexplained ? [`No explanation was found in ${series}. `, longer] : [`Nothing unusual was found in ${series}.`];
+}
+
+/** @param {Search["searched"]["missingSources"]} missing */
+function missingSources(missing) {
+  const [metrics, topics] = [missing.map(({ metric }) => metric).join(", "), missing.map(({ shows }) => shows).join(", ")];
+  const names = missing.length > MAX_NAMED_SOURCES ? "kube-state-metrics" : metrics;
+  return el(
+    "span",
+    { class: "soft", title: metrics },
+    `Samples of ${names} are missing, so these were not checked: ${topics}.`,
+  );
+}
+
+/**
+ * The paragraphs after the facts: the most relevant change or what its absence means, and what was not checked.
+ * @param {Search} search
+ * @param {import("./others.js").Services | undefined} services Undefined while they load.
+ * @param {AddressWith} addressWith
+ */
+export function answerOf(search, services, addressWith) {
+  const { signal, facts, searched, end } = search;
+  const distinct = distinctChanges(search);
+  const others = distinct.filter(({ repeatsSignal }) => !repeatsSignal);
+  // Unless the signal has changed, nothing links it to the change of another service.
+  const isLinked = (/** @type {Change} */ { relation }) =>
+    !search.hasAlert || !signal || signal.since ? relation !== "foreign" : ["own", "node", "dependency"].includes(relation);
+  const first = others.find(isLinked) ?? (facts.length ? undefined : distinct.find(({ repeatsSignal }) => repeatsSignal));
+  const hasLead = Boolean(first || signal?.trend || facts.length || services?.red.length);
+  const missing = searched.missingSources;
   return [
-    searched.isComplete ? `No explanation was found in ${series}. ` : "No change was found, but the search is incomplete. ",
-    el("a", { href: longer }, "Search a longer period"),
-  ];
+    signal?.trend && [trendSentence(signal.trend, end)],
+    first && changeNodes(first, search),
+    !hasLead && others.length > 0 && ["Only series without a known relation to the signal changed. They are listed below."],
+    services && !others.length && absenceNodes(search, { hasLead, gaps: services.gaps }, addressWith),
+    missing.length > 0 && [missingSources(missing)],
+    services?.gaps.length && [el("span", { class: "soft" }, `Other services were not checked: ${services.gaps.join("; ")}`)],
+  ].filter((nodes) => Array.isArray(nodes));
 }
 
 /** @param {import("./search.js").Signal} signal */
-export function signalSentence({ since, isDaily, threshold }) {
+export function signalSentence({ since, isDaily, threshold, trend }) {
   const line = threshold ? " The dashed line is the threshold." : "";
+  if (trend) return `It is a trend that began before the shaded period.${line}`;
   if (!since) return `It did not change clearly in the shaded period.${line}`;
   return `It changed at about ${at(since)}${isDaily ? ", as on the previous days" : ""}.${line}`;
 }

@@ -6,9 +6,10 @@ import { test } from "node:test";
 import { ruleOf, seriesLabelsOf } from "../incident/alert.js";
 import { incidentLink, labelsIn } from "../incident/link.js";
 import { questionAbout } from "../incident/offer.js";
+import { isForeign, placeText } from "../incident/place.js";
 import { periodOf, searchChanges } from "../incident/search.js";
 import { groupEvents } from "../incident/timeline.js";
-import { answerOf } from "../incident/words.js";
+import { answerOf, placeOf } from "../incident/words.js";
 import { mockApi } from "./mock_api.js";
 
 const MINUTE = 60e3;
@@ -30,9 +31,14 @@ test("the period begins before the alert was pending, and never ends in the futu
 test("a new service is compared with the first half of its life", async () => {
   const searched = { firstSample: 5700, match: [] };
   const requests = mockApi({ changes: () => ({ changes: [], searched }) });
-  await searchChanges(new URLSearchParams(), { time: 6000e3, pendingMs: 0, labels: { job: "j" }, seriesLabels: {} });
+  await searchChanges(new URLSearchParams(), {
+    time: 6000e3,
+    pendingMs: 0,
+    labels: { job: "j" },
+    seriesLabels: { job: "j" },
+  });
   assert.deepEqual(
-    requests.map(({ params }) => ["start", "end", "match[]"].map((name) => params.get(name)).join()),
+    requests.map(({ params }) => ["start", "end", "filter"].map((name) => params.get(name)).join()),
     ['5400,7200,{job="j"}', '5850,6150,{job="j"}'],
   );
 });
@@ -45,7 +51,7 @@ test("a resolved alert finds its rule among those of its name", () => {
 });
 
 test("a rollout is one entry of the timeline", () => {
-  const event = (time, version) => ({ time, type: "version", labels: { job: "j", version } });
+  const event = (time, version) => ({ time, type: "version", labels: { job: "j", version }, entity: { job: "j" } });
   const groups = groupEvents([event(0, "2"), event(200, "2"), event(300, "1"), event(400, "2"), event(9000, "2")]);
   assert.deepEqual(
     groups.map(({ length }) => length),
@@ -64,12 +70,33 @@ test("a selected range is about the visible lines", () => {
   assert.equal(questionAbout(["a"], [{ __name__: "a", job: "x", pod: "1" }, { job: "y" }]).filter, '{job=~"x|y"}');
 });
 
-test("only a complete search without an alert finds nothing unusual", () => {
+test("only a complete search finds nothing unusual, or nothing else", () => {
   globalThis.Node = class {};
   globalThis.document = { createElement: () => ({ setAttribute() {}, append() {} }) };
-  const answer = (isComplete, hasAlert) =>
-    answerOf({ changes: [], daily: [], searched: { isComplete, series: 3 }, hasAlert }, () => "")[0];
-  assert.match(answer(true, false), /Nothing unusual/);
-  assert.match(answer(true, true), /No explanation/);
-  assert.match(answer(false, false), /incomplete/);
+  const answer = (searched, more, services = { red: [], gaps: [] }) => {
+    const all = { isComplete: true, series: 3, missingSources: [], ...searched };
+    return answerOf({ changes: [], facts: [], daily: [], searched: all, ...more }, services, () => "")[0]?.[0];
+  };
+  const facts = [{}];
+  assert.match(answer(), /Nothing unusual/);
+  assert.match(answer({}, { hasAlert: true }), /No explanation/);
+  assert.match(answer({}, { facts }), /Nothing else/);
+  assert.match(answer({ isComplete: false }), /incomplete/);
+  assert.match(answer({ missingSources: [{ metric: "m", shows: "images" }] }, { facts }), /incomplete/);
+  assert.match(answer({}, { facts }, { red: [], gaps: ["timeout"] }), /incomplete/);
+  assert.equal(answer({}, { facts }, null), undefined);
+});
+
+test("a change is placed by its entity, not by its exporter", () => {
+  const entity = { namespace: "shop", job: "web", workloadKind: "Deployment", workload: "web", environment: "staging" };
+  const place = { environment: "staging", namespace: "shop" };
+  const labels = { job: "kubelet", instance: "n:10250", container: "app" };
+  assert.deepEqual(placeOf({ labels, where: ["container"], entity }), { ...place, deployment: "web", container: "app" });
+  assert.deepEqual(placeOf({ labels: { job: "web" }, where: [], entity }), { ...place, job: "web" });
+});
+
+test("another place is foreign if both are known, and is named otherwise", () => {
+  const entity = { cluster: "us", namespace: "shop" };
+  assert.deepEqual([isForeign(entity, { cluster: "eu" }), isForeign(entity, {})], [true, false]);
+  assert.equal(placeText(entity, { namespace: "shop" }), "cluster us");
 });
