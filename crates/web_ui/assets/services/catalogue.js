@@ -6,6 +6,7 @@
  * @property {string} title
  * @property {string} query `SCOPE` stands for the matchers of the subject, `WINDOW` for the range of a rate, and `UNIT`
  *   for the labels that identify a service. The result keeps the labels of the target, and those of `split`.
+ * @property {string} [exception] Follows the query in the table, but not in an alert, which must not resolve on a guess.
  * @property {string} unit As in Grafana, or `days`. A check without one is 1 while it holds, and is not shown as a number.
  * @property {number} [warn] The value from which the subject is degraded.
  * @property {number} [bad] The value from which it is failing.
@@ -132,12 +133,11 @@ function envoyGrpcFailures() {
  * A backlog goes up and down, so its lowest value must rise from one five minutes to the next, and end above all that it
  * reached before.
  * @param {string} backlog A selector.
- * @param {string} [exception] What follows the query.
  * @returns {Check}
  */
-function keepsGrowing(backlog, exception = "") {
+function keepsGrowing(backlog) {
   const [now, earlier, first] = ["", " offset 5m", " offset 10m"].map((offset) => `min_over_time(${backlog}[5m]${offset})`);
-  const query = `(${now} > (${earlier} > ${first}) > max_over_time(${backlog}[5m] offset 15m)) ^ 0${exception}`;
+  const query = `(${now} > (${earlier} > ${first}) > max_over_time(${backlog}[5m] offset 15m)) ^ 0`;
   return { title: "The backlog keeps growing", query, unit: "", warn: 1 };
 }
 
@@ -504,7 +504,8 @@ export const CATALOGUE = {
       {
         title: "A partition has lag, and is not consumed",
         // The marker at the end of a transaction leaves a lag of 1.
-        query: `(min_over_time(kafka_consumergroup_lag{SCOPE}[WINDOW]) > 1) ^ 0 and ${KAFKA_OFFSET} == ${KAFKA_OFFSET} offset 4m${UNLESS_LEFT}`,
+        query: `(min_over_time(kafka_consumergroup_lag{SCOPE}[WINDOW]) > 1) ^ 0 and ${KAFKA_OFFSET} == ${KAFKA_OFFSET} offset 4m`,
+        exception: UNLESS_LEFT,
         unit: "",
         bad: 1,
       },
@@ -520,7 +521,7 @@ export const CATALOGUE = {
         unit: "s",
         warn: 300,
       },
-      keepsGrowing("kafka_consumergroup_lag{SCOPE}", UNLESS_LEFT),
+      { ...keepsGrowing("kafka_consumergroup_lag{SCOPE}"), exception: UNLESS_LEFT },
       { title: "A topic with lag is no longer consumed", query: LEFT_TOPICS, unit: "", isDoubt: true },
     ],
   },

@@ -58,8 +58,8 @@ export function describeReading(reading) {
 async function loadProductReadings(subjects, { end, window, filter, warn }) {
   const { checks = [], split = [] } = subjects[0].product;
   const [by, jobs] = [[...unitLabels(), ...split], subjects.map(({ job }) => job)];
-  const worstOf = (/** @type {Check} */ { query, isMinimum }, /** @type {number} */ position) => {
-    const worst = `${isMinimum ? "bottomk" : "topk"}${grouping(by)}(1, ${fillQuery(query, [oneOf("job", jobs), ...filter.map(matcherText)], window)})`;
+  const worstOf = (/** @type {Check} */ { query, exception = "", isMinimum }, /** @type {number} */ position) => {
+    const worst = `${isMinimum ? "bottomk" : "topk"}${grouping(by)}(1, ${fillQuery(query + exception, [oneOf("job", jobs), ...filter.map(matcherText)], window)})`;
     return `label_replace(${worst}, "__check__", "${position}", "", "")`;
   };
   const samples = await queryAt(checks.map(worstOf).join(" or "), end, warn);
