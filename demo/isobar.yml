@@ -28,6 +28,11 @@ scrape_configs:
   - job_name: pay
     static_configs:
       - targets: ["localhost:8004", "localhost:8005"]
+  # The simulated cluster. The series of its kubelets and pods have their own job and instance.
+  - job_name: kube-state-metrics
+    honor_labels: true
+    static_configs:
+      - targets: ["localhost:8006"]
   # Nothing listens there.
   - job_name: old-batch
     static_configs:

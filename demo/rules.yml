@@ -1,4 +1,4 @@
-# Rules over the example services, in Prometheus's format.
+# Rules over the example services and the simulated cluster, in Prometheus's format.
 groups:
   - name: services
     rules:
@@ -28,3 +28,13 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.job }} on {{ $labels.instance }} does not answer"
+
+  - name: kubernetes
+    rules:
+      # For two pods of checkout. The window holds two restarts even at the kubelet's longest backoff.
+      - alert: KubePodCrashLooping
+        expr: increase(kube_pod_container_status_restarts_total[15m]) >= 2
+        labels: {severity: page}
+        annotations:
+          summary: "Pod {{ $labels.namespace }}/{{ $labels.pod }} keeps restarting"
+          description: Its container stopped at least twice in 15 minutes.

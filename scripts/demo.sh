@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# The demo: node-exporter and four example services scraped by one Isobar node, a Prometheus that remote-writes to it, and
-# rules whose alerts reach mock Slack and PagerDuty receivers, but for one that is silenced. Opens a dashboard with an SLO, and prints query results once there is data,
-# then the notifications, until Ctrl-C. DEMO_SECONDS=N ends it after N seconds. ISOBAR_BIN names another isobar, EXAMPLES_BIN
-# the directory of example-services and example-receivers; what is named is not built.
+# The demo: node-exporter, four example services and a simulated Kubernetes cluster scraped by one Isobar node, a Prometheus that
+# remote-writes to it, and rules whose alerts reach mock Slack and PagerDuty receivers, but for one that is silenced. Opens a
+# dashboard with an SLO, and prints query results once there is data, then the notifications, until Ctrl-C. DEMO_SECONDS=N ends
+# it after N seconds. ISOBAR_BIN names another isobar, EXAMPLES_BIN the directory of example-services and example-receivers;
+# what is named is not built.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -38,15 +39,19 @@ wait_ready() {
 echo "storing three days of simulated history"
 start isobar "$program" --storage.tsdb.path="$folder/data" --web.listen-address=127.0.0.1:9090
 wait_ready
-"$examples/example-services" --history=$((3 * 86400)) >"$folder/history"
+# The live cluster continues its history only if both count from the same time.
+services=("$examples/example-services" --start="$(date +%s)")
+"${services[@]}" --history=$((3 * 86400)) >"$folder/history"
 # If it has exited, the port belongs to another server.
 alive
 curl -fsS -H 'Content-Type: application/x-protobuf' -H 'Content-Encoding: snappy' --data-binary "@$folder/history" "$server/api/v1/write"
 kill "${pids[isobar]}"
 wait "${pids[isobar]}"
 
-start node-exporter "$exporter" --web.listen-address=127.0.0.1:9100
-start example-services "$examples/example-services"
+# Some default collectors query system services over their sockets. These only read files and the sizes of file systems.
+start node-exporter "$exporter" --web.listen-address=127.0.0.1:9100 --collector.disable-defaults \
+    --collector.{cpu,diskstats,filesystem,loadavg,meminfo,stat,vmstat}
+start example-services "${services[@]}"
 start example-receivers "$examples/example-receivers" 8010 8011
 start isobar "$program" --config.file=demo/isobar.yml --storage.tsdb.path="$folder/data" \
     --web.listen-address=0.0.0.0:9090 --web.external-url=http://localhost:9090
@@ -92,7 +97,8 @@ echo "open $dashboard (also /services, /slos and /alerts); Ctrl-C ends the demo"
 if [ -z "${DEMO_SECONDS:-}" ] && [ -n "${DISPLAY:-}${WAYLAND_DISPLAY:-}" ] && command -v xdg-open >/dev/null; then
     setsid --fork xdg-open "$dashboard" >/dev/null 2>&1
 fi
-echo "notifications to Slack and PagerDuty (in the second minute, follow the link of the page for pay):"
+echo "follow the link of the page for a pod of checkout (KubePodCrashLooping), and in the second minute that of the page for pay"
+echo "notifications to Slack and PagerDuty:"
 tail -n +3 -f "$folder/example-receivers.log" &
 pids["tail"]=$!
 if [ -n "${DEMO_SECONDS:-}" ]; then

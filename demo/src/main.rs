@@ -4,19 +4,21 @@
 //! Each serves `/metrics` in text format 0.0.4 with counters, gauges and classic histograms. Their
 //! load is a function of time and a fixed seed: slow waves, noise, and at the gateway a burst of
 //! errors in every fifth minute. After half a minute, the second instance of `pay` gets a version
-//! that fails most requests of one endpoint. Used by `make demo` and by tests; nothing here is part
-//! of the product.
+//! that fails most requests of one endpoint. Port 8006 serves a simulated [`kubernetes`] cluster.
+//! Used by `make demo` and by tests; nothing here is part of the product.
 //!
 //! Usage: `example-services [PORT...]` starts one instance for each port, or else all. Port 0 picks
 //! a free port. The addresses are printed, one per line. `example-services --history=SECONDS` prints
-//! a remote write request with the samples of that time up to now.
+//! a remote write request with the samples of that time up to now. Give both commands the same
+//! `--start=UNIX_TIME` as their first argument, so that the cluster continues its history.
 
 mod history;
+mod kubernetes;
 
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5];
@@ -56,11 +58,29 @@ impl Histogram {
     }
 }
 
+/// Xorshift is enough: the demo needs repeatable noise, not good randomness.
+#[derive(Default)]
+struct Noise(u64);
+
+impl Noise {
+    fn new(seed: usize) -> Self {
+        Self(0x9e37_79b9_7f4a_7c15 ^ (seed as u64 + 1))
+    }
+
+    /// Returns a number in 0..1.
+    fn next_fraction(&mut self) -> f64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        (self.0 >> 11) as f64 / (1u64 << 53) as f64
+    }
+}
+
 /// The simulated state of one service: requests per endpoint, and gauges.
 #[derive(Default)]
 struct State {
     simulated_until: f64,
-    rng_state: u64,
+    noise: Noise,
     requests: Vec<[u64; 2]>,
     latency: Vec<Histogram>,
     cache_hits: u64,
@@ -131,21 +151,12 @@ const SERVICES: [Service; 5] = [
 impl State {
     fn new(number: usize) -> Self {
         Self {
-            rng_state: 0x9e37_79b9_7f4a_7c15 ^ (number as u64 + 1),
+            noise: Noise::new(number),
             requests: vec![[0; 2]; 3],
             latency: (0..3).map(|_| Histogram::default()).collect(),
             queue: 20.0,
             ..Self::default()
         }
-    }
-
-    /// Returns a number in 0..1. Xorshift is enough: the demo needs repeatable noise, not good
-    /// randomness.
-    fn next_random(&mut self) -> f64 {
-        self.rng_state ^= self.rng_state << 13;
-        self.rng_state ^= self.rng_state >> 7;
-        self.rng_state ^= self.rng_state << 17;
-        (self.rng_state >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// Simulates the service's traffic up to `now` seconds, in steps of a tenth of a second.
@@ -162,23 +173,26 @@ impl State {
 
             self.in_flight *= 0.99;
             let mut pending_requests = service.requests_per_second * wave / 10.0;
-            while pending_requests > 0.0 && self.next_random() < pending_requests {
+            while pending_requests > 0.0 && self.noise.next_fraction() < pending_requests {
                 pending_requests -= 1.0;
-                let endpoint = (self.next_random() * 3.0) as usize % 3;
+                let endpoint = (self.noise.next_fraction() * 3.0) as usize % 3;
                 let is_broken = endpoint == 0 && self.simulated_until >= service.deployed_at;
-                let is_error = self.next_random() < if is_broken { 0.9 } else { error_ratio };
+                let is_error =
+                    self.noise.next_fraction() < if is_broken { 0.9 } else { error_ratio };
                 self.requests[endpoint][usize::from(is_error)] += 1;
-                let seconds = service.base_latency * wave * (0.3 - (1.0 - self.next_random()).ln());
+                let seconds =
+                    service.base_latency * wave * (0.3 - (1.0 - self.noise.next_fraction()).ln());
                 self.latency[endpoint].observe(seconds);
                 self.in_flight += seconds / 10.0;
-                if self.next_random() < 0.85 {
+                if self.noise.next_fraction() < 0.85 {
                     self.cache_hits += 1
                 } else {
                     self.cache_misses += 1
                 }
             }
 
-            self.queue = (self.queue + (self.next_random() - 0.48) * 4.0 * wave).clamp(0.0, 500.0);
+            self.queue =
+                (self.queue + (self.noise.next_fraction() - 0.48) * 4.0 * wave).clamp(0.0, 500.0);
         }
     }
 
@@ -273,49 +287,70 @@ fn serve_metrics_request(stream: &TcpStream, body: &str) -> std::io::Result<()> 
     )
 }
 
+/// Prints the address of a new target, and serves the result of `render` there.
 #[allow(
     clippy::print_stdout,
     clippy::print_stderr,
-    clippy::disallowed_methods,
     reason = "a program of its own"
 )]
+fn start_target(
+    job: &'static str,
+    port: u16,
+    mut render: impl FnMut() -> String + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    let listener = TcpListener::bind(("127.0.0.1", port))?;
+    println!("{job} {}", listener.local_addr()?);
+    Ok(std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            if let Err(error) = serve_metrics_request(&stream, &render()) {
+                eprintln!("{job}: a request failed: {error}");
+            }
+        }
+    }))
+}
+
+fn unix_seconds() -> u64 {
+    (std::time::UNIX_EPOCH.elapsed()).map_or(0, |time| time.as_secs())
+}
+
+#[allow(clippy::disallowed_methods, reason = "a program of its own")]
 fn main() -> std::io::Result<()> {
-    let argument = std::env::args().nth(1).unwrap_or_default();
-    if let Some(seconds) = argument.strip_prefix("--history=") {
-        let seconds = seconds.parse().map_err(std::io::Error::other)?;
-        let now = std::time::UNIX_EPOCH
-            .elapsed()
-            .map_err(std::io::Error::other)?;
-        let request = history::build_demo_history_write_request(now.as_secs(), seconds)?;
+    let mut arguments = std::env::args().skip(1).peekable();
+    let mut take_option = |prefix: &str| {
+        (arguments.next_if(|argument| argument.starts_with(prefix)))
+            .map(|argument| argument[prefix.len()..].parse::<u64>())
+            .transpose()
+            .map_err(std::io::Error::other)
+    };
+    let demo_start = take_option("--start=")?.unwrap_or_else(unix_seconds);
+    if let Some(seconds) = take_option("--history=")? {
+        let request = history::build_demo_history_write_request(demo_start, seconds)?;
         return std::io::stdout().write_all(&request);
     }
 
-    let ports = std::env::args().skip(1).map(|port| port.parse());
-    let mut ports: Vec<u16> = ports
+    let mut ports: Vec<u16> = (arguments.map(|port| port.parse()))
         .collect::<Result<_, _>>()
         .map_err(std::io::Error::other)?;
     if ports.is_empty() {
         ports.extend(SERVICES.iter().map(|service| service.port));
+        ports.push(kubernetes::PORT);
     }
 
     let started = Instant::now();
     let mut threads = Vec::new();
-    for (number, (service, port)) in SERVICES.iter().zip(ports).enumerate() {
-        let listener = TcpListener::bind(("127.0.0.1", port))?;
-        println!("{} {}", service.job, listener.local_addr()?);
-        let state = Arc::new(Mutex::new(State::new(number)));
-        threads.push(std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let body = {
-                    let mut state = state.lock().expect("the lock is not poisoned");
-                    state.simulate_until(service, started.elapsed().as_secs_f64());
-                    state.render_metrics(service)
-                };
-                if let Err(error) = serve_metrics_request(&stream, &body) {
-                    eprintln!("{}: a request failed: {error}", service.job);
-                }
-            }
-        }));
+    for (number, (service, &port)) in SERVICES.iter().zip(&ports).enumerate() {
+        let mut state = State::new(number);
+        threads.push(start_target(service.job, port, move || {
+            state.simulate_until(service, started.elapsed().as_secs_f64());
+            state.render_metrics(service)
+        })?);
+    }
+    if let Some(&port) = ports.get(SERVICES.len()) {
+        let mut cluster = kubernetes::Cluster::new(demo_start);
+        threads.push(start_target(kubernetes::JOB, port, move || {
+            cluster.simulate_until(unix_seconds() as i64 - demo_start as i64);
+            cluster.render_metrics()
+        })?);
     }
 
     for thread in threads {

@@ -1,4 +1,5 @@
-//! Tests the incident page: from the demo's mock pager to a bad version, and from a chart's range.
+//! Tests the incident page: from the demo's mock pager to a bad version or rollout, and from a
+//! chart's range.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -17,13 +18,14 @@ use super::{
     open_and_check_page, write_config_file_and_build_flag,
 };
 
-const DEMO_PORTS: [u16; 5] = [8000, 8001, 8002, 8004, 8005];
+const DEMO_PORTS: [u16; 6] = [8000, 8001, 8002, 8004, 8005, 8006];
 
 /// Starts a node with the rules, routes and history of the demo. It scrapes the example services,
 /// which listen on free ports, under the instance names that they have in the demo.
 fn start_demo(dir: &std::path::Path, receivers: &[String; 2]) -> Result<(Node, ChildGuard)> {
     let services = binary_path().with_file_name("example-services");
-    let history = Command::new(&services).arg("--history=3600").output()?;
+    let start = format!("--start={}", SystemClock::new().now_ms() / 1_000);
+    let history = (Command::new(&services).arg(&start).arg("--history=3600")).output()?;
     ensure!(history.status.success(), "{history:?}");
     let node = Node::start(&dir.join("data"), &[])?;
     let headers = [
@@ -39,9 +41,11 @@ fn start_demo(dir: &std::path::Path, receivers: &[String; 2]) -> Result<(Node, C
     ensure!(status == 204);
     node.kill()?;
 
-    let mut child = (Command::new(&services).args(DEMO_PORTS.map(|_| "0")))
-        .stdout(Stdio::piped())
-        .spawn()?;
+    let mut child = (Command::new(&services)
+        .arg(&start)
+        .args(DEMO_PORTS.map(|_| "0")))
+    .stdout(Stdio::piped())
+    .spawn()?;
     let lines = BufReader::new(child.stdout.take().context("standard output")?).lines();
     let child = ChildGuard(child);
 
@@ -56,7 +60,7 @@ scrape_configs:
         let (job, address) = line.split_once(' ').context("a job and an address")?;
         let labels = format!("{{job: {job}, instance: 'localhost:{port}'}}");
         config += &format!(
-            "- {{job_name: '{port}', static_configs: [{{targets: ['{address}'], labels: {labels}}}]}}\n"
+            "- {{job_name: '{port}', honor_labels: true, static_configs: [{{targets: ['{address}'], labels: {labels}}}]}}\n"
         );
     }
     let routes = include_str!("../../../demo/alertmanager.yml")
@@ -119,6 +123,41 @@ fn the_link_of_the_demos_pager_leads_to_the_bad_version_and_its_route() -> Resul
     browser.click_element(&js_for_element_with_text("button", "Silence"), 0)?;
     browser
         .wait_for_js("document.querySelector('dialog[open]')?.innerText.includes('ErrorsHigh')")?;
+    browser.ensure_no_errors()
+}
+
+#[test]
+fn the_link_of_the_demos_pager_leads_to_the_rollout_that_runs_out_of_memory() -> Result<()> {
+    if !testkit::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let (_receivers, addresses, lines) = start_mock_receivers()?;
+    let (node, _services) = start_demo(dir.path(), &addresses)?;
+    let page = loop {
+        let line = lines.recv_timeout(testkit::HANG_TIMEOUT)?;
+        if line.starts_with("PagerDuty trigger: Pod shop/checkout-") {
+            break line;
+        }
+    };
+    let (_, parameters) = page.split_once("/incident?").context(page.clone())?;
+
+    let browser = &mut Browser::start()?;
+    browser.set_viewport(390, 844)?;
+    let facts = ["1.7.3 → 1.8.0", "OOMKilled at their limit of 256 MiB"];
+    open_and_check_page(browser, &node, &format!("incident?{parameters}"), &facts)?;
+    // The answer grows while the rest of the page loads.
+    browser.wait_for_js("!document.querySelector('.incident [aria-busy=true]')")?;
+    let answer = js_for_first_matching_element(".answer");
+    let text = browser.eval_js(&format!("{answer}.innerText"))?;
+    let text = text.as_str().context("a text")?;
+    for fact in facts {
+        ensure!(text.contains(fact), "{fact}: {text}");
+    }
+    let fits = format!(
+        "{answer}.getBoundingClientRect().bottom < innerHeight && document.body.scrollWidth <= innerWidth"
+    );
+    ensure!(browser.eval_js(&fits)? == true, "{text}");
     browser.ensure_no_errors()
 }
 
