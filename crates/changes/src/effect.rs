@@ -55,9 +55,16 @@ impl Effect {
                 [-ROOT_MARGIN, ROOT_MARGIN].map(|it| (root + it).max(0.0).powi(2) / seconds)
             };
             let usual = &curve.values[..shift.onset.min(grid.baseline_steps)];
-            let [low, high] = bounds(before, usual.iter().filter(|it| it.is_finite()).count());
-            if bounds(after, shift.steps.len())[0] > high {
-                effect.least = relative.min((after - high) / high);
+            let usual = Vec::from_iter(usual.iter().filter(|it| it.is_finite()));
+            // `before` leaves out the highest steps, which may have had all of the few events.
+            let mean = usual.iter().copied().sum::<f64>() / usual.len() as f64;
+            let (low, high) = (
+                bounds(before, usual.len())[0],
+                bounds(before.max(mean), usual.len())[1],
+            );
+            let certain = bounds(after, shift.steps.len())[0];
+            effect.least = relative.min((certain - high) / high);
+            if certain > high {
                 effect.most = (after - low) / low;
             }
         }

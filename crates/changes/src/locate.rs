@@ -65,13 +65,15 @@ impl Criteria<'_> {
         Some(curve.correlation(signal, self.grid).abs())
     }
 
-    pub(crate) fn find_change(&self, curve: &Curve) -> Option<Shift> {
+    /// `interval` is the time between the samples of `curve`, in ms.
+    pub(crate) fn find_change(&self, curve: &Curve, interval: i64) -> Option<Shift> {
         let grid = self.grid;
         // The more series there are, the further some of them stray by chance.
         let clear = 4.0 + 1.5 * (self.series.max(10) as f64).log10();
         let (min_steps, deviations) = match self.signal_shift {
             Some(signal) => (min_steps(grid).min(signal.steps.len()), WEAK_DEVIATIONS),
-            None => (min_steps(grid), clear),
+            // One sample of a series that has few covers many steps, but is only a peak.
+            None => (min_steps(grid).max(grid.steps_in(2 * interval)), clear),
         };
         let shift = curve.find_shift(grid, min_steps, deviations)?;
         let reaches =
@@ -222,7 +224,7 @@ impl Search<'_> {
 
     fn test(&self, group: &Group, curve: Curve) -> Option<Finding> {
         Some(Finding {
-            shift: self.criteria.find_change(&curve)?,
+            shift: self.criteria.find_change(&curve, self.family.interval)?,
             group: group.clone(),
             measure: self.measure,
             curve,

@@ -4,13 +4,13 @@
 import { el, errorNote, note, queryScope, regions, when } from "./base.js";
 import { findAlert } from "./incident/alert.js";
 import { changeCards, signalCard } from "./incident/cards.js";
-import { factList } from "./incident/facts.js";
+import { factList, isClose, isLeading } from "./incident/facts.js";
 import { alertCard, rangeCard } from "./incident/head.js";
 import { labelsIn } from "./incident/link.js";
 import { loadOtherAlerts, loadRedServices } from "./incident/others.js";
 import { searchChanges } from "./incident/search.js";
 import { timelineCard } from "./incident/timeline.js";
-import { answerOf, scopeNodes } from "./incident/words.js";
+import { answerOf, distinctChanges, scopeNodes } from "./incident/words.js";
 import { isOwnRegion, loadPlace, requireRegion } from "./own_region.js";
 import { withTenant } from "./tenant.js";
 
@@ -69,7 +69,10 @@ export async function incidentPage(main) {
     const loaded = {};
     const drawAnswer = () => {
       const paragraphs = answerOf(search, loaded.services, addressWith).map((nodes) => el("div", {}, nodes));
-      answer.replaceChildren(...factList(search, loaded.services?.red ?? []), ...paragraphs);
+      // What happened elsewhere must not precede the alert's own change.
+      const isChangeFirst = distinctChanges(search).some(isClose) && !search.facts.some((fact) => isLeading(fact, search));
+      const lead = paragraphs.splice(0, Number(isChangeFirst));
+      answer.replaceChildren(...lead, ...factList(search, loaded.services?.red ?? []), ...paragraphs);
     };
     drawAnswer();
     const [fired, end] = [incident?.time ?? 0, search.end * 1000];

@@ -142,7 +142,7 @@ impl Directory {
         within: &[Matcher],
         range: TimeRange,
     ) -> Result<(), QueryError> {
-        let lookup = async |selectors: Vec<Selector>| {
+        let lookup = async |selectors: Vec<Selector>, within: &[Matcher]| {
             let selectors = selectors.into_iter().map(|it| [&it, within].concat());
             reader.series(selectors.collect(), range, 0).await
         };
@@ -152,7 +152,10 @@ impl Directory {
             let of_jobs = [named("target_info")].into_iter();
             let mut selectors = vec![of_jobs.chain(any_of("job", new_jobs)).collect()];
             selectors.extend((self.jobs.is_empty()).then(|| vec![named("kube_node_info")]));
-            let series = lookup(selectors).await?;
+            // Only `target_info` may show that a series is in another environment or cluster.
+            let is_region = |it: &&Matcher| is_label_of(&[Field::Region], it.name());
+            let region = Vec::from_iter(within.iter().filter(is_region).cloned());
+            let series = lookup(selectors, &region).await?;
             (needs.namespaces).extend(Self::needs_of(series.iter()).namespaces);
             series.iter().for_each(|it| self.add(it));
             self.jobs.extend(needs.jobs);
@@ -166,7 +169,10 @@ impl Directory {
                 let namespaces = any_of(name, new.iter().map(String::as_str));
                 selectors.push(metrics.chain(namespaces).collect());
             }
-            lookup(selectors).await?.iter().for_each(|it| self.add(it));
+            lookup(selectors, within)
+                .await?
+                .iter()
+                .for_each(|it| self.add(it));
             self.namespaces.extend(new);
         }
 

@@ -32,7 +32,7 @@ impl Sum {
             values: self.0,
             resolution: Resolution::Exact,
         };
-        let shift = criteria.find_change(&curve)?;
+        let shift = criteria.find_change(&curve, 0)?;
         (shift.sign() > 0.0 && shift.share() >= CLEAR_SHARE).then_some(shift)
     }
 }

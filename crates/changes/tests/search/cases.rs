@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use changes::{Direction, EventKind, Measure, RecordingRule, Report, Request};
+use changes::{Direction, EventKind, Field, Measure, RecordingRule, Relation, Report, Request};
 use model::histogram::Span;
 use model::seam::fake::MemorySource;
 use model::{Histogram, Labels, Matcher};
@@ -467,4 +467,94 @@ async fn the_origin_of_an_alert_also_restricts_absent_and_the_inputs_of_rules() 
         let is_only_us = clusters.len() >= 2 && clusters.iter().all(|it| *it == Some("us"));
         assert!(is_only_us, "{query}{}", summary(&report));
     }
+}
+
+#[tokio::test]
+async fn an_environment_that_only_target_info_names_is_kept_apart() {
+    let mut data = Data::default();
+    for (environment, errors) in [("production", 5.0), ("staging", 50.0)] {
+        let target = format!("job=shop,instance={environment}-1");
+        let attribute = format!("deployment_environment_name={environment}");
+        data.gauge(&format!("target_info,{target},{attribute}"), |_| 1.0);
+        data.counter(&format!("errors_total,{target}"), step(1.0, errors));
+    }
+    let production = r#"target_info{deployment_environment_name="production"}"#;
+    let query = format!("sum(rate(errors_total[2m]) * on (job, instance) {production}) > 2");
+    let report = data.search(&request_for(Some(&query))).await;
+    let [expr] = exprs(&report)[..] else {
+        panic!("{}", summary(&report));
+    };
+    assert!(expr.contains(r#"instance="production-1""#), "{expr}");
+    assert_eq!(report.subject.get(Field::Environment), "production");
+}
+
+#[tokio::test]
+async fn a_slow_callee_precedes_the_services_that_wait_for_it() {
+    let mut data = Data::default();
+    for (job, callee, before) in [
+        ("web", "http://cart.shop.svc/items", 0.01),
+        ("cart", "outbound|5432||db.shop.svc", 0.1),
+        ("db", "", 0.5),
+    ] {
+        let after = before + 1.0;
+        data.counter(
+            &format!("duration_seconds_sum,job={job}"),
+            step(10.0 * before, 10.0 * after),
+        );
+        data.counter(&format!("duration_seconds_count,job={job}"), |_| 10.0);
+        data.gauge(&format!("connections,job={job},peer={callee}"), |_| 1.0);
+    }
+    let query = r#"rate(duration_seconds_sum{job="web"}[2m]) > 5"#;
+    let report = data.search(&request_for(Some(query))).await;
+    let order = report
+        .changes
+        .iter()
+        .map(|it| (it.entity.get(Field::Job), it.relation));
+    let (own, dependency) = (Relation::Own, Relation::Dependency);
+    assert_eq!(
+        Vec::from_iter(order),
+        [("db", dependency), ("cart", dependency), ("web", own)]
+    );
+}
+
+#[tokio::test]
+async fn a_trend_has_its_time_left_and_names_the_missing_sources() {
+    let mut data = Data::default();
+    data.gauge("free,job=j,namespace=shop", |minute| 90.0 - minute as f64);
+    let report = data.search(&request_for(Some("free < 70"))).await;
+    let (limit, time) = report.signal.unwrap().trend.unwrap().reaches.unwrap();
+    assert_eq!((limit, (time - START + 500) / 1000), (0.0, 90 * 60));
+    assert!(report.missing_sources.iter().any(|it| it.shows == "images"));
+}
+
+#[tokio::test]
+async fn more_requests_and_the_workload_that_fills_a_node_are_facts() {
+    let mut data = Data::default();
+    data.counter("http_requests_total,job=web", step(60.0, 180.0));
+    let report = data
+        .search(&request_for(Some("rate(http_requests_total[2m])")))
+        .await;
+    assert_eq!(report.facts[0].text, "requests rose from 60/s to 180/s");
+
+    let mut data = Data::default();
+    let gib = f64::from(1 << 30);
+    data.gauge("node_memory_used,job=node,node=a", step(3.0, 11.0));
+    for (pod, after) in [
+        ("export-6d4f7b9c8-x7k2p", 9.0),
+        ("web-85c9b7d64-m3n4q", 1.5),
+    ] {
+        let labels = format!("job=kubelet,node=a,namespace=shop,pod={pod},container=app");
+        data.gauge(
+            &format!("container_memory_working_set_bytes,{labels}"),
+            step(gib, after * gib),
+        );
+    }
+    let report = data
+        .search(&request_for(Some("node_memory_used > 10")))
+        .await;
+    let facts = Vec::from_iter(report.facts.iter().map(|it| (&*it.name, &*it.text)));
+    assert_eq!(
+        facts,
+        [("a", "memory use of shop/export rose from 1 GiB to 9 GiB")]
+    );
 }

@@ -1,6 +1,9 @@
 //! Tests searches on series in memory: simulated incidents and quiet periods, and single cases.
 
+mod blame;
 mod cases;
+mod cluster;
+mod kubernetes;
 mod scenarios;
 mod world;
 

@@ -61,6 +61,22 @@ pub(crate) struct World {
     source: MemorySource,
 }
 
+fn normal(random: &mut Random) -> f64 {
+    let radius = (-2.0 * (1.0 - random.fraction()).ln()).sqrt();
+    radius * (TAU * random.fraction()).cos()
+}
+
+pub(crate) fn poisson(random: &mut Random, mean: f64) -> f64 {
+    if mean > 20.0 {
+        return (mean + mean.sqrt() * normal(random)).round().max(0.0);
+    }
+    let (mut count, mut product) = (0.0, random.fraction());
+    while product > (-mean).exp() {
+        (count, product) = (count + 1.0, product * random.fraction());
+    }
+    count
+}
+
 impl World {
     pub(crate) fn simulate(seed: u64, fault: Fault) -> MemorySource {
         let mut random = Random::new(seed);
@@ -93,19 +109,11 @@ impl World {
     }
 
     fn normal(&mut self) -> f64 {
-        let radius = (-2.0 * (1.0 - self.random.fraction()).ln()).sqrt();
-        radius * (TAU * self.random.fraction()).cos()
+        normal(&mut self.random)
     }
 
     fn poisson(&mut self, mean: f64) -> f64 {
-        if mean > 20.0 {
-            return (mean + mean.sqrt() * self.normal()).round().max(0.0);
-        }
-        let (mut count, mut product) = (0.0, self.random.fraction());
-        while product > (-mean).exp() {
-            (count, product) = (count + 1.0, product * self.random.fraction());
-        }
-        count
+        poisson(&mut self.random, mean)
     }
 
     /// Returns a factor around 1 that drifts slowly.

@@ -6,7 +6,7 @@ import { pageOf } from "../link.js";
 import { counted } from "../parts.js";
 import { badges } from "../series.js";
 import { smallChart } from "./chart.js";
-import { distinctChanges, placeOf, sentenceOf, signalSentence, unitOf, versionSentence } from "./words.js";
+import { distinctChanges, placeOf, rolloutTimes, sentenceOf, signalSentence, unitOf, versionSentence } from "./words.js";
 
 /**
  * @typedef {import("./search.js").Change} Change
@@ -51,7 +51,14 @@ export function signalCard(search, select) {
     el("div", { class: "head" }, el("h2", {}, "Signal"), queryLink(expr, search)),
     el("p", { class: "mono soft clip", title: expr }, expr),
     smallChart({ expr, labels, label: "The signal", unit: "short", level, search, select }),
-    el("p", { class: "hint" }, signalSentence(signal)),
+    el(
+      "p",
+      { class: "hint" },
+      signalSentence(
+        signal,
+        rolloutTimes(search).some((time) => time * 1000 >= search.view.start),
+      ),
+    ),
   );
 }
 

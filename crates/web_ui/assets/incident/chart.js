@@ -6,6 +6,7 @@ import { scaleOf } from "../dashboard/axes.js";
 import { formatValue } from "../dashboard/units.js";
 import { frame } from "../frame.js";
 import { numberOf } from "../series.js";
+import { rolloutTimes } from "./words.js";
 
 /**
  * @typedef {object} Drawing
@@ -72,8 +73,8 @@ function draw({ label, unit, level, search, select }, points, step) {
     c.globalAlpha = 0.07;
     c.fillRect(left, area.top, area.right - left, area.bottom - area.top);
     c.globalAlpha = 1;
-    for (const { time } of [...search.events, ...search.facts].filter(({ type }) => ["version", "rollout"].includes(type))) {
-      const x = area.x((time ?? 0) * 1000);
+    for (const time of rolloutTimes(search)) {
+      const x = area.x(time * 1000);
       line("call", [2, 3], [x, area.top], [x, area.bottom]);
     }
 

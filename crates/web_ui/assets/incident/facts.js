@@ -14,7 +14,19 @@ import { keyOfThing, placeText } from "./place.js";
 
 /** With the alert above them, so many lines fit on the screen of a phone. */
 const SHOWN_AT_FIRST = 4;
-const CLOSE = ["own", "node", "dependency"];
+
+/**
+ * Whether it is about the alert's workload, its nodes or its dependencies.
+ * @param {{relation: string}} factOrChange
+ */
+export const isClose = ({ relation }) => ["own", "node", "dependency"].includes(relation);
+
+/**
+ * Whether a fact is close to the alert, and of its period.
+ * @param {Fact} fact
+ * @param {Search} search
+ */
+export const isLeading = (fact, { start }) => isClose(fact) && (fact.isLasting || (fact.time ?? Infinity) >= start);
 
 /**
  * What happened and when, without the name.
@@ -35,7 +47,8 @@ export function factSubject({ name, entity, relation, type }, { subject }) {
   const isNamespace = !entity.workload && !entity.job && !entity.node;
   const place = placeText(isNamespace ? { ...entity, namespace: "" } : entity, subject);
   const role = entity.node ? "node" : relation === "dependency" && !isNamespace && "dependency";
-  const details = [role, place].filter(Boolean).join(", ");
+  const isUnrelated = relation === "elsewhere" && Object.keys(subject).length > 0;
+  const details = [isUnrelated && "elsewhere", role, place].filter(Boolean).join(", ");
   return [el("b", {}, name), details && el("span", { class: "soft" }, ` (${details})`), type === "rollout" ? " " : ": "];
 }
 
@@ -43,9 +56,14 @@ export function factSubject({ name, entity, relation, type }, { subject }) {
  * @param {import("./others.js").RedService} red
  * @param {Search} search
  */
-function redLine({ row, time }, { view }) {
+function redLine({ row, time, isNew }, { view }) {
   const link = el("a", { href: serviceUrl(row, `from=${Math.floor(view.start)}&to=${Math.ceil(view.end)}`) }, rowName(row));
-  return el("li", {}, el("b", {}, link), ` turned red before ${moment(time)}: ${row.reason}`);
+  return el(
+    "li",
+    {},
+    el("b", {}, link),
+    ` ${isNew ? "is new, and red at" : "turned red before"} ${moment(time)}: ${row.reason}`,
+  );
 }
 
 /**
@@ -55,18 +73,17 @@ function redLine({ row, time }, { view }) {
  */
 export function factList(search, red) {
   const groups = [...Map.groupBy(search.facts, ({ entity }) => keyOfThing(entity)).values()];
-  const isCurrent = (/** @type {Fact} */ { time, isLasting }) => isLasting || (time ?? Infinity) >= search.start;
-  const isLeading = (/** @type {Fact[]} */ facts) => CLOSE.includes(facts[0].relation) && facts.some(isCurrent);
+  const leads = (/** @type {Fact[]} */ facts) => facts.some((fact) => isLeading(fact, search));
   const isRed = (/** @type {Fact[]} */ [{ entity }]) => red.some(({ row }) => row.job === entity.job);
   const lineOf = (/** @type {Fact[]} */ facts) =>
     el("li", {}, factSubject(facts[0], search), facts.map(factText).join("; "));
-  const others = groups.filter((facts) => !isLeading(facts));
+  const others = groups.filter((facts) => !leads(facts));
   // Facts say more about a service than that it is red, so they take its place.
   const hasFacts = (/** @type {import("./others.js").RedService} */ { row }) =>
     groups.some((facts) => facts[0].entity.job === row.job && facts.some(({ isFailure }) => isFailure));
   const isUrgent = (/** @type {Fact[]} */ facts) => isRed(facts) || facts.some(({ isFailure }) => isFailure);
   const lines = [
-    ...[...groups.filter(isLeading), ...others.filter(isUrgent)].map(lineOf),
+    ...[...groups.filter(leads), ...others.filter(isUrgent)].map(lineOf),
     ...red.filter((one) => !hasFacts(one)).map((one) => redLine(one, search)),
     ...others.filter((facts) => !isUrgent(facts)).map(lineOf),
   ];

@@ -10,7 +10,8 @@ import { isForeign } from "./place.js";
  * @typedef {import("../entity.js").Entity} Entity
  * @typedef {import("../services/state.js").Row} Row
  * @typedef {import("./search.js").Search} Search
- * @typedef {{row: Row, time: number}} RedService It was not red at the start of the period, but at `time`, in ms.
+ * @typedef {{row: Row, time: number, isNew: boolean}} RedService It is red at `time`, in ms. At the start of the period
+ *   it was not, or it had no samples.
  * @typedef {{red: RedService[], gaps: string[]}} Services `gaps` say why some could not be judged.
  * @typedef {{time: number, labels: Record<string, string>, entity: Entity}} Firing The time is in seconds.
  */
@@ -41,14 +42,14 @@ export async function loadRedServices({ subject, facts, start }, time) {
   const red = now.rows.filter((row) => row.level === "bad" && isOther(row));
   const before = red.length ? await load(start * 1000) : now;
   const keyOf = (/** @type {Row} */ row) => JSON.stringify([row.job, row.labels, row.subject?.id]);
-  const wasRed = new Set(before.rows.filter(({ level }) => level === "bad").map(keyOf));
+  const levels = new Map(before.rows.map((row) => [keyOf(row), row.level]));
   // A failing service or proxy may only pass on the errors of what it calls.
   const servesRequests = (/** @type {Row} */ row) => Number(Boolean(row.service));
   return {
     red: red
-      .filter((row) => !wasRed.has(keyOf(row)))
+      .filter((row) => levels.get(keyOf(row)) !== "bad")
       .sort((a, b) => servesRequests(a) - servesRequests(b))
-      .map((row) => ({ row, time })),
+      .map((row) => ({ row, time, isNew: !levels.has(keyOf(row)) })),
     gaps: [...new Set([now, before].flatMap(({ failures, warnings }) => [...failures, ...warnings]))],
   };
 }

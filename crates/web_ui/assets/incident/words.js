@@ -7,6 +7,8 @@ import { formatValue } from "../dashboard/units.js";
 import { counted } from "../parts.js";
 import { badges } from "../series.js";
 import { pick } from "../services/selectors.js";
+import { isClose, isLeading } from "./facts.js";
+import { keyOfThing } from "./place.js";
 
 /**
  * @typedef {import("./search.js").Change} Change
@@ -138,7 +140,7 @@ function missingSources(missing) {
 }
 
 /**
- * The paragraphs after the facts: the most relevant change or what its absence means, and what was not checked.
+ * The paragraphs beside the facts: the most relevant change or what its absence means, and what was not checked.
  * @param {Search} search
  * @param {import("./others.js").Services | undefined} services Undefined while they load.
  * @param {AddressWith} addressWith
@@ -148,9 +150,13 @@ export function answerOf(search, services, addressWith) {
   const distinct = distinctChanges(search);
   const others = distinct.filter(({ repeatsSignal }) => !repeatsSignal);
   // Unless the signal has changed, nothing links it to the change of another service.
-  const isLinked = (/** @type {Change} */ { relation }) =>
-    !search.hasAlert || !signal || signal.since ? relation !== "foreign" : ["own", "node", "dependency"].includes(relation);
-  const first = others.find(isLinked) ?? (facts.length ? undefined : distinct.find(({ repeatsSignal }) => repeatsSignal));
+  const isLinked = (/** @type {Change} */ change) =>
+    !search.hasAlert || !signal || signal.since ? change.relation !== "foreign" : isClose(change);
+  // When the pods of a workload fail, its other changes follow from that.
+  const failed = facts.filter((fact) => fact.isFailure && isLeading(fact, search)).map(({ entity }) => keyOfThing(entity));
+  const isEffect = (/** @type {Change} */ { entity }) => failed.includes(keyOfThing(entity));
+  const own = facts.some(isClose) ? undefined : distinct.find(({ repeatsSignal }) => repeatsSignal);
+  const first = others.find((change) => isLinked(change) && !isEffect(change)) ?? own;
   const hasLead = Boolean(first || signal?.trend || facts.length || services?.red.length);
   const missing = searched.missingSources;
   return [
@@ -163,9 +169,19 @@ export function answerOf(search, services, addressWith) {
   ].filter((nodes) => Array.isArray(nodes));
 }
 
-/** @param {import("./search.js").Signal} signal */
-export function signalSentence({ since, isDaily, threshold, trend }) {
-  const line = threshold ? " The dashed line is the threshold." : "";
+/**
+ * The times of new versions and rollouts, in seconds.
+ * @param {Search} search
+ */
+export const rolloutTimes = ({ events, facts }) =>
+  [...events, ...facts].flatMap(({ type, time }) => (time && ["version", "rollout"].includes(type) ? [time] : []));
+
+/**
+ * @param {import("./search.js").Signal} signal
+ * @param {boolean} hasRollouts
+ */
+export function signalSentence({ since, isDaily, threshold, trend }, hasRollouts) {
+  const line = `${threshold ? " The dashed line is the threshold." : ""}${hasRollouts ? " A dotted line marks a rollout." : ""}`;
   if (trend) return `It is a trend that began before the shaded period.${line}`;
   if (!since) return `It did not change clearly in the shaded period.${line}`;
   return `It changed at about ${at(since)}${isDaily ? ", as on the previous days" : ""}.${line}`;

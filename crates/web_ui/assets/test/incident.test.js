@@ -77,7 +77,7 @@ test("only a complete search finds nothing unusual, or nothing else", () => {
     const all = { isComplete: true, series: 3, missingSources: [], ...searched };
     return answerOf({ changes: [], facts: [], daily: [], searched: all, ...more }, services, () => "")[0]?.[0];
   };
-  const facts = [{}];
+  const facts = [{ relation: "own" }];
   assert.match(answer(), /Nothing unusual/);
   assert.match(answer({}, { hasAlert: true }), /No explanation/);
   assert.match(answer({}, { facts }), /Nothing else/);
