@@ -14,6 +14,9 @@ use super::services::write_series;
 const FIRST: i64 = -3000;
 const CHANGE: i64 = -720;
 const LAST: i64 = 300;
+/// The times of a change within the window of the rates, and of a single outlier.
+const RECENT: i64 = -120;
+const SPIKE: i64 = -1110;
 
 /// Returns the series of a line of `verdicts.txt`.
 fn series_of(line: &str, job: &str, now: i64) -> Result<Series> {
@@ -21,11 +24,19 @@ fn series_of(line: &str, job: &str, now: i64) -> Result<Series> {
     let labels = promql::parse_metric(selector, &promql::ParseOptions::default());
     let labels = labels.map_err(|error| anyhow::anyhow!("{selector}: {error}"))?;
     let labels = labels.with_label("job", job);
-    let (before, after) = values.split_once('>').unwrap_or((values, values));
+    let (values, spike) = values.split_once('^').unwrap_or((values, ""));
+    let (separator, change) = if values.contains(">>") {
+        (">>", RECENT)
+    } else {
+        (">", CHANGE)
+    };
+    let (before, after) = values.split_once(separator).unwrap_or((values, values));
 
     let (mut series, mut count) = (Series::from_labels(&Vec::from_iter(labels.iter())), 1000.0);
     for second in (FIRST..=LAST).step_by(30) {
-        let text = if second < CHANGE { before } else { after };
+        let text = if second < change { before } else { after };
+        let is_spike = second == SPIKE && !spike.is_empty();
+        let text = if is_spike { spike } else { text };
         let value = match text.strip_suffix("/s") {
             Some(rate) => {
                 count += 30.0 * rate.parse::<f64>()?;

@@ -131,13 +131,14 @@ function envoyGrpcFailures() {
 
 /**
  * A backlog goes up and down, so its lowest value must rise from one five minutes to the next, and end above all that it
- * reached before.
- * @param {string} backlog A selector.
+ * reached in an earlier five minutes. Either of two such periods will do, because a spike can spoil one of them.
+ * @param {string} backlog A range of five minutes.
  * @returns {Check}
  */
 function keepsGrowing(backlog) {
-  const [now, earlier, first] = ["", " offset 5m", " offset 10m"].map((offset) => `min_over_time(${backlog}[5m]${offset})`);
-  const query = `(${now} > (${earlier} > ${first}) > max_over_time(${backlog}[5m] offset 15m)) ^ 0`;
+  const [now, earlier, first] = ["", " offset 5m", " offset 10m"].map((offset) => `min_over_time(${backlog}${offset})`);
+  const aboveNoise = ["10m", "15m"].map((offset) => `${now} > max_over_time(${backlog} offset ${offset})`).join(" or ");
+  const query = `(${now} > (${earlier} > ${first}) and (${aboveNoise})) ^ 0`;
   return { title: "The backlog keeps growing", query, unit: "", warn: 1 };
 }
 
@@ -232,7 +233,8 @@ export const CATALOGUE = {
     protocol: "RPC",
     requests: ["grpc_server_handled_total"],
     duration: ["grpc_server_handling_seconds"],
-    filter: '{grpc_service!="grpc.health.v1.Health"}',
+    // A watch of etcd never completes, and ends as `Unavailable` also if its client cancels it.
+    filter: '{grpc_service!~"grpc.health.v1.Health|etcdserverpb.Watch"}',
   },
   "grpc-opentelemetry": {
     name: "gRPC",
@@ -485,7 +487,7 @@ export const CATALOGUE = {
         unit: "short",
         warn: 1000,
       },
-      keepsGrowing(`rabbitmq_queue_messages_ready{${WORK_QUEUES}}`),
+      keepsGrowing(`rabbitmq_queue_messages_ready{${WORK_QUEUES}}[5m]`),
     ],
   },
   "kafka-lag": {
@@ -521,7 +523,8 @@ export const CATALOGUE = {
         unit: "s",
         warn: 300,
       },
-      { ...keepsGrowing("kafka_consumergroup_lag{SCOPE}"), exception: UNLESS_LEFT },
+      // Among many partitions, one is always drifting up.
+      { ...keepsGrowing(`${ofTopic("kafka_consumergroup_lag{SCOPE} >= 0")}[5m:30s]`), exception: UNLESS_LEFT },
       { title: "A topic with lag is no longer consumed", query: LEFT_TOPICS, unit: "", isDoubt: true },
     ],
   },

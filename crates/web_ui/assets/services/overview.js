@@ -200,6 +200,10 @@ export async function loadOverview(
     const [service, targets] = [isService(subject) ? subject : undefined, all.filter(({ isUp }) => isUp !== undefined)];
     const matchers = subject?.matchers ?? [...equalTo({ job }), ...matchersAmong(labels, siblings)];
     const signals = service && signalsOf(service);
+    const worst = (/** @type {boolean} */ isServed) => {
+      const counted = signals?.isShared ? [] : rates.filter((one) => one.isServed === isServed);
+      return worstCounter(counted, current(signals?.requests ?? []));
+    };
     /** @type {import("./state.js").Facts} */
     const facts = {
       ...{ job, labels, subject, service, isRemoved, matchers, targetMatchers: subject?.targetMatchers ?? matchers },
@@ -210,7 +214,8 @@ export async function loadOverview(
       isMixed: mixed.has(job) && !fieldOf(labels, "environment"),
       alerts,
       readings: (subject && readings.get(subject)) ?? [],
-      worstCounter: signals?.isShared ? undefined : worstCounter(rates, current(signals?.requests ?? [])),
+      worstCounter: worst(true),
+      doubtfulCounter: worst(false),
       ...{ isShared: false, isPresent: present?.has(job) ?? false, uncounted: "", interval: scrapeInterval },
       ...{ requests: [], errorRatio: [], latency: [], mean: { now: NaN, usual: NaN } },
       ...signals,

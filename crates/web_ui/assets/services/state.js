@@ -26,6 +26,7 @@ import { headlineLatency, lastBound } from "./queries.js";
  * @property {number[]} requests The last hour, oldest first; NaN where there is no value.
  * @property {number[]} errorRatio
  * @property {{metric: string, ratio: number} | undefined} worstCounter Of all counters of its requests with a status.
+ * @property {{metric: string, ratio: number} | undefined} doubtfulCounter The worst of those that may count outgoing calls.
  * @property {number[]} latency
  * @property {{now: number, usual: number}} mean Of the latency.
  * @property {string} uncounted The events that could make it unhealthy if they were counted as errors.
@@ -165,7 +166,7 @@ function stateOfComponent({ subject, targets, readings, isPresent }) {
  * @param {Facts} facts
  * @returns {[keyof typeof STATES, string]}
  */
-export function stateOf(facts) {
+function firstState(facts) {
   const { service, targets, hadTargets, alerts, readings, requests, errorRatio, latency, uncounted } = facts;
   const firing = (/** @type {Level} */ level) =>
     [...new Set(alerts.filter((labels) => alertLevel(labels) === level).map(({ alertname }) => alertname))].join(", ");
@@ -211,4 +212,17 @@ export function stateOf(facts) {
   if (current(requests) === 0) return ["no traffic", ""];
   if (!service.errors) return ["errors unknown", ""];
   return facts.isMixed ? ["mixed", "it has several environments"] : ["healthy", ""];
+}
+
+/**
+ * The state and its reason. Failures that may be those of outgoing calls rule out green, but do not blame the service.
+ * @param {Facts} facts
+ * @returns {[keyof typeof STATES, string]}
+ */
+export function stateOf(facts) {
+  const [state, reason] = firstState(facts);
+  const { metric = "", ratio = NaN } = facts.doubtfulCounter ?? {};
+  if (errorLevel(ratio) === "neutral" || !["good", "neutral"].includes(STATES[state])) return [state, reason];
+  const doubt = `${formatValue(ratio, "percentunit")} fail in ${metric}, which may count outgoing calls`;
+  return [state === "healthy" ? "errors unknown" : state, [reason, doubt].filter(Boolean).join("; ")];
 }

@@ -2,6 +2,7 @@
 // Sorts the series of a request counter by their status labels into successes, failures and those that could be either.
 
 import { escapeRegex } from "../dashboard/interpolate.js";
+import { isAboutRequests } from "./counters.js";
 import { anchored } from "./names.js";
 
 /**
@@ -71,9 +72,15 @@ const MAX_LISTED_VALUES = 3;
 /** The words of a status label's name, in any case and with any separators. `zip_code` and `exit_code` have others. */
 const STATUS_NAME =
   /^(exported|envoy|https?|g?rpc|server|request|response|resp?|reply|return)*(status|code|result|outcome|response)+(class|group|family|range)?$/;
-/** In these spellings, the words are gRPC's codes also in a metric that does not say so. */
-const GRPC_SPELLINGS =
-  "DeadlineExceeded|DEADLINE_EXCEEDED|Unimplemented|UNIMPLEMENTED|Internal|INTERNAL|Unavailable|UNAVAILABLE|DataLoss|DATA_LOSS";
+/** The 5xx codes that servers and proxies send. Other protocols have further ones, such as the 550 of SMTP. */
+const EXISTING_5XX = "5(0\\d|1[01]|2\\d|30|9[89]|xx)";
+/** These names of statuses have no other meaning, unlike `internal` and `unavailable`. */
+const FAULT_NAMES = [
+  "(internal )?server error|internal error|bad gateway|service unavailable|gateway timeout",
+  "deadline exceeded|unimplemented|data loss",
+]
+  .join("|")
+  .replaceAll(" ", "[ _-]?");
 
 /**
  * Whether a label may hold an HTTP or gRPC status.
@@ -82,18 +89,20 @@ const GRPC_SPELLINGS =
 export const isStatusLabel = (name) => STATUS_NAME.test(name.toLowerCase().replace(/[_.]/g, ""));
 
 /**
- * Selects the HTTP and gRPC statuses that blame the server.
+ * Selects the HTTP and gRPC statuses that blame the server, in any case, and with or without a text after the number.
  * @param {string} name That of a status label.
  * @param {string} [metric] Without it, the matcher selects those of any metric.
  * @returns {Matcher}
  */
-export function serverFaults(name, metric = "rpc") {
-  const patterns = [HTTP.failure, "5XX"];
+export function serverFaults(name, metric = "http_rpc") {
+  const codes = /http/i.test(name + metric) ? HTTP.failure : EXISTING_5XX;
+  const patterns = [`(http[ _-]?)?${codes}([ :_-]+[a-z(].*)?`, FAULT_NAMES];
   if (/(class|group|family|range)$/i.test(name)) patterns.push("5");
-  else if (/rpc/i.test(name + metric)) patterns.push(`(?i:${GRPC_NAMES.failure})`, GRPC_NUMBERS.failure);
+  else if (/rpc/i.test(name + metric)) patterns.push(GRPC_NAMES.failure, GRPC_NUMBERS.failure);
   // HTTP libraries report a status that they do not know as UNKNOWN.
-  else patterns.push(GRPC_SPELLINGS, ...(name === "code" ? ["Unknown|UNKNOWN"] : []));
-  return { name, op: "=~", value: patterns.join("|") };
+  else if (name === "code") patterns.push(GRPC_NAMES.failure);
+  else if (/code|status/i.test(name) || isAboutRequests(metric)) patterns.push("internal|unavailable");
+  return { name, op: "=~", value: `(?i)${patterns.join("|")}` };
 }
 
 /**

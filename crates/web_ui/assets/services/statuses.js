@@ -3,7 +3,19 @@
 
 import { api } from "../base.js";
 import { labelsOf } from "../entity.js";
+import { labelName } from "../series.js";
+import { parseDuration } from "../time.js";
 import { CATALOGUE, PROBE_ROUTES, ROUTE_LABELS } from "./catalogue.js";
+import {
+  hasCounterSuffix,
+  isAboutRequests,
+  isServed,
+  lacksSuccesses,
+  NAMED_STATUS,
+  OTHER_METRICS,
+  statusInName,
+  withoutStatus,
+} from "./counters.js";
 import { unitLabels } from "./discovery.js";
 import { anchored, familyOf } from "./names.js";
 import { grouping, queryAt } from "./queries.js";
@@ -14,10 +26,17 @@ import { isStatusLabel, serverFaults } from "./status.js";
  * @typedef {import("./selectors.js").Labels} Labels
  * @typedef {import("./selectors.js").Matcher} Matcher
  * @typedef {import("./discovery.js").Subject} Subject
- * @typedef {{metric: string, statuses: string[], served: Matcher[], by: string[], window: string}} Counter
- *   `statuses` are names of labels, and `served` leaves out health checks and outgoing calls.
+ * @typedef {object} Counter
+ * @property {string} metric
+ * @property {string[]} statuses The names of its status labels.
+ * @property {Matcher[]} served They leave out health checks and outgoing calls.
+ * @property {boolean} isServed Otherwise, it may count outgoing calls.
+ * @property {string[]} by
+ * @property {string[]} target The labels that identify the sender of a series.
+ * @property {string} window
  * @typedef {{job: string, counter: Counter}} Found
- * @typedef {{metric: string, labels: Labels, failed: number, total: number}} Rates Per second.
+ * @typedef {{metric: string, isServed: boolean, withFirstValues: boolean, labels: Labels, failed: number, total: number}} Rates
+ *   Per second.
  * @typedef {{job: string, labels: Labels, subject?: Subject}} Owner
  * @typedef {object} Options
  * @property {number} end
@@ -27,21 +46,10 @@ import { isStatusLabel, serverFaults } from "./status.js";
  * @property {(text: string) => void} warn
  */
 
-/** Metrics that have a status, but do not count the requests that their target serves. */
-const OTHER_METRICS = [
-  "ALERTS(_FOR_STATE)?|.*:.*",
-  ".*[_.](sum|bucket|created|info|max|min|avg|mean|ratio|gsum|gcount)",
-  ".*[_.](seconds|milliseconds|bytes)_total",
-  "(.*[_.])?(active|in_?flight|in_?progress)([_.].*)?",
-  "(.*[_.])?([a-z]*client|outgoing|outbound|egress|upstream|external|okhttp|feign)[_.].*",
-  "promhttp_.*|envoy_listener_admin_.*|.*health_?checks?[_.].*",
-].join("|");
-
+/** Such a name is that of a counter, although it has no suffix. */
+const COUNTED = ".*[_.](requests|responses|replies|handled|rq_xx)";
 /** A float with such a name is a measurement, and only a native histogram counts requests. */
 const MEASUREMENT = ".*[_.](seconds|milliseconds|bytes|duration|latency|size|time|timestamp)";
-/** Such a counter has no successes to compare its failures with. */
-const ONLY_FAILURES =
-  /(^|[_.])(err(or)?|fail(ed|ure)?|exception|timeout|abort(ed)?|terminat(ed|ion)|reject(ed|ion)|dropped|retrie[ds]|panic|5xx)s?([_.]|$)/;
 
 /** @type {Matcher[]} Meshes and span metrics count both directions in one metric, and gRPC has its own health check. */
 const SERVED = [
@@ -53,12 +61,17 @@ const SERVED = [
     .map((name) => ({ name, op: "!~", value: "/?grpc.health.v1.Health(/.*)?" })),
 ];
 
-const PATH_LABELS = [...ROUTE_LABELS, "url_path", "url.path", "http_target", "url"];
+const RPC_METHODS = ROUTE_LABELS.filter((name) => name.includes("rpc"));
+/** Beside the method of an RPC, `endpoint="health"` is the port that is scraped, and no health check. */
+const PATH_LABELS = [...new Set([...RPC_METHODS, ...ROUTE_LABELS, "url_path", "url.path", "http_target", "url"])];
 const STATUS = "__status__";
 const TERM = "__term__";
 
 /** @type {(query: string, label: string, value: string) => string} */
 const marked = (query, label, value) => `label_replace(${query}, "${label}", ${literal(value)}, "", "")`;
+
+/** @param {string} window */
+const secondsIn = (window) => Number(parseDuration(window)) / 1000;
 
 /**
  * The catalogue's filter for a metric that it knows, which leaves out such series as those of a proxy's administration.
@@ -75,6 +88,25 @@ function cataloguedFilter(metric) {
 const mappedFilter = (subject) => parseFilter(subject?.product.mapping?.filter);
 
 /**
+ * The series whose metrics add evidence. Buckets repeat their count, and a status in a name needs a 5xx beside it.
+ * @param {Labels[]} series
+ */
+function informative(series) {
+  /** @type {(labels: Labels, rename: (metric: string) => string) => string} */
+  const key = ({ job, __name__: metric }, rename) => JSON.stringify([job, rename(metric)]);
+  const failing = series.filter((labels) => labels[STATUS] || statusInName(labels.__name__).startsWith("5"));
+  const known = new Set(failing.map((labels) => key(labels, withoutStatus)));
+  const countOf = (/** @type {string} */ metric) => withoutStatus(metric).replace(/_bucket$/, "_count");
+  return series.filter((labels) => {
+    const metric = labels.__name__;
+    if (metric.endsWith("_bucket") && known.has(key(labels, countOf))) return false;
+    return (
+      labels[STATUS] || (known.has(key(labels, withoutStatus)) && (hasCounterSuffix(metric) || isAboutRequests(metric)))
+    );
+  });
+}
+
+/**
  * The metrics of each job with a series whose status may blame the server.
  * @param {Subject[]} subjects
  * @param {Options} options
@@ -86,18 +118,20 @@ async function findCounters(subjects, { end, filter, windowOf, longestWindow, wa
   const { data: present, warnings = [] } = await api("labels", within);
   for (const text of warnings) warn(text);
   const [statuses, routes] = [present.filter(isStatusLabel), PATH_LABELS.filter((name) => present.includes(name))];
-  if (!statuses.length) return [];
 
-  const common = [`__name__!~${literal(OTHER_METRICS)}`, 'le=""', 'quantile=""', ...filter.map(matcherText)];
-  const queries = statuses.map((name) => {
-    const selector = `{${[matcherText(serverFaults(name)), ...common].join(", ")}}`;
-    const by = grouping(["__name__", "job", ...routes]);
-    return marked(`group${by}(last_over_time(${selector}[${longestWindow}]))`, STATUS, name);
-  });
-  const found = (await queryAt(queries.join(" or "), end, warn)).map(({ metric }) => metric);
+  const common = [`__name__!~${literal(OTHER_METRICS)}`, 'le=~"|.Inf"', 'quantile=""', ...filter.map(matcherText)];
+  const by = grouping(["__name__", "job", ...routes]);
+  const having = (/** @type {Matcher} */ matcher) =>
+    `group${by}(last_over_time({${[matcherText(matcher), ...common].join(", ")}}[${longestWindow}]))`;
+  const query = [
+    ...statuses.map((name) => marked(having(serverFaults(name)), STATUS, name)),
+    having({ name: "__name__", op: "=~", value: NAMED_STATUS }),
+  ].join(" or ");
+  const found = informative((await queryAt(query, end, warn)).map(({ metric }) => metric));
 
   const served = SERVED.filter(({ name }) => present.includes(name));
   const unit = unitLabels().filter((name) => present.includes(name) || labelsOf("region", "job").includes(name));
+  const target = [...unit, "instance", ...labelsOf("pod").filter((name) => present.includes(name))];
   const subjectsByJob = Map.groupBy(subjects, ({ job }) => job);
   return [...Map.groupBy(found, (labels) => keyOf(labels, ["__name__", "job"])).values()].map((series) => {
     const { __name__: metric, job = "" } = series[0];
@@ -110,49 +144,84 @@ async function findCounters(subjects, { end, filter, windowOf, longestWindow, wa
     const ownRoutes = distinct(series.flatMap((labels) => routes.find((name) => labels[name]) ?? []));
     const counter = {
       metric,
-      statuses: distinct(series.map((labels) => labels[STATUS])),
+      statuses: distinct(series.flatMap((labels) => labels[STATUS] ?? [])),
       served: [...served, ...ownRoutes.map((name) => ({ name, op: "!~", value: PROBE_ROUTES }))],
+      isServed: isServed(metric, ownRoutes),
       by: distinct([...unit, ...parts]),
+      target,
       window: windowOf(job),
     };
     return { job, counter };
   });
 }
 
+/** @type {(selector: string, window: string) => string} */
+const appeared = (selector, window) => `${selector} unless count_over_time(${selector}[${window}] offset ${window})`;
+
 /**
- * The queries for the failed requests of a counter per second, and for all of them.
+ * The series that appeared within the window, although their sender was already being scraped. They began at zero.
  * @param {Counter} counter
- * @param {string[]} scope The matchers for the metric and the jobs.
+ * @param {string} selector
+ * @param {{all: string, up: string}} witnesses The selectors for the whole metric, and for the scrapes of its jobs.
  */
-function rateQueries({ metric, statuses, served, by, window }, scope) {
+function newSeries({ target, window }, selector, { all, up }) {
+  const longer = `[${2 * secondsIn(window)}s]`;
+  const scrapes = `max${grouping(target)}(count_over_time(${all}${longer}) or sum_over_time(${up}${longer}))`;
+  // The samples of the latest scrape may have arrived only in part, so one missing sample proves nothing.
+  const own = `count_over_time(${selector}${longer}) + 1`;
+  return `(${appeared(selector, window)} and ${own} < on (${target.map(labelName).join(", ")}) group_left () ${scrapes})`;
+}
+
+/**
+ * The queries for the failed requests of a counter per second, for all of them, and for whether a series of failures has
+ * just appeared. One that cannot have a result is empty.
+ * @param {Counter} counter
+ * @param {{metrics: string, jobs: string, filter: string[]}} scope Matchers.
+ * @param {boolean} withFirstValues `rate` misses the requests that a series has in its first sample.
+ */
+function rateQueries(counter, { metrics, jobs, filter }, withFirstValues) {
+  const { metric, statuses, served, by, window } = counter;
+  const scope = [metrics, jobs, ...(metric.endsWith("_bucket") ? ['le="+Inf"'] : [])];
   const counted = [
     ...served,
     ...cataloguedFilter(metric),
     // nginx's VTS module also reports the sum of all statuses.
     ...statuses.map((name) => ({ name, op: "!=", value: "total" })),
   ];
-  const rate = (/** @type {Matcher[]} */ ...more) => {
-    const range = `{${[...scope, ...[...counted, ...more].map(matcherText)].join(", ")}}[${window}]`;
-    if (/_(total|count)$/.test(metric)) return `rate(${range})`;
-    const native = `histogram_count(rate(${range}))`;
-    // Some exporters give a counter no suffix. Unlike a gauge, it falls only at a restart.
-    return anchored(MEASUREMENT).test(metric) ? native : `(${native} or rate(${range}) unless resets(${range}) > 1)`;
+  const select = (/** @type {Matcher[]} */ ...more) =>
+    `{${[...scope, ...filter, ...[...counted, ...more].map(matcherText)].join(", ")}}`;
+  const rate = (/** @type {string} */ selector) => {
+    const range = `${selector}[${window}]`;
+    const fresh = newSeries(counter, selector, { all: `{${scope.join(", ")}}`, up: `up{${jobs}}` });
+    const plain = `rate(${range})`;
+    const complete = withFirstValues ? `(${fresh} / ${secondsIn(window)} or ${plain})` : plain;
+    if (hasCounterSuffix(metric)) return complete;
+    const native = `histogram_count(${complete})`;
+    if (anchored(MEASUREMENT).test(metric)) return native;
+    // Some exporters give a counter no suffix. Unlike a gauge, it falls only at a restart. A first value cannot show
+    // which of the two it is, so the name must.
+    return `(${native} or ${anchored(COUNTED).test(metric) ? complete : plain} unless resets(${range}) > 1)`;
   };
-  const failed = statuses.map((name) => rate(serverFaults(name, metric))).join(" or ");
-  return [`sum${grouping(by)}(${failed})`, `sum${grouping(by)}(${rate()})`];
+  /** @type {(operator: string, parts: string[]) => string} */
+  const aggregate = (operator, parts) => (parts.length ? `${operator}${grouping(by)}(${parts.join(" or ")})` : "");
+  const failing = statusInName(metric).startsWith("5")
+    ? [select()]
+    : statuses.map((name) => select(serverFaults(name, metric)));
+  const recent = withFirstValues ? [] : failing.map((selector) => appeared(selector, window));
+  return [aggregate("sum", failing.map(rate)), aggregate("sum", [rate(select())]), aggregate("group", recent)];
 }
 
 /** @param {Found[]} found */
-const selecting = (found) => [
-  oneOf(
+const selecting = (found) => ({
+  metrics: oneOf(
     "__name__",
     found.map(({ counter }) => counter.metric),
   ),
-  oneOf(
+  jobs: oneOf(
     "job",
     found.map(({ job }) => job),
   ),
-];
+});
 
 /**
  * Groups the counters that one selector can cover, because a query has a limit on its operators. `rate` drops the name of
@@ -161,9 +230,12 @@ const selecting = (found) => [
  * @param {Options} options
  */
 async function loadBatches(found, { end, longestWindow, warn }) {
-  const query = `group by (__name__, job) (last_over_time({${selecting(found).join(", ")}}[${longestWindow}]))`;
+  const { metrics, jobs } = selecting(found);
+  const query = `group by (__name__, job) (last_over_time({${metrics}, ${jobs}}[${longestWindow}]))`;
   const byJob = Map.groupBy(await queryAt(query, end, warn), ({ metric }) => metric.job ?? "");
-  const shapes = Map.groupBy(found, ({ counter }) => rateQueries(counter, []).join());
+  const shapes = Map.groupBy(found, ({ counter }) =>
+    rateQueries(counter, { metrics: "", jobs: "", filter: [] }, true).join(),
+  );
   return [...shapes.values()].flatMap((alike) => {
     /** @type {{members: Found[], selected: Set<string>, present: Set<string>}[]} */
     const batches = [];
@@ -180,7 +252,41 @@ async function loadBatches(found, { end, longestWindow, warn }) {
 }
 
 /**
- * The rates of every counter of served requests that has failures, by job. It takes up to four requests.
+ * @param {Found[][]} batches
+ * @param {Options} options
+ * @param {boolean} withFirstValues
+ * @returns {Promise<(Rates & {hasNewFailures: boolean})[]>}
+ */
+async function loadRates(batches, { end, filter, warn }, withFirstValues) {
+  const terms = batches.flatMap((batch) =>
+    rateQueries(batch[0].counter, { ...selecting(batch), filter: filter.map(matcherText) }, withFirstValues),
+  );
+  const query = terms.flatMap((term, position) => (term ? marked(term, TERM, String(position)) : [])).join(" or ");
+  const byTerm = Map.groupBy(await queryAt(query, end, warn), ({ metric }) => Number(metric[TERM]));
+  return batches.flatMap((batch, position) => {
+    const [{ by }, counters] = [batch[0].counter, new Map(batch.map(({ job, counter }) => [job, counter]))];
+    const [failing, totals, recent] = [0, 1, 2].map(
+      (term) => new Map(byTerm.get(3 * position + term)?.map((sample) => [keyOf(sample.metric, by), sample])),
+    );
+    // A series with one sample has no rate.
+    return [...new Map([...recent, ...totals])].map(([key, { metric: labels }]) => {
+      const counter = counters.get(labels.job ?? "") ?? batch[0].counter;
+      const [failed, total] = [failing, totals].map((samples) => samples.get(key)?.value ?? 0);
+      return {
+        metric: counter.metric,
+        isServed: counter.isServed,
+        withFirstValues,
+        hasNewFailures: recent.has(key),
+        labels: pick(labels, by),
+        failed,
+        total,
+      };
+    });
+  });
+}
+
+/**
+ * The rates of every counter of served requests that has failures, by job. It takes up to five requests.
  * @param {Subject[]} subjects
  * @param {Options} options
  * @returns {Promise<Map<string, Rates[]>>}
@@ -190,21 +296,15 @@ export async function loadStatusRates(subjects, options) {
   if (!found.length) return new Map();
 
   const batches = await loadBatches(found, options);
-  const terms = batches.flatMap((batch) =>
-    rateQueries(batch[0].counter, [...selecting(batch), ...options.filter.map(matcherText)]),
-  );
-  const query = terms.map((term, position) => marked(term, TERM, String(position))).join(" or ");
-  const byTerm = Map.groupBy(await queryAt(query, options.end, options.warn), ({ metric }) => Number(metric[TERM]));
-  const rates = batches.flatMap((batch, position) => {
-    const [{ by }, metrics] = [batch[0].counter, new Map(batch.map(({ job, counter }) => [job, counter.metric]))];
-    const failing = new Map(byTerm.get(2 * position)?.map(({ metric, value }) => [keyOf(metric, by), value]));
-    return (byTerm.get(2 * position + 1) ?? []).map(({ metric: labels, value: total }) => ({
-      metric: metrics.get(labels.job ?? "") ?? "",
-      labels: pick(labels, by),
-      failed: failing.get(keyOf(labels, by)) ?? 0,
-      total,
-    }));
-  });
+  const rates = await loadRates(batches, options, false);
+  // First values take many operators and samples, so they are loaded only where they can add failures.
+  /** @type {(job: string | undefined, metric: string) => string} */
+  const key = (job = "", metric) => JSON.stringify([job, withoutStatus(metric)]);
+  const recent = new Set(rates.filter((one) => one.hasNewFailures).map(({ labels, metric }) => key(labels.job, metric)));
+  const affected = batches
+    .map((batch) => batch.filter(({ job, counter }) => recent.has(key(job, counter.metric))))
+    .filter(({ length }) => length);
+  if (affected.length) rates.push(...(await loadRates(affected, options, true)));
   return Map.groupBy(rates, ({ labels }) => labels.job ?? "");
 }
 
@@ -261,10 +361,12 @@ export function assignRates(rates, rows) {
  * @returns {{metric: string, ratio: number} | undefined}
  */
 export function worstCounter(rates, requests) {
-  const ratios = [...Map.groupBy(rates, ({ metric }) => metric)].map(([metric, same]) => {
+  // A series that returns after a gap looks new. Its old successes must not dilute the failures, so both ratios count.
+  const counters = Map.groupBy(rates, ({ metric, withFirstValues }) => `${withoutStatus(metric)} ${withFirstValues}`);
+  const ratios = [...counters.values()].map((same) => {
     const sum = (/** @type {"failed" | "total"} */ field) => same.reduce((total, one) => total + one[field], 0);
-    const total = ONLY_FAILURES.test(metric) ? Math.max(sum("total"), requests) : sum("total");
-    return { metric, ratio: sum("failed") / total };
+    const total = same.every(({ metric }) => lacksSuccesses(metric)) ? Math.max(sum("total"), requests) : sum("total");
+    return { metric: same.reduce((a, b) => (b.failed > a.failed ? b : a)).metric, ratio: sum("failed") / total };
   });
   return ratios.filter(({ ratio }) => ratio > 0).sort((a, b) => b.ratio - a.ratio)[0];
 }

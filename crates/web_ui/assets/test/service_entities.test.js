@@ -4,8 +4,11 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { notScraped } from "../pushed_targets.js";
+import { isServed, OTHER_METRICS, statusInName } from "../services/counters.js";
 import { assignAlerts } from "../services/entities.js";
-import { isStatusLabel } from "../services/status.js";
+import { anchored } from "../services/names.js";
+import { accepts } from "../services/selectors.js";
+import { isStatusLabel, serverFaults } from "../services/status.js";
 import { assignRates, worstCounter } from "../services/statuses.js";
 
 const row = (job, labels = {}, isUp = true) => ({ job, labels, targets: [{ isUp }] });
@@ -53,6 +56,50 @@ test("a counter of failures is compared with the requests of the service", () =>
 test("not every code is a status", () => {
   assert.ok(["code", "statusCode", "http.response.status_code", "envoy_response_code_class"].every(isStatusLabel));
   assert.ok(!["zip_code", "exit_code", "country_code", "class"].some(isStatusLabel));
+});
+
+test("a status blames the server in any spelling, unless it belongs to something else", () => {
+  for (const [metric, label, value, expected] of [
+    ["connect_server_handled_total", "code", "unavailable", true],
+    ["api_calls_total", "status", "500 Internal Server Error", true],
+    ["api_calls_total", "status", "HTTP_503", true],
+    ["api_calls_total", "outcome", "SERVER_ERROR", true],
+    ["api_calls_total", "result", "INTERNAL", true],
+    ["http_replies_total", "code", "561", true],
+    ["api_calls_total", "status", "5000", false],
+    ["api_calls_total", "status", "UNKNOWN", false],
+    ["smtp_responses_total", "code", "550", false],
+    ["payments_total", "result", "INTERNAL", false],
+  ]) {
+    assert.equal(accepts(serverFaults(label, metric), value), expected, `${metric} ${value}`);
+    assert.ok(!expected || accepts(serverFaults(label), value), value);
+  }
+});
+
+test("a word in a name rules out served requests only beside the word that it describes", () => {
+  const kindOf = (metric) => (anchored(OTHER_METRICS).test(metric) ? "other" : isServed(metric, []) ? "served" : "open");
+  const kinds = {
+    other: [
+      "http_client_requests_total",
+      "grpc.client.attempt.duration",
+      "envoy_cluster_upstream_rq_xx",
+      "http_server_requests_active_seconds_count",
+    ],
+    served: ["active_directory_http_requests_total", "promhttp_requests_total"],
+    open: [
+      "client_portal_requests_total",
+      "external_api_requests_total",
+      "outbound_shipping_requests_total",
+      "aws_api_calls_total",
+    ],
+  };
+  for (const [kind, metrics] of Object.entries(kinds)) for (const one of metrics) assert.equal(kindOf(one), kind, one);
+  assert.ok(isServed("api_calls_total", ["handler"]));
+});
+
+test("a number in a name is a status only beside a word that says so", () => {
+  const metrics = ["jetty_5xx_responses_total", "app_status_503_total", "top_500_requests_total"];
+  assert.deepEqual(metrics.map(statusInName), ["5xx", "503", ""]);
 });
 
 test("a target is pushed unless its own region scrapes it", () => {
