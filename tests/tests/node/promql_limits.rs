@@ -253,3 +253,26 @@ fn timed_query_timeout_error_names_the_timeout_flag() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn the_deepest_query_within_the_default_limits_is_evaluated() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(&dir.path().join("data"), &[])?;
+    for operator in [" + ", " or ", " and "] {
+        let chain = ["sum(vector(1) or up)"; 500].join(operator);
+        for text in [["up"; 1000].join(operator), chain] {
+            let text = format!("{}{text}{}", "abs(".repeat(190), ")".repeat(190));
+            let form = format!("query={}&start=0&end=600&step=60", percent_encode(&text));
+            for path in ["/api/v1/query", "/api/v1/query_range"] {
+                let (code, response) = post_form(&mut node.client(), path, &form)?;
+                ensure!(code == 200, "{operator}, {path}: {response}");
+            }
+            // This response is too deep for the test's JSON parser.
+            let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+            let (path, body) = ("/api/v1/parse_query", form.as_bytes());
+            let (code, _) = (node.client()).fetch_status_and_body("POST", path, &headers, body)?;
+            ensure!(code == 200, "{operator}, {path}");
+        }
+    }
+    Ok(())
+}

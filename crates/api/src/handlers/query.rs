@@ -25,6 +25,7 @@ use crate::encode::{
 };
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json_response, success_response};
+use crate::http::offload::run_on_query_thread;
 use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::{
     parse_evaluation_options, parse_query_options, parse_selectors,
@@ -423,8 +424,10 @@ pub(crate) async fn parse_query(
     State(state): SharedState,
     ReadParams(params): ReadParams,
 ) -> Result<Response, ApiError> {
-    let tree = state.frontend.syntax_tree(params.get("query"))?;
-    Ok(success_response(|out| out.push_str(&tree.to_string())))
+    // Only the threads of queries have the stack for the deepest tree.
+    let write = move || (state.frontend.syntax_tree(params.get("query"))).map(|it| it.to_string());
+    let tree = run_on_query_thread(write).await??;
+    Ok(success_response(|out| out.push_str(&tree)))
 }
 
 /// Returns exemplars from all regions. With the parameter `own`, which a multi-region frontend

@@ -27,6 +27,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(150);
 /// writes, it gets a tenth of the core.
 const NICENESS: i32 = 10;
 
+/// Evaluation recurses once for each level of an expression, and the deepest that the parser accepts
+/// needs more than the default of 2 MiB. Only the pages that are used take memory.
+const STACK_SIZE: usize = 16 << 20;
+
 /// The scheduling priority of the thread that evaluates a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Priority {
@@ -64,6 +68,7 @@ fn build_thread_pool(name: &str, on_start: fn()) -> std::io::Result<Runtime> {
     // threads. Work that waited for a thread while holding a permit could deadlock.
     Builder::new_current_thread()
         .thread_name(name)
+        .thread_stack_size(STACK_SIZE)
         .max_blocking_threads(1 << 16)
         .thread_keep_alive(KEEP_ALIVE)
         .on_thread_start(on_start)
@@ -279,6 +284,7 @@ fn for_each_on_free_cores<T: Sync>(
                 std::iter::from_fn(|| CoreClaim::try_claim_free_core(free_cores)).take(remaining)
             {
                 let helper = std::thread::Builder::new().name("query-helper".into());
+                let helper = helper.stack_size(STACK_SIZE);
                 let current_cpu = rustix::thread::sched_getcpu();
                 if let Err(error) =
                     helper.spawn_scoped(scope, move || run_helper(core, current_cpu))
