@@ -1,13 +1,13 @@
 //! Finds the subject of a signal, and reads the series and the objects around it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Labels, METRIC_NAME, MatchOp, Matcher, TimeRange};
 use query::QueryError;
 
 use crate::Request;
 use crate::calls::{Calls, Names, Party};
-use crate::entity::{Directory, Entity, Field};
+use crate::entity::{Directory, Entity, Field, Needs};
 use crate::facts::Objects;
 use crate::grid::Grid;
 use crate::reader::{Reader, or_warn};
@@ -19,6 +19,8 @@ use crate::table::Table;
 
 /// How many calls away from the subject a service is still searched.
 const MAX_HOPS: usize = 3;
+/// How the names of metrics end that only add labels to others.
+const JOINED: [&str; 4] = ["_info", "_owner", "_labels", "_annotations"];
 const OBJECTS: &str = "read the state of Kubernetes objects";
 
 /// Everything that a search reads besides its signal.
@@ -66,10 +68,24 @@ impl Context {
         let mut types = reader.metric_types().await?;
         types.declare_counters(&inputs.counters);
         let table = reader.new_table(grid, types, inputs.base_names());
-        let table = Box::pin(context.read_series(reader, table, own, &workloads)).await?;
+        let table =
+            Box::pin(context.read_series(reader, table, own, &inputs.required(), &workloads))
+                .await?;
 
-        let namespaces = Box::pin(context.load_namespaces(reader, &table)).await?;
-        let read = (context.objects).read_namespaces(reader, &namespaces, &within, recent);
+        let (namespaces, workloads) =
+            context.objects_to_read(&table, !request.selectors.is_empty());
+        let mut needs = Needs::default();
+        needs
+            .namespaces
+            .extend(workloads.iter().map(|it| it.namespace.clone()));
+        needs.namespaces.extend(namespaces.iter().cloned());
+        Box::pin(
+            context
+                .directory
+                .load(reader, needs, &within, context.range),
+        )
+        .await?;
+        let read = (context.objects).read_pods(reader, &namespaces, &workloads, &within, recent);
         or_warn(Box::pin(read).await, OBJECTS, warnings)?;
         Ok((context, table))
     }
@@ -84,11 +100,17 @@ impl Context {
         // The signal's labels select no inputs if it has rewritten them.
         for selectors in [&inputs.of_changed_series, &inputs.selectors] {
             let mut series = reader.series(selectors.clone(), self.range, 0).await?;
-            // What a rule has recorded has fewer labels than its inputs, and so seems to be wider.
+            // What a rule has recorded has fewer labels than its inputs, and the other side of a join
+            // has all services. Both would make the subject seem wider than it is.
             let is_raw = |it: &Labels| !it.metric_name().contains(':');
-            if series.iter().any(is_raw) {
-                series.retain(is_raw);
+            let is_measured =
+                |it: &Labels| !JOINED.iter().any(|end| it.metric_name().ends_with(end));
+            for is_better in [&is_measured as &(dyn Fn(&Labels) -> bool + Sync), &is_raw] {
+                if series.iter().any(is_better) {
+                    series.retain(is_better);
+                }
             }
+            keep_exact(&mut series, &inputs.labels);
             self.set_subject(reader, &series, selectors, request)
                 .await?;
             if !self.subject.is_empty() {
@@ -119,6 +141,7 @@ impl Context {
         let needs = Directory::needs_of(series.iter());
         Box::pin(self.directory.load(reader, needs, &within, self.range)).await?;
         self.subject = Subject::new(&series, inputs, &request.filter, &self.directory);
+        (self.directory).learn_surroundings(self.subject.origins.iter().map(|it| &it.0));
         Ok(())
     }
 
@@ -128,13 +151,15 @@ impl Context {
         reader: &mut Reader<'_>,
         mut table: Table,
         own: &[Selector],
+        required: &[Matcher],
         workloads: &BTreeSet<Party>,
     ) -> Result<Table, QueryError> {
         let (subject, range) = (&self.subject, self.range);
         let mut may_widen = self.selectors.is_empty();
         if may_widen {
             let (strained, directory) = (&self.strained, &self.directory);
-            let around = selectors_around(reader, subject, own, strained, directory, range);
+            let around =
+                selectors_around(reader, subject, own, required, strained, directory, range);
             self.selectors = Box::pin(around).await?;
         }
         if self.selectors.is_empty() {
@@ -172,26 +197,50 @@ impl Context {
         Ok(table)
     }
 
-    /// Returns the namespaces whose pods matter: those that were searched, those of dependencies,
-    /// and those with an outage.
-    async fn load_namespaces(
-        &mut self,
-        reader: &Reader<'_>,
+    /// Returns the namespaces that matter as a whole, and the workloads of others that do: those
+    /// that were searched, the dependencies, and those with an outage.
+    fn objects_to_read(
+        &self,
         table: &Table,
-    ) -> Result<BTreeSet<String>, QueryError> {
-        let mut needs = Directory::needs_of(table.rows().map(|it| &it.labels));
-        let called = self.subject.dependencies.iter().map(|it| &it.namespace);
-        let wanted = called
-            .chain(&self.subject.namespaces)
-            .filter(|it| !it.is_empty());
-        needs.namespaces.extend(wanted.cloned());
-        (needs.namespaces).extend(
+        is_selected: bool,
+    ) -> (BTreeSet<String>, BTreeSet<Party>) {
+        let series = || table.rows().map(|it| &it.labels);
+        let mut namespaces = self.subject.namespaces.clone();
+        if is_selected || self.subject.is_empty() {
+            namespaces.extend(Directory::needs_of(series()).namespaces);
+        }
+        let mut pods = BTreeMap::new();
+        for labels in series() {
+            let namespace = labels
+                .get("exported_namespace")
+                .or(Field::Namespace.value_in(labels));
+            if !namespace.is_some_and(|it| namespaces.contains(it)) {
+                let pod = labels.get("exported_pod").or(Field::Pod.value_in(labels));
+                pods.entry((namespace, pod, labels.get("instance")))
+                    .or_insert(labels);
+            }
+        }
+        let entities = pods.into_values().map(|it| self.directory.entity_of(it));
+        let searched = entities.filter(|it| it.has(Field::Workload));
+        let mut workloads = BTreeSet::from_iter(searched.filter_map(|it| Party::of(&it)));
+        workloads.extend(self.subject.dependencies.iter().cloned());
+        workloads.extend(
             self.objects
-                .namespaces_with_outage(table.grid.period_start()),
+                .workloads_with_outage(table.grid.period_start()),
         );
-        let (namespaces, within) = (needs.namespaces.clone(), self.subject.matchers());
-        Box::pin(self.directory.load(reader, needs, &within, self.range)).await?;
-        Ok(namespaces)
+        workloads.retain(|it| !it.namespace.is_empty() && !namespaces.contains(&it.namespace));
+        (namespaces, workloads)
+    }
+}
+
+/// An alert may have labels that its series lack. But where some series of a metric agree with it,
+/// the others are those of another cluster.
+fn keep_exact(series: &mut Vec<Labels>, labels: &[(String, String)]) {
+    for (name, value) in labels {
+        let agrees = |it: &Labels| it.get(name).unwrap_or("") == value;
+        let agreeing = series.iter().filter(|it| agrees(it));
+        let metrics = BTreeSet::from_iter(agreeing.map(|it| it.metric_name().to_owned()));
+        series.retain(|it| agrees(it) || !metrics.contains(it.metric_name()));
     }
 }
 

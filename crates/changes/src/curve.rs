@@ -1,5 +1,7 @@
 //! Aggregates a group of a family's members into one value per step.
 
+use std::collections::BTreeSet;
+
 use crate::family::{BUCKETS, COUNT, Family, FamilyType, SUM};
 use crate::grid::Grid;
 use crate::report::Measure;
@@ -46,6 +48,22 @@ impl Family<'_> {
         replicas.sort_unstable();
         replicas.dedup();
         replicas
+    }
+
+    /// Returns the numbers of a group's series without their outcome, if they have one.
+    pub(crate) fn sources_of(&self, group: &Group) -> Option<BTreeSet<usize>> {
+        let (numbers, _) = self.sources.as_ref()?;
+        Some(group.members.iter().map(|it| numbers[*it]).collect())
+    }
+
+    /// Returns the group with the other outcomes of its events, unless it has them all.
+    pub(crate) fn with_any_outcome(&self, group: &Group) -> Option<Group> {
+        let (sources, (_, members)) = (self.sources_of(group)?, self.sources.as_ref()?);
+        let all = Vec::from_iter(sources.into_iter().flat_map(|it| &members[it]).copied());
+        (all.len() > group.members.len()).then_some(Group {
+            members: all,
+            is_per_replica: group.is_per_replica,
+        })
     }
 
     pub(crate) fn totals<'f>(&'f self, group: &Group, grid: &'f Grid) -> Totals<'f> {

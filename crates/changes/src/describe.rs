@@ -36,6 +36,7 @@ pub(crate) struct Candidate {
     pub(crate) is_per_replica: bool,
     /// Whether its whole service is new.
     pub(crate) is_of_new_service: bool,
+    is_of_traffic: bool,
     pub(crate) curve: Curve,
     pub(crate) shift: Shift,
 }
@@ -85,8 +86,22 @@ pub(crate) fn common_labels<'l>(mut sets: impl Iterator<Item = &'l Labels>) -> L
 }
 
 impl Describer<'_> {
+    pub(crate) fn describe_all(&self, findings: Vec<Finding>) -> Vec<Candidate> {
+        let mut all = Vec::from_iter(findings.into_iter().filter_map(|it| self.describe(it)));
+        // If requests fail everywhere, more or less traffic in one part is not where they fail.
+        let everywhere = all
+            .iter()
+            .filter(|it| it.change.repeats_signal && !it.is_of_traffic);
+        if let Some(best) = everywhere.map(|it| it.change.score).reduce(f64::max) {
+            for Candidate { change, .. } in all.iter_mut().filter(|it| it.is_of_traffic) {
+                change.score = change.score.min(best.next_down());
+            }
+        }
+        all
+    }
+
     /// Returns `None` for a gauge that appeared with the value 0.
-    pub(crate) fn describe(&self, finding: Finding) -> Option<Candidate> {
+    fn describe(&self, finding: Finding) -> Option<Candidate> {
         let (family, grid, shift) = (self.family, self.criteria.grid, &finding.shift);
         let direction = self.direction(&finding);
         let (before, after) = match finding.measure {
@@ -145,6 +160,7 @@ impl Describer<'_> {
             family: family.key.clone(),
             matchers,
             is_per_replica: finding.group.is_per_replica,
+            is_of_traffic: finding.is_of_traffic,
             is_of_new_service: family.service.is_new,
             curve: finding.curve.filled(shift.before, 0..shift.onset),
             shift: finding.shift,

@@ -6,7 +6,7 @@ mod directory;
 use model::Labels;
 
 pub use self::directory::find_entities;
-pub(crate) use self::directory::{Directory, Object, names_object, object_label};
+pub(crate) use self::directory::{Directory, Needs, Object, names_object, object_label};
 
 /// A property of an [`Entity`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,6 +15,8 @@ pub enum Field {
     Region,
     /// The tenant, in a query of several.
     Tenant,
+    /// The region of a cloud, or the data centre.
+    Location,
     /// The Kubernetes cluster.
     Cluster,
     /// The environment, such as production.
@@ -37,9 +39,10 @@ pub enum Field {
 
 impl Field {
     /// The fields that a label gives directly.
-    pub const OF_LABELS: [Self; 9] = [
+    pub const OF_LABELS: [Self; 10] = [
         Self::Region,
         Self::Tenant,
+        Self::Location,
         Self::Cluster,
         Self::Environment,
         Self::Namespace,
@@ -54,6 +57,7 @@ impl Field {
         match self {
             Self::Region => "region",
             Self::Tenant => "tenant",
+            Self::Location => "location",
             Self::Cluster => "cluster",
             Self::Environment => "environment",
             Self::Namespace => "namespace",
@@ -71,7 +75,14 @@ impl Field {
         match self {
             Self::Region => &[query::REGION_LABEL],
             Self::Tenant => &["__tenant_id__"],
-            Self::Cluster => &["cluster", "k8s_cluster_name", "k8s.cluster.name"],
+            Self::Location => &["region", "cloud_region", "cloud.region", "datacenter", "dc"],
+            Self::Cluster => &[
+                "cluster",
+                "k8s_cluster_name",
+                "k8s.cluster.name",
+                "cluster_name",
+                "kubernetes_cluster",
+            ],
             Self::Environment => &[
                 "env",
                 "environment",
@@ -100,11 +111,19 @@ impl Field {
 }
 
 /// Names are unique only within these fields.
-pub(crate) const SURROUNDINGS: [Field; 4] = [
+pub(crate) const SURROUNDINGS: [Field; 5] = [
     Field::Region,
     Field::Tenant,
+    Field::Location,
     Field::Cluster,
     Field::Environment,
+];
+/// The surroundings of a whole cluster, in which workloads may have different environments.
+pub(crate) const CLUSTER: [Field; 4] = [
+    Field::Region,
+    Field::Tenant,
+    Field::Location,
+    Field::Cluster,
 ];
 pub(crate) const SERVICE: [Field; 3] = [Field::Namespace, Field::Job, Field::Application];
 

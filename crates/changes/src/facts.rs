@@ -27,7 +27,7 @@ use crate::table::Table;
 use crate::targets::DELIVERY_TIME;
 
 /// The metrics without which a kind of fact is unknown.
-const SOURCES: [(&[&str], &str); 7] = [
+const SOURCES: [(&[&str], &str); 8] = [
     (&["kube_pod_info"], "the nodes of pods"),
     (&["kube_pod_container_info"], "images"),
     (&["kube_pod_container_resource_limits"], "limits"),
@@ -36,6 +36,7 @@ const SOURCES: [(&[&str], &str); 7] = [
         "terminations",
     ),
     (&["kube_pod_status_phase"], "pending pods"),
+    (&["kube_pod_status_ready"], "readiness"),
     (&WANTED_PODS, "scaling"),
     (&["kube_node_status_condition"], "lost nodes"),
 ];
@@ -76,6 +77,16 @@ struct Times {
 }
 
 impl Times {
+    /// Returns the times of the exporters of one series.
+    fn of(self, series: &History) -> Self {
+        let (first, last) = series.observed;
+        Self {
+            first,
+            last,
+            ..self
+        }
+    }
+
     /// Returns the time of a first sample, unless nothing was observed before it.
     fn known_start(self, time: i64) -> Option<i64> {
         (time > self.first + DELIVERY_TIME).then_some(time)
@@ -224,7 +235,7 @@ impl Search<'_> {
         // A workload that does not get its pods depends on every node, and on its namespace.
         let is_blocked = |line: &&Line| {
             let mut kinds = line.statements.iter().map(|it| it.kind);
-            line.relation == Relation::Own && kinds.any(|it| it == FactKind::Unschedulable)
+            self.may_be_cause(line) && kinds.any(|it| it == FactKind::Unschedulable)
         };
         let blocked = lines.iter().filter(is_blocked);
         let blocked =
@@ -244,11 +255,18 @@ impl Search<'_> {
         Ok(lines)
     }
 
+    /// An alert on a volume, a quota or a node is about whatever runs there.
+    fn may_be_cause(&self, line: &Line) -> bool {
+        line.relation <= Relation::Dependency
+            || line.relation == Relation::Neighbour && !self.subject.has_workloads()
+    }
+
     /// Keeps what happened in the period, and of the subject and what it depends on also what still
     /// held then, and the last rollout before it.
     fn keep_relevant(&self, line: &mut Line) {
         let start = self.criteria.grid.period_start();
         let is_close = line.relation <= Relation::Dependency;
+        let may_be_cause = self.may_be_cause(line);
         let statements = &mut line.statements;
         statements.sort_by_key(|it| (it.time, it.kind));
         let has_failure = statements
@@ -268,9 +286,9 @@ impl Search<'_> {
         let earliest = self.criteria.grid.objects_range().after;
         let earlier = earlier.filter(|time| is_stuck || *time > earliest);
         statements.retain(|it| {
-            let is_context =
-                it.last >= start || it.kind == FactKind::Rollout && Some(it.last) == earlier;
-            is_wanted && (it.time >= Some(start) || is_close && is_context)
+            let is_last_rollout = it.kind == FactKind::Rollout && Some(it.last) == earlier;
+            let is_context = is_close && it.last >= start || may_be_cause && is_last_rollout;
+            is_wanted && (it.time >= Some(start) || is_context)
         });
     }
 
@@ -337,7 +355,27 @@ impl Search<'_> {
             metric: metrics[0],
             shows,
         };
-        missing.map(to_source).collect()
+        let mut missing = Vec::from_iter(missing.map(to_source));
+
+        // A replaced exporter hands its objects on, but a shard that is down does not.
+        let lasting = ["kube_node_info", WANTED_PODS[0], WANTED_PODS[1]];
+        let mut lasting = things
+            .iter()
+            .flat_map(|it| lasting.iter().flat_map(|name| it.all(name)));
+        let (start, end) = (grid.period_start(), grid.time(grid.len() - 1));
+        let is_cut_off = |it: &History| {
+            let (first, last) = it.observed;
+            let is_late = first > start && it.first().start - first < DELIVERY_TIME;
+            is_late
+                || (start..end - LOOKBACK).contains(&last) && last - it.last().end < DELIVERY_TIME
+        };
+        if missing.is_empty() && lasting.any(is_cut_off) {
+            missing.push(MissingSource {
+                metric: "kube_pod_info",
+                shows: "the objects of one instance of kube-state-metrics",
+            });
+        }
+        missing
     }
 }
 

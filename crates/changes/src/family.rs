@@ -45,6 +45,20 @@ fn names_replica(name: &str) -> bool {
     words.contains(&name.rsplit(['_', '.']).next().unwrap_or(name))
 }
 
+/// Whether a label of this name says how a request or another event has ended.
+fn names_outcome(name: &str) -> bool {
+    let words = [
+        "code",
+        "status",
+        "result",
+        "outcome",
+        "error",
+        "exception",
+        "success",
+    ];
+    name.split(['_', '.']).any(|word| words.contains(&word))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FamilyType {
     Gauge,
@@ -111,6 +125,9 @@ pub(crate) struct Family<'t> {
     pub(crate) dimensions: Vec<Dimension>,
     pub(crate) replicas: Vec<Replica<'t>>,
     pub(crate) by_replica_and_kind: HashMap<(usize, usize), usize>,
+    /// For each member of a counter with outcomes, a number that those share which differ only in
+    /// their outcome. And for each such number, its members.
+    pub(crate) sources: Option<(Vec<usize>, Vec<Vec<usize>>)>,
     /// The upper and lower bound of each bucket, in ascending order.
     pub(crate) buckets: Vec<(f64, f64)>,
     pub(crate) counts_events: bool,
@@ -235,6 +252,7 @@ impl<'t> Family<'t> {
             dimensions: Vec::new(),
             replicas: Vec::new(),
             by_replica_and_kind: HashMap::new(),
+            sources: None,
             buckets: distinct_buckets(&rows),
             counts_events: rows.iter().all(|row| row.counts_events),
             interval: *intervals.select_nth_unstable(rows.len() / 2).1,
@@ -244,6 +262,7 @@ impl<'t> Family<'t> {
         family.find_replicas(targets, has_lost_targets);
         family.fill_absent_counters();
         family.lend_baselines(grid);
+        family.find_sources();
         family.add_version_dimension();
         family
     }
@@ -425,6 +444,16 @@ impl<'t> Family<'t> {
                     _ => {}
                 }
             }
+        }
+    }
+
+    fn find_sources(&mut self) {
+        let others = self.dimensions.iter().filter(|it| !names_outcome(&it.name));
+        if self.family_type().is_counter() && others.clone().count() < self.dimensions.len() {
+            let numbers = number_combinations(self.members.len(), others);
+            let mut members = vec![Vec::new(); numbers.iter().max().map_or(0, |last| last + 1)];
+            (numbers.iter().enumerate()).for_each(|(member, number)| members[*number].push(member));
+            self.sources = Some((numbers, members));
         }
     }
 

@@ -112,6 +112,8 @@ pub(crate) struct Finding {
     pub(crate) measure: Measure,
     pub(crate) curve: Curve,
     pub(crate) shift: Shift,
+    /// Whether a counter with outcomes has only had more or fewer events.
+    pub(crate) is_of_traffic: bool,
 }
 
 /// Returns the changes of a family, the strongest first.
@@ -125,8 +127,9 @@ pub(crate) fn find_changes_in_family(
         criteria,
         budget,
         measure: *measure,
-        explained: vec![[Effect::default(); 2]; family.members.len()],
+        explained: vec![[Effect::default(); 4]; family.members.len()],
         findings: Vec::new(),
+        deferred: Vec::new(),
     };
     let mut searches = Vec::from_iter(family.measures().iter().map(new_search));
     for group in groups_to_test(family) {
@@ -206,15 +209,23 @@ fn groups_to_test(family: &Family<'_>) -> Vec<Group> {
     groups
 }
 
+/// A fall explains no rise, and more traffic explains no larger share of errors.
+fn slot(shift: &Shift, effect: Effect) -> usize {
+    usize::from(shift.sign() > 0.0) + 2 * usize::from(effect.is_of_outcome)
+}
+
 /// The search of a family for the changes of one measure.
 struct Search<'a> {
     family: &'a Family<'a>,
     criteria: Criteria<'a>,
     budget: &'a QueryBudget,
     measure: Measure,
-    /// For each member, the largest effect of a fall and of a rise that it is known to be part of.
-    explained: Vec<[Effect; 2]>,
+    /// For each member, the largest effect of each [`slot`] that it is known to be part of.
+    explained: Vec<[Effect; 4]>,
     findings: Vec<Finding>,
+    /// Changes of an outcome that were found within a change of traffic. The whole outcome, which
+    /// is tested later, may explain them.
+    deferred: Vec<Finding>,
 }
 
 impl Search<'_> {
@@ -228,6 +239,7 @@ impl Search<'_> {
             group: group.clone(),
             measure: self.measure,
             curve,
+            is_of_traffic: false,
         })
     }
 
@@ -238,18 +250,27 @@ impl Search<'_> {
         if self.is_explained(&found) || self.have_peers_changed_too(&found) {
             return;
         }
+        let has_outcome = self.own_effect(&found).is_of_outcome;
         for finding in self.narrow(found) {
-            if !self.is_explained(&finding) && !self.is_due_to_restart(&finding) {
-                self.keep(finding);
+            match !has_outcome && self.own_effect(&finding).is_of_outcome {
+                true => self.deferred.push(finding),
+                false => self.keep_if_new(finding),
             }
         }
     }
 
-    fn keep(&mut self, finding: Finding) {
-        let (effect, side) = (self.own_effect(&finding), finding.shift.sign() > 0.0);
+    fn keep_if_new(&mut self, finding: Finding) {
+        if !self.is_explained(&finding) && !self.is_due_to_restart(&finding) {
+            self.keep(finding);
+        }
+    }
+
+    fn keep(&mut self, mut finding: Finding) {
+        let effect = self.own_effect(&finding);
+        finding.is_of_traffic = self.family.sources.is_some() && !effect.is_of_outcome;
         for member in &finding.group.members {
-            let explained = &mut self.explained[*member][usize::from(side)];
-            if effect.relative > explained.relative {
+            let explained = &mut self.explained[*member][slot(&finding.shift, effect)];
+            if effect.size() > explained.size() {
                 *explained = effect;
             }
         }
@@ -280,20 +301,38 @@ impl Search<'_> {
     }
 
     fn finish(mut self) -> Vec<Finding> {
+        for finding in std::mem::take(&mut self.deferred) {
+            self.keep_if_new(finding);
+        }
         self.keep_strongest();
+        // A few more errors show in every route, but as few fewer successes only in a busy one.
+        let sources = |it: &Finding| {
+            self.family
+                .sources_of(&it.group)
+                .filter(|_| !it.is_of_traffic)
+        };
+        let rises = self.findings.iter().filter(|it| it.shift.sign() > 0.0);
+        let rises = Vec::from_iter(rises.filter_map(sources));
+        self.findings.retain(|finding| {
+            let fallen = sources(finding).filter(|_| finding.shift.sign() < 0.0);
+            fallen.is_none_or(|own| {
+                !rises
+                    .iter()
+                    .any(|it| !it.is_subset(&own) && !it.is_disjoint(&own))
+            })
+        });
         self.findings
     }
 
     /// Returns how far a group moved in the steps of `shift`, or `None` if it had no values then.
     fn effect(&self, group: &Group, curve: &Curve, shift: &Shift) -> Option<Effect> {
-        let is_distribution = self.family.measures().contains(&Measure::Mean);
-        Effect::of(
-            curve,
-            group.members.len(),
-            is_distribution,
-            shift,
-            self.criteria.grid,
-        )
+        let (family, grid) = (self.family, self.criteria.grid);
+        let is_distribution = family.measures().contains(&Measure::Mean);
+        let effect = Effect::of(curve, group.members.len(), is_distribution, shift, grid)?;
+        Some(match family.with_any_outcome(group) {
+            Some(all) => effect.among(curve, &self.curve_of(&all), shift, grid),
+            None => effect,
+        })
     }
 
     fn own_effect(&self, finding: &Finding) -> Effect {
@@ -307,10 +346,10 @@ impl Search<'_> {
     }
 
     fn is_explained(&self, finding: &Finding) -> bool {
-        let (effect, side) = (self.own_effect(finding), finding.shift.sign() > 0.0);
+        let effect = self.own_effect(finding);
         let is_explained = |member: &usize| {
-            let explained = self.explained[*member][usize::from(side)];
-            explained.relative > 0.0 && explained.may_reach(1.0 / CONTRAST, effect)
+            let explained = self.explained[*member][slot(&finding.shift, effect)];
+            explained.size() > 0.0 && explained.may_reach(1.0 / CONTRAST, effect)
         };
         finding.group.members.iter().all(is_explained)
     }
@@ -380,6 +419,12 @@ impl Search<'_> {
                 None => rest.members.extend(part.members),
             }
         }
+        // A replica that has gone was not spared.
+        let is_there = |member: &usize| {
+            let has_samples = &self.family.replica_of(*member).target.has_samples;
+            has_samples[shift.steps.clone()].contains(&true)
+        };
+        rest.members.retain(is_there);
         if changed.is_empty() || rest.members.is_empty() {
             return None;
         }

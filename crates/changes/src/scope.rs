@@ -74,11 +74,13 @@ pub(crate) fn host_of(instance: &str) -> &str {
 }
 
 /// Returns the selectors of the series to search, or none if the subject has no job, namespace or
-/// node. `inputs` select its own series, and everything on the `strained` nodes is searched.
+/// node. `inputs` select its own series, and all selectors of the signal have the matchers
+/// `required`. Everything on the `strained` nodes is searched.
 pub(crate) async fn selectors_around(
     reader: &Reader<'_>,
     subject: &Subject,
     inputs: &[Selector],
+    required: &[Matcher],
     strained: &BTreeSet<String>,
     directory: &Directory,
     range: TimeRange,
@@ -94,6 +96,19 @@ pub(crate) async fn selectors_around(
         let namespace = any_of("namespace", values("namespace").into_iter().chain([""]));
         let mut of_jobs = vec![job];
         of_jobs.extend(namespace.filter(|it| it.match_op() == MatchOp::Regex));
+        // A rule that selects targets by a label such as `stage` is about no others.
+        let of_targets = [Vec::from_iter(
+            (any_of(METRIC_NAME, ["up", "target_info"]).into_iter()).chain(of_jobs.clone()),
+        )];
+        for matcher in required {
+            let values = reader
+                .label_values(matcher.name(), &of_targets, range)
+                .await?;
+            if as_strs(&values).any(|it| !matcher.matches(it)) {
+                let selected = as_strs(&values).filter(|it| matcher.matches(it));
+                of_jobs.extend(any_of(matcher.name(), selected.chain([""])));
+            }
+        }
         let all = (reader.label_values("instance", std::slice::from_ref(&of_jobs), range)).await?;
         let is_fleet = all.len() > MAX_INSTANCES && instances.len() <= MAX_INSTANCES;
         of_jobs.extend(any_of("instance", instances.iter().copied()).filter(|_| is_fleet));
@@ -105,13 +120,13 @@ pub(crate) async fn selectors_around(
         |name: &&str| *name == "namespace" || origins.clone().any(|it| it.get(name).is_some());
     let spellings = spellings.chain(["exported_namespace"]).filter(is_used);
     let namespaces = spellings.filter_map(|name| any_of(name, as_strs(&subject.namespaces)));
-    let hosts = directory.hosts_of(&subject.hosts);
-    let hosts = as_strs(&hosts).chain(instances.into_iter().map(host_of));
+    let hosts = BTreeSet::from_iter(instances.into_iter().map(host_of));
     let other_jobs = Matcher::new("job", MatchOp::NotRegex, alternatives(jobs.iter().copied()));
     let other_jobs = other_jobs.ok().filter(|_| !jobs.is_empty());
     let around = (namespaces.chain(any_of("node", as_strs(strained))))
         .map(|matcher| vec![matcher])
-        .chain(selectors_of_hosts(&hosts.collect(), &subject.hosts));
+        .chain(on_hosts(&hosts).map(|it| vec![it]))
+        .chain(selectors_of_nodes(&subject.hosts, directory));
     selectors.extend(around.map(|it| it.into_iter().chain(other_jobs.clone()).collect()));
     if !selectors.is_empty() && !others.is_empty() {
         selectors.extend_from_slice(inputs);
@@ -122,20 +137,25 @@ pub(crate) async fn selectors_around(
     ))
 }
 
-/// Returns selectors for the other exporters on `hosts`, and for the node exporters of the
-/// Kubernetes `nodes`.
-fn selectors_of_hosts(hosts: &BTreeSet<&str>, nodes: &BTreeSet<String>) -> Vec<Selector> {
-    if hosts.is_empty() || hosts.len() > MAX_INSTANCES {
-        return Vec::new();
-    }
+/// Returns a matcher for the exporters on `hosts`.
+fn on_hosts(hosts: &BTreeSet<&str>) -> Option<Matcher> {
     let pattern = format!("({})(:[0-9]+)?", alternatives(hosts.iter().copied()));
-    let on_hosts = Matcher::new("instance", MatchOp::Regex, pattern).ok();
-    let on_hosts = on_hosts.map(|it| vec![it]);
+    let matcher = Matcher::new("instance", MatchOp::Regex, pattern).ok();
+    matcher.filter(|_| (1..=MAX_INSTANCES).contains(&hosts.len()))
+}
+
+/// Returns selectors for the node exporters of the Kubernetes `nodes`. Their kubelets are left out,
+/// because those report the pods of every team.
+fn selectors_of_nodes(nodes: &BTreeSet<String>, directory: &Directory) -> Vec<Selector> {
     // Rules record the use of each pod under names such as `node_namespace_pod:…`.
-    let of_nodes = Matcher::new(METRIC_NAME, MatchOp::Regex, "node_[^:]+").ok();
-    let of_nodes = of_nodes.zip(any_of("node", as_strs(nodes)));
-    (on_hosts.into_iter())
-        .chain(of_nodes.map(|(name, node)| vec![name, node]))
+    let name = Matcher::new(METRIC_NAME, MatchOp::Regex, "node_[^:]+").ok();
+    let hosts = directory.hosts_of(nodes);
+    let by_label = any_of("node", as_strs(nodes)).filter(|_| nodes.len() <= MAX_INSTANCES);
+    let places = on_hosts(&as_strs(&hosts).collect())
+        .into_iter()
+        .chain(by_label);
+    places
+        .map(|it| name.iter().cloned().chain([it]).collect())
         .collect()
 }
 

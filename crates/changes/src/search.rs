@@ -208,7 +208,8 @@ impl Analysis {
             change.repeats_fact = repeats_fact(change, &facts, grid);
         }
         let mut events = targets.events;
-        events.retain(|it| self.is_wanted(&it.entity));
+        let is_near = |it: &Event| context.subject.relation_of(&it.entity) != Relation::Foreign;
+        events.retain(|it| self.is_selected || is_near(it));
         Ok(Outcome {
             candidates,
             facts,
@@ -216,10 +217,6 @@ impl Analysis {
             events,
             coverage,
         })
-    }
-
-    fn is_wanted(&self, entity: &Entity) -> bool {
-        self.is_selected || self.context.subject.relation_of(entity) != Relation::Foreign
     }
 
     fn find_candidates(
@@ -261,10 +258,10 @@ impl Analysis {
                 scope: &self.context.selectors,
                 inputs: &self.inputs,
             };
-            let findings = find_changes_in_family(&family, criteria, budget)?.into_iter();
-            let described = findings.filter_map(|it| describer.describe(it));
+            let findings = find_changes_in_family(&family, criteria, budget)?;
+            let described = describer.describe_all(findings).into_iter();
             let is_wanted = |Candidate { change, .. }: &Candidate| {
-                self.is_wanted(&change.entity)
+                (self.is_selected || change.relation != Relation::Foreign)
                     && (criteria.by).is_none_or(|by| change.labels.get(by).is_some())
             };
             candidates.extend(described.filter(is_wanted));

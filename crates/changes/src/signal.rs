@@ -6,7 +6,8 @@ mod trend;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Labels, METRIC_NAME, MatchOp, Matcher};
+use model::seam::QueryBudget;
+use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher};
 use promql::ast::Expr;
 use query::{QueryError, REGION_LABEL, Series};
 
@@ -15,10 +16,11 @@ use self::expression::{
     with_matchers,
 };
 pub(crate) use self::series::Position;
-use self::series::{SignalSeries, curves_of, select_series};
+use self::series::{SignalSeries, curves_of, label_names, select_series};
 use self::trend::trend_of;
 use crate::Request;
 use crate::daily::{COMPARE, has_recurred, is_daily};
+use crate::entity::{SURROUNDINGS, is_label_of, is_service_label, names_object};
 use crate::grid::Grid;
 use crate::reader::{Reader, or_warn};
 use crate::report::{SignalSummary, Threshold};
@@ -33,12 +35,16 @@ const MAX_ORIGIN_LABELS: usize = 20;
 /// Rules set these labels, so they say nothing about the origin of an alert's series.
 const RULE_LABELS: [&str; 3] = ["alertname", "severity", "priority"];
 
+type Curves = BTreeMap<Labels, Curve>;
+
 /// The series of the signal that changed most.
 pub(crate) struct Signal {
     pub(crate) summary: SignalSummary,
     pub(crate) series: SignalSeries,
     /// The labels that its changed series share, or else all its series.
     pub(crate) shared_labels: Labels,
+    /// The labels that its expression keeps for other series, and that `series` lacks.
+    lacking: Vec<String>,
 }
 
 /// What a signal is computed from.
@@ -47,11 +53,24 @@ pub(crate) struct Inputs {
     pub(crate) selectors: Vec<Selector>,
     /// The same, for only the series that have changed.
     pub(crate) of_changed_series: Vec<Selector>,
+    /// The labels of their surroundings. An empty value is a label that they lack.
+    pub(crate) labels: Vec<(String, String)>,
     /// The metrics whose rate it takes.
     pub(crate) counters: BTreeSet<String>,
 }
 
 impl Inputs {
+    /// Returns the matchers that all selectors have, other than those for the labels of an entity.
+    pub(crate) fn required(&self) -> Vec<Matcher> {
+        let is_required = |it: &&Matcher| {
+            let is_known =
+                it.name() == METRIC_NAME || is_service_label(it.name()) || names_object(it.name());
+            !is_known && self.selectors.iter().all(|selector| selector.contains(it))
+        };
+        let first = self.selectors.first().into_iter().flatten();
+        first.filter(is_required).cloned().collect()
+    }
+
     pub(crate) fn base_names(&self) -> BTreeSet<String> {
         let names = self.selectors.iter().filter_map(metric_name);
         names.map(|name| base_name(name).to_owned()).collect()
@@ -117,7 +136,15 @@ impl Evaluator<'_, '_> {
             own.extend(equal.filter_map(|it| any_of(it.name(), [it.value(), ""])));
         }
         let restrict = |selector: &Selector| [&selector[..], &own].concat();
+        let lacking = signal
+            .iter()
+            .flat_map(|it| &it.lacking)
+            .map(|it| (it.as_str(), ""));
+        let given = (self.request.filter.iter()).filter(|it| it.match_op() == MatchOp::Equal);
+        let known = (labels.iter().chain(lacking)).chain(given.map(|it| (it.name(), it.value())));
+        let known = known.filter(|it| is_label_of(&SURROUNDINGS, it.0));
         let inputs = Inputs {
+            labels: known.map(|it| (it.0.to_owned(), it.1.to_owned())).collect(),
             of_changed_series: selectors.iter().map(restrict).collect(),
             selectors,
             counters: counters_in(&expr),
@@ -194,7 +221,11 @@ impl Evaluator<'_, '_> {
         }
         let (expr, grid) = (condition.measured.to_string(), self.grid);
         let select = move |curves, budget: &_| select_series(curves, threshold, &grid, budget);
-        let selected = self.with_curves(&expr, grid, select).await?;
+        let results = self.evaluate(&expr, grid).await?;
+        let mut names = label_names(&results);
+        let selected = self.compute_on(results, grid, select).await?;
+        // An alert is one series, but a chart has many that need not share their labels.
+        names.retain(|_| !self.request.filter.is_empty());
         Ok(selected.map(|(series, shared_labels)| Signal {
             summary: SignalSummary {
                 expr,
@@ -210,6 +241,10 @@ impl Evaluator<'_, '_> {
                 meets_condition: false,
                 is_daily: false,
             },
+            lacking: names
+                .into_iter()
+                .filter(|it| series.labels.get(it).is_none())
+                .collect(),
             series,
             shared_labels,
         }))
@@ -229,17 +264,19 @@ impl Evaluator<'_, '_> {
         &mut self,
         expr: &str,
         grid: Grid,
-        work: impl FnOnce(
-            BTreeMap<Labels, Curve>,
-            &model::seam::QueryBudget,
-        ) -> Result<T, model::Failure>
-        + Send
-        + 'static,
+        work: impl FnOnce(Curves, &QueryBudget) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, QueryError> {
-        let (results, filter): (_, Vec<Matcher>) = (
-            self.evaluate(expr, grid).await?,
-            self.request.filter.clone(),
-        );
+        let results = self.evaluate(expr, grid).await?;
+        self.compute_on(results, grid, work).await
+    }
+
+    async fn compute_on<T: Send + 'static>(
+        &mut self,
+        results: Vec<Vec<Series>>,
+        grid: Grid,
+        work: impl FnOnce(Curves, &QueryBudget) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, QueryError> {
+        let filter = self.request.filter.clone();
         let outcome =
             (self.reader).compute(move |budget| work(curves_of(results, &grid, &filter), budget));
         let outcome = outcome.await;
@@ -255,7 +292,7 @@ impl Evaluator<'_, '_> {
     ) -> Result<(), QueryError> {
         if has_comparison(expr) {
             let grid = self.grid;
-            let count_steps_before = move |curves: BTreeMap<Labels, Curve>, _: &_| {
+            let count_steps_before = move |curves: Curves, _: &_| {
                 let count = |values: &[f64]| values.iter().filter(|it| !it.is_nan()).count();
                 let halves = curves
                     .values()
@@ -282,7 +319,7 @@ impl Evaluator<'_, '_> {
         };
         let mut recurred = async |days| -> Result<Option<bool>, QueryError> {
             let (grid, labels) = (self.grid.days_earlier(days), signal.series.labels.clone());
-            let own = move |mut curves: BTreeMap<Labels, Curve>, _: &_| Ok(curves.remove(&labels));
+            let own = move |mut curves: Curves, _: &_| Ok(curves.remove(&labels));
             let curve = self.with_curves(&signal.summary.expr, grid, own).await?;
             Ok(curve.and_then(|curve| has_recurred(shift, &curve, &grid)))
         };

@@ -5,11 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{Labels, MatchOp, Matcher};
 
 use crate::calls::Party;
-use crate::entity::{Directory, Entity, Field, SERVICE, SURROUNDINGS};
+use crate::entity::{CLUSTER, Directory, Entity, Field, SERVICE, SURROUNDINGS};
 use crate::report::Relation;
 use crate::scope::{Selector, any_of};
-
-const CLUSTER: [Field; 3] = [Field::Region, Field::Tenant, Field::Cluster];
 
 /// The entities of the series that a signal is computed from. Without a signal it is empty.
 #[derive(Clone, Default)]
@@ -33,12 +31,14 @@ pub(crate) struct Subject {
     pub(crate) dependencies: BTreeSet<Party>,
 }
 
-/// Whether the surroundings of `entity` satisfy `matchers`, in whichever spelling they name them.
-/// Returns `None` if they say nothing about `field`.
-fn satisfies(entity: &Entity, field: Field, matchers: &[Matcher]) -> Option<bool> {
+/// Whether a series satisfies what `matchers` say about `field`, in whichever spelling they name it.
+/// Returns `None` if they say nothing about it.
+fn satisfies(labels: &Labels, entity: &Entity, field: Field, matchers: &[Matcher]) -> Option<bool> {
     let names = field.label_names();
     let own = Vec::from_iter(matchers.iter().filter(|it| names.contains(&it.name())));
-    let accepts = |it: &&Matcher| !entity.has(field) || it.matches(entity.get(field));
+    let accepts = |it: &&Matcher| {
+        !entity.has(field) || it.matches(labels.get(it.name()).unwrap_or(entity.get(field)))
+    };
     (!own.is_empty()).then(|| own.iter().all(accepts))
 }
 
@@ -51,17 +51,19 @@ impl Subject {
         filter: &[Matcher],
         directory: &Directory,
     ) -> Self {
-        let is_selected = |entity: &Entity| {
+        let is_selected = |labels: &Labels, entity: &Entity| {
             SURROUNDINGS.into_iter().all(|field| {
-                let verdicts = inputs.iter().filter_map(|it| satisfies(entity, field, it));
+                let verdicts = inputs
+                    .iter()
+                    .filter_map(|it| satisfies(labels, entity, field, it));
                 verdicts.reduce(|a, b| a || b) != Some(false)
-                    && satisfies(entity, field, filter) != Some(false)
+                    && satisfies(labels, entity, field, filter) != Some(false)
             })
         };
         let mut subject = Self::default();
         for labels in series {
             let entity = directory.entity_of(labels);
-            if is_selected(&entity) {
+            if is_selected(labels, &entity) {
                 subject.add(&entity, directory);
                 subject.origins.push((labels.clone(), entity));
             }
@@ -127,6 +129,10 @@ impl Subject {
         common
     }
 
+    pub(crate) fn has_workloads(&self) -> bool {
+        !self.workloads.is_empty()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.origins.is_empty()
     }
@@ -176,7 +182,13 @@ impl Subject {
             }
             None => self.whole_namespaces.contains(namespace),
         };
-        if is_at_home && is_own {
+        // The same name in other surroundings is a twin. kube-state-metrics knows no environments.
+        let may_lack_environment = entity.has(Field::Workload) || !entity.has(Field::Job);
+        let is_twin = !is_at_home
+            || !may_lack_environment && !self.homes.contains(&entity.only(&SURROUNDINGS));
+        if is_own && is_twin {
+            Relation::Foreign
+        } else if is_own {
             Relation::Own
         } else if Party::all_of(entity).any(|it| self.dependencies.contains(&it)) {
             Relation::Dependency

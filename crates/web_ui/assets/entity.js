@@ -2,7 +2,7 @@
 // What a series belongs to. The server defines that, and lists the labels that say it in `status/ui`.
 
 /**
- * @typedef {"region" | "tenant" | "cluster" | "environment" | "namespace" | "job" | "application" | "pod" | "node"} Field
+ * @typedef {"region" | "tenant" | "location" | "cluster" | "environment" | "namespace" | "job" | "application" | "pod" | "node"} Field
  * @typedef {Partial<Record<Field | "workloadKind" | "workload", string>>} Entity As the HTTP API returns it.
  */
 
@@ -25,7 +25,7 @@ export function labelsOf(...fields) {
 }
 
 /** The labels that divide a job into services. */
-export const splitLabels = () => labelsOf("region", "cluster", "namespace", "application", "environment");
+export const splitLabels = () => labelsOf("region", "location", "cluster", "namespace", "application", "environment");
 
 /**
  * The value of a field, as far as the labels themselves have it.

@@ -70,7 +70,10 @@ export async function incidentPage(main) {
     const drawAnswer = () => {
       const paragraphs = answerOf(search, loaded.services, addressWith).map((nodes) => el("div", {}, nodes));
       // What happened elsewhere must not precede the alert's own change.
-      const isChangeFirst = distinctChanges(search).some(isClose) && !search.facts.some((fact) => isLeading(fact, search));
+      const hasLead = search.facts.some(
+        (fact) => isLeading(fact, search) || (fact.relation === "neighbour" && fact.isFailure),
+      );
+      const isChangeFirst = !hasLead && distinctChanges(search).some(isClose);
       const lead = paragraphs.splice(0, Number(isChangeFirst));
       answer.replaceChildren(...lead, ...factList(search, loaded.services?.red ?? []), ...paragraphs);
     };

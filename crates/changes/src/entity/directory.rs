@@ -6,7 +6,9 @@ use std::collections::{BTreeSet, HashMap};
 use model::{Labels, METRIC_NAME, Matcher, TimeRange};
 use query::{Frontend, Options, QueryError};
 
-use super::{Entity, Field, SERVICE, SURROUNDINGS, WORKLOAD_KINDS, is_label_of, is_service_label};
+use super::{
+    CLUSTER, Entity, Field, SERVICE, SURROUNDINGS, WORKLOAD_KINDS, is_label_of, is_service_label,
+};
 use crate::reader::Reader;
 use crate::scope::{Selector, any_of, host_of, in_namespaces};
 
@@ -188,6 +190,20 @@ impl Directory {
         Ok(())
     }
 
+    /// Gives the other series of a target the surroundings that only some of its metrics name.
+    pub(crate) fn learn_surroundings<'l>(&mut self, series: impl Iterator<Item = &'l Labels>) {
+        let mut learned: HashMap<Key, BTreeSet<Entity>> = HashMap::new();
+        for labels in series.filter(|it| self.object_of(it).is_none()) {
+            if let Some((job, instance)) = labels.get("job").zip(labels.get("instance")) {
+                let places = learned.entry((Link::Target, job.to_owned(), instance.to_owned()));
+                (places.or_default()).insert(Entity::from_labels(labels, &SURROUNDINGS));
+            }
+        }
+        for (key, places) in learned {
+            self.entries.entry(key).or_insert(places);
+        }
+    }
+
     fn insert(&mut self, link: Link, scope: &str, name: &str, entity: Entity) {
         let key = (link, scope.to_owned(), name.to_owned());
         self.entries.entry(key).or_default().insert(entity);
@@ -248,7 +264,7 @@ impl Directory {
         let all = (self.entries).get(&(link, scope.to_owned(), name.to_owned()));
         let mut found = Vec::from_iter(all.into_iter().flatten());
         found.retain(|it| it.agrees_in(of, &SURROUNDINGS));
-        let is_same_cluster = |it: &&Entity| it.equals_in(of, &SURROUNDINGS[..3]);
+        let is_same_cluster = |it: &&Entity| it.equals_in(of, &CLUSTER);
         if found.iter().any(is_same_cluster) {
             found.retain(is_same_cluster);
         }
@@ -321,7 +337,7 @@ impl Directory {
 
     /// Whether the label `pod` of a series names the exporter, because the object has none.
     fn is_exporters_pod(&self, labels: &Labels) -> bool {
-        let pod = self.with_owners(Entity::from_labels(labels, &Field::OF_LABELS));
+        let pod = self.with_owners(&Entity::from_labels(labels, &Field::OF_LABELS));
         let (namespace, workload) = (pod.get(Field::Namespace), pod.get(Field::Workload));
         let mut services = (self.entries(Link::Service, namespace, workload, &pod)).into_iter();
         labels.get("exported_pod").is_none() && services.any(|it| it.equals_in(&pod, &[Field::Job]))
@@ -339,7 +355,7 @@ impl Directory {
     /// Returns what a series belongs to.
     pub(crate) fn entity_of(&self, labels: &Labels) -> Entity {
         let Some(object) = self.object_of(labels) else {
-            return self.with_owners(self.target_of(labels));
+            return self.with_owners(&self.target_of(labels));
         };
         let get = |name| object_label(labels, name).unwrap_or("");
         let place = Entity::from_labels(labels, &SURROUNDINGS);
@@ -351,10 +367,10 @@ impl Directory {
             Object::Node => return self.node_of_exporter(labels),
             Object::Other => return in_namespace(),
             Object::Owned(kind, label) => {
-                self.with_owners(in_namespace().with_workload(kind, get(label)))
+                self.with_owners(&in_namespace().with_workload(kind, get(label)))
             }
             Object::Pod => {
-                let pod = self.with_owners(in_namespace().with(Field::Pod, get("pod")));
+                let pod = self.with_owners(&in_namespace().with(Field::Pod, get("pod")));
                 // kube-state-metrics may have the label `node` of its own pod.
                 let is_node_known = !labels.metric_name().starts_with("kube_pod_")
                     || labels.metric_name() == "kube_pod_info";
@@ -391,7 +407,7 @@ impl Directory {
     }
 
     /// Adds the node of a pod, and replaces an object by the workload that owns it.
-    fn with_owners(&self, entity: Entity) -> Entity {
+    fn with_owners(&self, entity: &Entity) -> Entity {
         let namespace = entity.get(Field::Namespace);
         let (kind, name) = match entity.get(Field::Workload) {
             "" => ("Pod", entity.get(Field::Pod)),
@@ -401,7 +417,7 @@ impl Directory {
         // The longest chain leads from a claim through a pod and a ReplicaSet to a Deployment.
         for kind in [AUTOSCALER, CLAIM, "Pod", "ReplicaSet", "Job"] {
             if workload.0 == kind {
-                let owners = self.entries(Link::Owner(kind), namespace, &workload.1, &entity);
+                let owners = self.entries(Link::Owner(kind), namespace, &workload.1, entity);
                 workload = match owners.first() {
                     Some(it) => (
                         it.get(Field::WorkloadKind).into(),
@@ -411,7 +427,7 @@ impl Directory {
                 };
             }
         }
-        let node = self.find(Link::Node, namespace, entity.get(Field::Pod), &entity);
+        let node = self.find(Link::Node, namespace, entity.get(Field::Pod), entity);
         entity.with_workload(&workload.0, &workload.1).or(&node)
     }
 

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::seam::SeriesData;
-use model::{Labels, METRIC_NAME, TimeRange};
+use model::{Labels, METRIC_NAME, MatchOp, Matcher, TimeRange};
 use query::QueryError;
 
 use crate::calls::Party;
-use crate::entity::{Directory, Entity, Field, Object, SURROUNDINGS, object_label};
+use crate::entity::{Directory, Entity, Field, Object, SURROUNDINGS, is_label_of, object_label};
 use crate::grid::LOOKBACK;
 use crate::reader::Reader;
-use crate::scope::{Selector, any_of, in_namespaces};
+use crate::scope::{Selector, alternatives, any_of, in_namespaces};
 
 /// How many pods a workload of each kind should have, and how many serve.
 pub(super) const WANTED_PODS: [&str; 2] =
@@ -71,6 +71,8 @@ const OF_NAMESPACES: [&str; 39] = [
     "kubelet_volume_stats_inodes_free",
     "prober_probe_total",
 ];
+/// Kubernetes shortens the name of a workload in that of its pods, but not to less than this.
+const POD_STEM: usize = 40;
 /// The labels that say something about an object. The others are its exporter's, so they change
 /// when that restarts.
 const DETAILS: [&str; 22] = [
@@ -139,7 +141,7 @@ impl Objects {
     pub(crate) async fn read_clusters(
         &mut self,
         reader: &mut Reader<'_>,
-        within: &[model::Matcher],
+        within: &[Matcher],
         range: TimeRange,
     ) -> Result<(), QueryError> {
         let names = [&WANTED_PODS[..], &READY_PODS, &OF_NODES].concat();
@@ -147,26 +149,45 @@ impl Objects {
         self.read(reader, vec![selector], within, range).await
     }
 
-    /// Reads the pods and the other objects of `namespaces`.
-    pub(crate) async fn read_namespaces(
+    /// Reads all objects of `namespaces`, and the pods of `workloads`.
+    pub(crate) async fn read_pods(
         &mut self,
         reader: &mut Reader<'_>,
         namespaces: &BTreeSet<String>,
-        within: &[model::Matcher],
+        workloads: &BTreeSet<Party>,
+        within: &[Matcher],
         range: TimeRange,
     ) -> Result<(), QueryError> {
-        if namespaces.is_empty() {
-            return Ok(());
+        let mut selectors = Vec::new();
+        if !namespaces.is_empty() {
+            selectors.extend(in_namespaces(&OF_NAMESPACES, namespaces));
         }
-        let selectors = in_namespaces(&OF_NAMESPACES, namespaces);
-        self.read(reader, selectors, within, range).await
+        if !workloads.is_empty() {
+            let stems = workloads
+                .iter()
+                .map(|it| it.name.get(..POD_STEM).unwrap_or(&it.name));
+            let pattern = format!("({}).*", alternatives(stems));
+            let namespaces = workloads.iter().map(|it| it.namespace.clone()).collect();
+            let spellings = std::iter::zip(
+                in_namespaces(&OF_NAMESPACES, &namespaces),
+                ["pod", "exported_pod"],
+            );
+            for (mut selector, label) in spellings {
+                selector.extend(Matcher::new(label, MatchOp::Regex, pattern.clone()).ok());
+                selectors.push(selector);
+            }
+        }
+        match selectors.is_empty() {
+            true => Ok(()),
+            false => self.read(reader, selectors, within, range).await,
+        }
     }
 
     async fn read(
         &mut self,
         reader: &mut Reader<'_>,
         selectors: Vec<Selector>,
-        within: &[model::Matcher],
+        within: &[Matcher],
         range: TimeRange,
     ) -> Result<(), QueryError> {
         let selections = selectors.iter().map(|it| ([it, within].concat(), range));
@@ -196,8 +217,8 @@ impl Objects {
             .collect()
     }
 
-    /// Returns the namespaces in which a workload has lost all its pods since `start`.
-    pub(crate) fn namespaces_with_outage(&self, start: i64) -> BTreeSet<String> {
+    /// Returns the workloads that have lost all their pods since `start`.
+    pub(crate) fn workloads_with_outage(&self, start: i64) -> BTreeSet<Party> {
         let now = self.named(&READY_PODS).flat_map(|it| it.1.last());
         let now = now.map(|it| it.end).max().unwrap_or(start);
         let has_outage = |(_, spans): &&(Labels, Vec<Span>)| {
@@ -206,9 +227,8 @@ impl Objects {
                 .is_some_and(|it| (start..now - LOOKBACK).contains(&it.end));
             is_deleted || spans.iter().any(|it| it.value == 0.0 && it.start >= start)
         };
-        let namespaces = self.named(&READY_PODS).filter(has_outage);
-        let namespaces = namespaces.filter_map(|it| object_label(&it.0, "namespace"));
-        namespaces.map(str::to_owned).collect()
+        let failed = self.named(&READY_PODS).filter(has_outage);
+        (failed.filter_map(|it| Party::of(&Directory::default().entity_of(&it.0)))).collect()
     }
 
     /// Returns the nodes that were short of a resource after `start`.
@@ -227,7 +247,13 @@ impl Objects {
 
     /// Sorts the series by the surroundings of their exporter, and by what they belong to.
     pub(super) fn into_things(self, directory: &Directory) -> BTreeMap<Entity, Vec<Thing>> {
-        let mut things: BTreeMap<(Entity, Entity), BTreeMap<Labels, Vec<Span>>> = BTreeMap::new();
+        let mut exporters: BTreeMap<Labels, Observed> = BTreeMap::new();
+        for (labels, spans) in &self.series {
+            let seen = (spans[0].start, spans[spans.len() - 1].end);
+            let observed = exporters.entry(exporter_of(labels)).or_insert(seen);
+            *observed = (observed.0.min(seen.0), observed.1.max(seen.1));
+        }
+        let mut things: BTreeMap<(Entity, Entity), BTreeMap<Labels, History>> = BTreeMap::new();
         for (labels, spans) in self.series {
             let Some(object) = directory.object_of(&labels) else {
                 continue;
@@ -248,24 +274,42 @@ impl Objects {
                 entity => entity.without(&[Field::Pod, Field::Node]),
             };
             let key = (Entity::from_labels(&labels, &SURROUNDINGS), entity);
-            let series = things.entry(key).or_default();
-            (series
-                .entry(Labels::from_sorted_pairs(details))
-                .or_default())
-            .extend(spans);
+            let details = Labels::from_sorted_pairs(details);
+            let observed = exporters[&exporter_of(&labels)];
+            let history = things.entry(key).or_default().entry(details.clone());
+            let history = history.or_insert(History {
+                labels: details,
+                spans: Vec::new(),
+                observed,
+            });
+            history.spans.extend(spans);
+            history.observed = (
+                history.observed.0.min(observed.0),
+                history.observed.1.max(observed.1),
+            );
         }
 
         let mut by_place: BTreeMap<Entity, Vec<Thing>> = BTreeMap::new();
         for ((place, entity), all) in things {
             let mut series: BTreeMap<String, Vec<History>> = BTreeMap::new();
-            for (labels, spans) in all {
+            for (labels, history) in all {
                 let of_metric = series.entry(labels.metric_name().to_owned()).or_default();
-                of_metric.push(History::new(labels, spans));
+                of_metric.push(history.joined());
             }
             (by_place.entry(place).or_default()).push(Thing { entity, series });
         }
         by_place
     }
+}
+
+/// The first and the last sample of an exporter.
+pub(super) type Observed = (i64, i64);
+
+/// A shard of kube-state-metrics reports only some objects, so it vouches for no others.
+fn exporter_of(labels: &Labels) -> Labels {
+    labels.filter_labels_by_name(|it| {
+        matches!(it, "job" | "instance") || is_label_of(&SURROUNDINGS, it)
+    })
 }
 
 /// A workload with its pods, a node, or the other objects of a namespace.
@@ -294,6 +338,8 @@ pub(super) struct History {
     labels: Labels,
     /// They are sorted, and there is at least one.
     pub(super) spans: Vec<Span>,
+    /// When these exporters reported anything.
+    pub(super) observed: Observed,
 }
 
 /// A change of a value.
@@ -305,16 +351,16 @@ pub(super) struct Step {
 }
 
 impl History {
-    fn new(labels: Labels, mut spans: Vec<Span>) -> Self {
-        spans.sort_by_key(|it| (it.start, it.end));
-        spans.dedup_by(|next, last| {
+    fn joined(mut self) -> Self {
+        self.spans.sort_by_key(|it| (it.start, it.end));
+        self.spans.dedup_by(|next, last| {
             let is_same = next.value == last.value && next.start - last.end <= LOOKBACK;
             if is_same {
                 last.end = last.end.max(next.end);
             }
             is_same
         });
-        Self { labels, spans }
+        self
     }
 
     pub(super) fn label(&self, name: &str) -> &str {

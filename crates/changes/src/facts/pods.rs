@@ -132,6 +132,14 @@ impl<'t> Pod<'t> {
         for series in ended.iter().filter(|it| it.label("reason") != "Completed") {
             // A failed pod of a Job keeps this state until it is deleted.
             let episode = series.when_set(times.start);
+            // Many programs exit with an error when their pod is deleted.
+            let is_deleted = |it: &(i64, i64)| {
+                let has_gone = times.known_end(self.last_seen).is_some();
+                has_gone
+                    && self.last_seen - it.0 <= DELIVERY_TIME
+                    && series.label("reason") == "Error"
+            };
+            let episode = episode.filter(|it| !is_deleted(it));
             episode.inspect(|it| add(series, (it.0, it.0.max(times.start)), 0.0));
         }
 
@@ -280,7 +288,10 @@ impl<'t> Pod<'t> {
             series.episode(times.start, |it| {
                 let has_ended =
                     ["Succeeded", "Failed"].map(|phase| self.is_in_phase(phase, it.end));
-                it.value == 0.0 && it.end - it.start > DELIVERY_TIME && !has_ended.contains(&true)
+                let has_started = it.start == series.first().start && series.last().value == 1.0;
+                let is_brief =
+                    it.end - it.start <= if has_started { LOOKBACK } else { DELIVERY_TIME };
+                it.value == 0.0 && !is_brief && !has_ended.contains(&true)
             })
         })?;
         let text = match self.is_in_phase("Pending", episode.1) {
@@ -302,7 +313,7 @@ pub(super) fn troubles(
 ) -> Vec<Statement> {
     let containers = thing.all("kube_pod_container_info").iter();
     let has_several = BTreeSet::from_iter(containers.map(|it| it.label("container"))).len() > 1;
-    let mut alike: BTreeMap<(FactKind, [String; 2]), Vec<(&str, Trouble)>> = BTreeMap::new();
+    let mut alike: BTreeMap<_, Vec<(&str, Trouble)>> = BTreeMap::new();
     for (name, pod) in pods {
         for trouble in pod.troubles(thing, cluster, has_several) {
             let key = (trouble.kind, trouble.text.clone());
@@ -310,7 +321,9 @@ pub(super) fn troubles(
         }
     }
 
-    let describe = |((kind, text), all): ((FactKind, [String; 2]), Vec<(&str, Trouble)>)| {
+    let describe = |all: Vec<(&str, Trouble)>| {
+        let (_, Trouble { kind, text, .. }) = all.first()?;
+        let kind = *kind;
         let start = all.iter().map(|it| it.1.start).min()?;
         let end = all.iter().map(|it| it.1.end).max()?;
         let affected = BTreeSet::from_iter(all.iter().map(|it| it.0));
@@ -346,5 +359,5 @@ pub(super) fn troubles(
             ..statement
         })
     };
-    alike.into_iter().filter_map(describe).collect()
+    alike.into_values().filter_map(describe).collect()
 }

@@ -33,6 +33,8 @@ struct Use {
     start: i64,
     end: i64,
     value: String,
+    /// Whether the exporter had reported other objects before the first sample.
+    is_start_known: bool,
 }
 
 /// The first use of a value that no pod had at that time.
@@ -65,11 +67,13 @@ fn uses_of<'t>(
 ) -> BTreeMap<Setting<'t>, Vec<Use>> {
     let mut by_pod: BTreeMap<(Setting<'t>, &str, &str), Vec<Use>> = BTreeMap::new();
     let mut add = |setting, series: &'t History, value: &dyn Fn(f64) -> String| {
+        let is_start_known = times.of(series).known_start(series.first().start).is_some();
         let uses = by_pod.entry((setting, series.label("pod"), series.label("uid")));
         uses.or_default().extend(series.spans.iter().map(|it| Use {
             start: it.start,
             end: it.end,
             value: value(it.value),
+            is_start_known,
         }));
     };
     for (series, image) in image_series(thing) {
@@ -124,7 +128,7 @@ fn uses_of<'t>(
         // A pod has had its first value since it was created, whenever that was first reported.
         if let Some(first) = uses.iter_mut().min_by_key(|it| it.start) {
             let created = pods.get(pod).and_then(|it| it.created(uid));
-            let created = created.or(times.known_start(first.start));
+            let created = created.or(first.is_start_known.then_some(first.start));
             first.start = created.unwrap_or(i64::MIN).min(first.start);
         }
         all.entry(setting).or_default().extend(uses);
@@ -137,7 +141,10 @@ fn replacements<'t>(setting: Setting<'t>, mut uses: Vec<Use>) -> Vec<Replacement
     let mut found: Vec<Replacement<'t>> = Vec::new();
     // For each value so far, the start of its latest use and the end of its last.
     let mut earlier: BTreeMap<&str, (i64, i64)> = BTreeMap::new();
-    for Use { start, end, value } in &uses {
+    for Use {
+        start, end, value, ..
+    } in &uses
+    {
         let is_in_use = earlier.get(&**value).is_some_and(|it| it.1 >= *start);
         let recent = start.saturating_sub(DELIVERY_TIME);
         let previous = (earlier.iter()).max_by_key(|(_, (start, end))| (recent.min(*end), *start));
@@ -225,7 +232,7 @@ pub(super) fn scaling(thing: &Thing, times: Times) -> Vec<Statement> {
         statements.push(Statement::event(FactKind::Configuration, time, text));
     }
     for series in WANTED_PODS.iter().flat_map(|it| thing.all(it)) {
-        if let Some(time) = times.known_start(series.first().start) {
+        if let Some(time) = times.of(series).known_start(series.first().start) {
             statements.push(Statement::event(
                 FactKind::Scaling,
                 time,
@@ -248,7 +255,7 @@ pub(super) fn scaling(thing: &Thing, times: Times) -> Vec<Statement> {
                 ..Statement::event(FactKind::Scaling, time, text)
             });
         }
-        if let Some(time) = times.known_end(series.last().end) {
+        if let Some(time) = times.of(series).known_end(series.last().end) {
             statements.push(Statement {
                 is_failure: true,
                 ..Statement::event(FactKind::Scaling, time, "deleted".to_owned())

@@ -63,10 +63,14 @@ pub(super) fn states(thing: &Thing, times: Times) -> Vec<Statement> {
             let Some((kind, text)) = describe_state(metric, series, thing) else {
                 continue;
             };
-            let Some(episode) = series.when_set(times.start) else {
+            let episode = match series.label("condition") {
+                "Ready" => loss(thing, series, times),
+                _ => series.when_set(times.start),
+            };
+            let Some(episode) = episode else {
                 continue;
             };
-            let state = times.state(kind, episode, text);
+            let state = times.of(series).state(kind, episode, text);
             // Nodes are born with their taints, and a job does not recover when it is deleted.
             match (kind, state.time) {
                 (_, None) if metric == "kube_node_spec_taint" => {}
@@ -88,14 +92,30 @@ pub(super) fn states(thing: &Thing, times: Times) -> Vec<Statement> {
     statements
 }
 
+/// Returns when a `series` of a node's readiness says that it was lost. A node is also not ready
+/// when it joins, and when an autoscaler removes it.
+fn loss(node: &Thing, series: &History, times: Times) -> Option<(i64, i64)> {
+    let (start, end) = series.when_set(times.start)?;
+    let times = times.of(series);
+    let has_joined = start == series.first().start
+        && times.known_start(start).is_some()
+        && end - start <= LOOKBACK;
+    let is_removal = |it: &History| {
+        let key = it.label("key");
+        let is_of_autoscaler =
+            key == "ToBeDeletedByClusterAutoscaler" || key.starts_with("karpenter.sh/disrupt");
+        is_of_autoscaler && it.first().start <= start && it.last().end >= start
+    };
+    let is_planned = has_joined || node.all("kube_node_spec_taint").iter().any(is_removal);
+    (series.label("status") != "true" && !is_planned).then_some((start, end))
+}
+
 /// Returns when a node stopped being ready during the period.
 pub(super) fn time_of_loss(node: &Thing, times: Times) -> Option<i64> {
-    let mut all = node.matching("kube_node_status_condition", &[("condition", "Ready")]);
-    let episode = all.find_map(|series| {
-        let is_lost = series.label("status") != "true";
-        series.when_set(times.start).filter(|_| is_lost)
-    });
-    episode.map(|it| it.0)
+    let all = node.matching("kube_node_status_condition", &[("condition", "Ready")]);
+    all.filter_map(|it| loss(node, it, times))
+        .map(|it| it.0)
+        .min()
 }
 
 fn node_events(node: &Thing, times: Times) -> Vec<Statement> {
@@ -123,8 +143,8 @@ fn node_events(node: &Thing, times: Times) -> Vec<Statement> {
         let text = format!("kubelet {} → {}", versions[0], versions[1]);
         events.push(Statement::event(FactKind::Rollout, new.first().start, text));
     }
-    let last_seen = infos.iter().map(|it| it.last().end).max();
-    if let Some(time) = last_seen.and_then(|it| times.known_end(it)) {
+    let latest = infos.iter().max_by_key(|it| it.last().end);
+    if let Some(time) = latest.and_then(|it| times.of(it).known_end(it.last().end)) {
         let text = "removed from the cluster".to_owned();
         events.push(Statement::event(FactKind::Node, time, text));
     }
@@ -137,7 +157,7 @@ fn configuration_changes(thing: &Thing, times: Times) -> Vec<Statement> {
         for series in thing.all(&format!("kube_{label}_metadata_resource_version")) {
             // Controllers keep their leases and their status in objects that change all the time.
             let edit = series.steps().next().filter(|it| it.time >= times.start);
-            let deletion = times.known_end(series.last().end);
+            let deletion = times.of(series).known_end(series.last().end);
             for (time, verb) in [
                 (edit.map(|it| it.time), "changed"),
                 (deletion, "was deleted"),
@@ -180,6 +200,8 @@ fn full_volumes(thing: &Thing, times: Times) -> Vec<Statement> {
                 let hourly = quantity(resource, (before - after) / (end - start) as f64 * 3.6e6);
                 text += &format!(" (full in {} at {hourly} an hour)", duration(left));
             }
+            // The time is that of crossing this share.
+            text += &format!(", and over {}", percent(FULL_VOLUME));
             statements.push(times.state(FactKind::Volume, episode, text));
         }
     }

@@ -51,8 +51,11 @@ fn counts_served_requests(name: &str) -> bool {
 }
 
 fn statement(shift: &Shift, criteria: Criteria<'_>, text: String) -> Statement {
+    let last = criteria.grid.time(shift.steps.end - 1);
     Statement {
-        last: criteria.grid.time(shift.steps.end - 1),
+        last,
+        until: shift.is_over.then_some(last),
+        is_lasting: true,
         ..Statement::event(FactKind::Load, criteria.grid.time(shift.onset), text)
     }
 }

@@ -1,9 +1,9 @@
 //! Finds the series of a signal that changed most.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::seam::QueryBudget;
-use model::{Failure, Labels, Matcher};
+use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher};
 use promql::ast::BinaryOp;
 use query::Series;
 
@@ -67,7 +67,35 @@ pub(super) fn curves_of(
         }
     }
     curves.retain(|_, curve: &mut Curve| curve.values.iter().any(|it| it.is_finite()));
+
+    // An alert has all labels of its own series. One with fewer or more is that of another cluster.
+    let is_given = |name: &str| {
+        name == METRIC_NAME
+            || (filter.iter()).any(|it| it.name() == name && it.match_op() == MatchOp::Equal)
+    };
+    let exact = curves
+        .keys()
+        .filter(|it| it.iter().all(|(name, _)| is_given(name)));
+    if let Some(own) = exact
+        .max_by_key(|it| it.len())
+        .filter(|_| !filter.is_empty())
+        .cloned()
+    {
+        curves.retain(|labels, _| *labels == own);
+    }
     curves
+}
+
+/// Returns the names of the labels that any series of `results` has.
+pub(super) fn label_names(results: &[Vec<Series>]) -> BTreeSet<String> {
+    let names = results
+        .iter()
+        .flatten()
+        .flat_map(|it| it.labels.iter().map(|it| it.0));
+    BTreeSet::from_iter(names)
+        .into_iter()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns the series that changed most, and the labels that all changed ones share, or else all.

@@ -16,10 +16,22 @@ const ERRORS: &str =
 async fn first_change(seed: u64, fails: impl Fn(usize, usize) -> bool) -> Change {
     let random = &mut Random::new(seed);
     let (pods, routes) = (2 + random.below(5), 2 + random.below(4));
-    let usual = [0.0, 1e-5, 1e-4, 1e-3][random.below(4)];
-    let (share, skew) = (0.1 + 0.8 * random.fraction(), 1.0 + 3.0 * random.fraction());
+    let (share, skew) = (
+        [0.08, 0.2, 0.5, 1.0][random.below(4)],
+        1.0 + 3.0 * random.fraction(),
+    );
     let (onset, is_lazy) = (random.in_range(5..24), random.chance_one_in(2));
-    let traffic = 300.0 + 3000.0 * random.fraction();
+    let (traffic, ramp) = (
+        300.0 + 3000.0 * random.fraction(),
+        [1.0, 5.0][random.below(2)],
+    );
+    let level = [0.0, 1e-5, 1e-4, 1e-3][random.below(4)];
+    let usual = Vec::from_iter((0..routes).map(|_| level * [0.0, 1.0, 5.0][random.below(3)]));
+    let weights = Vec::from_iter((0..pods).map(|_| [1.0, 1.0, 3.0, 10.0][random.below(4)]));
+    // The first pod may be new, or be removed just before the outage.
+    let life = [-125..31, -125..31, -10..31, -125..onset - 2]
+        [random.below(3 + usize::from(pods > 2))]
+    .clone();
 
     let mut source = MemorySource::new();
     for (pod, route) in (0..pods).flat_map(|pod| (0..routes).map(move |route| (pod, route))) {
@@ -30,13 +42,12 @@ async fn first_change(seed: u64, fails: impl Fn(usize, usize) -> bool) -> Change
             let values = ["requests_total", "shop", &pod, &route, code];
             Labels::from_pairs(std::iter::zip(names, values)).expect("valid labels")
         });
-        for minute in -125..=30 {
-            let share = if minute >= onset && fails(pod, route) {
-                share
-            } else {
-                usual
+        for minute in (-125..31).filter(|it| pod > 0 || life.contains(it)) {
+            let share = match minute >= onset && fails(pod, route) {
+                true => share * f64::min(1.0, (minute - onset + 1) as f64 / ramp),
+                false => usual[route],
             };
-            let requests = traffic / skew.powi(route as i32);
+            let requests = traffic * weights[pod] / skew.powi(route as i32);
             totals[0] += poisson(random, requests * (1.0 - share));
             totals[1] += poisson(random, requests * share);
             for (labels, total) in std::iter::zip(&labels, totals) {

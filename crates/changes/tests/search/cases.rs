@@ -558,3 +558,30 @@ async fn more_requests_and_the_workload_that_fills_a_node_are_facts() {
         [("a", "memory use of shop/export rose from 1 GiB to 9 GiB")]
     );
 }
+
+#[tokio::test]
+async fn targets_that_the_rule_excludes_by_any_label_are_not_its_own() {
+    let mut data = Data::default();
+    for (stage, after) in [("prod", 5.0), ("test", 500.0)] {
+        data.gauge(&format!("up,job=j,instance={stage}1,stage={stage}"), |_| {
+            1.0
+        });
+        data.gauge(
+            &format!("waiting,job=j,instance={stage}1,stage={stage}"),
+            step(1.0, 2.0 * after),
+        );
+        data.gauge(
+            &format!("errors,job=j,instance={stage}1,stage={stage}"),
+            step(1.0, after),
+        );
+    }
+    let report = data
+        .search(&request_for(Some(r#"errors{stage="prod"} > 2"#)))
+        .await;
+    let stages = Vec::from_iter(report.changes.iter().map(|it| it.labels.get("stage")));
+    assert!(
+        !stages.is_empty() && !stages.contains(&Some("test")),
+        "{}",
+        summary(&report)
+    );
+}

@@ -39,6 +39,8 @@ pub(crate) enum Exporter {
     Twice,
     /// It lacks the owners of ReplicaSets, and the times of creation.
     Minimal,
+    /// Another shard has the deployments and nodes, and is down from the onset on.
+    WithLostShard,
 }
 
 struct Pod {
@@ -144,6 +146,9 @@ impl Cluster {
             Exporter::Minimal if series.contains("replicaset_owner") => return,
             Exporter::Minimal if series.contains("_created") => return,
             Exporter::Minimal => {}
+            Exporter::WithLostShard if series.starts_with("kube_pod_") => {}
+            Exporter::WithLostShard if minute < self.onset => instances = vec![2],
+            Exporter::WithLostShard => return,
             Exporter::WithTargetLabels | Exporter::WithoutHonorLabels => {
                 instances = vec![1 + i32::from(minute >= 5)];
                 for label in own {

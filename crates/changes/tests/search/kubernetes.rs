@@ -62,10 +62,11 @@ const EXPORTERS: [Exporter; 5] = [
     Exporter::Minimal,
 ];
 /// The labels of the alert's cluster, those of its twin, and what selects the former.
-const PLACES: [(&str, &str, &str); 5] = [
+const PLACES: [(&str, &str, &str); 6] = [
     ("cluster=eu", "cluster=us", r#"cluster="eu""#),
     ("cluster=eu", "", r#"cluster="eu""#),
     ("", "cluster=us", r#"cluster="""#),
+    ("region=eu", "region=us", r#"region="eu""#),
     ("env=prod", "env=staging", r#"env="prod""#),
     (
         "k8s_cluster_name=a,deployment_environment_name=prod",
@@ -179,4 +180,43 @@ async fn a_harmless_change_in_another_namespace_is_a_fact_only_without_a_signal(
         search_in(&clusters, &request_for(None)).await.facts.len(),
         1
     );
+}
+
+#[tokio::test]
+async fn an_alert_belongs_to_the_cluster_that_has_exactly_its_labels() {
+    for (place, other_place) in [("cluster=eu", ""), ("", "cluster=us")] {
+        let [own] = plain(Incident::LowerCpuLimit);
+        let twin = Cluster {
+            place: other_place,
+            incident: Incident::OutOfMemory,
+            ..own
+        };
+        let labels = [("job", "checkout")]
+            .into_iter()
+            .chain(place.split_once('='));
+        let request = Request {
+            filter: labels
+                .map(|(name, value)| Matcher::equal(name, value))
+                .collect(),
+            ..request_for(Some("max by (cluster, job) (error_ratio) > 0.5"))
+        };
+        let report = search_in(&[Cluster { place, ..own }, twin], &request).await;
+        assert_eq!(facts(&report), ["checkout: CPU limit 1 → 0.25"], "{place}");
+    }
+}
+
+#[tokio::test]
+async fn a_shard_that_is_down_is_a_missing_source_and_deletes_nothing() {
+    let [cluster] = plain(Incident::None);
+    let clusters = [Cluster {
+        exporter: Exporter::WithLostShard,
+        ..cluster
+    }];
+    let report = search_in(
+        &clusters,
+        &request_for(Some(r#"error_ratio{job="checkout"}"#)),
+    )
+    .await;
+    assert_eq!(facts(&report), [""; 0]);
+    assert_ne!(report.missing_sources, []);
 }

@@ -112,7 +112,7 @@ fn render_facts(out: &mut String, data: &Value) {
         out.push_str("Facts:\n");
     }
     for fact in facts {
-        let place = ["region", "cluster", "environment", "namespace"].into_iter();
+        let place = ["region", "location", "cluster", "environment", "namespace"].into_iter();
         let place = label_pairs(&fact["entity"], place);
         let _ = write!(
             out,

@@ -45,7 +45,7 @@ export function countLabels(alerts) {
     return { name, counts, coverage: ofName.length };
   });
   const isCommon = (/** @type {Facet} */ { name, counts }) => name !== "alertname" && counts[0].count === alerts.length;
-  const byPlace = fieldsFirst("region", "cluster", "environment", "namespace");
+  const byPlace = fieldsFirst("region", "location", "cluster", "environment", "namespace");
   all.sort(
     (a, b) =>
       Number(b.name === "alertname") - Number(a.name === "alertname") ||

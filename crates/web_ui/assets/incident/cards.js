@@ -71,12 +71,12 @@ function changeCard(change, search, select) {
   const { expr, labels, before, similar, omittedSimilar } = change;
   const level = before === null ? undefined : { value: before, color: "soft" };
   const similarItem = (/** @type {Change} */ one) =>
-    el("li", {}, queryLink(one.expr, search, one.labels.__name__), badges(placeOf(one)), sentenceOf(one));
+    el("li", {}, queryLink(one.expr, search, one.labels.__name__), badges(placeOf(one, search.subject)), sentenceOf(one));
   return el(
     "li",
     { class: "card change" },
     el("div", { class: "head" }, el("h3", { class: "mono" }, labels.__name__), queryLink(expr, search)),
-    badges(placeOf(change)),
+    badges(placeOf(change, search.subject)),
     el("p", {}, sentenceOf(change), versionSentence(change, search)),
     smallChart({ expr, label: labels.__name__, unit: unitOf(change), level, search, select }),
     similar.length

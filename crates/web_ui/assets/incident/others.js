@@ -32,7 +32,7 @@ export async function loadRedServices({ subject, facts, start }, time) {
     loadOverview({ ...settings, range: { start: end - HOUR_MS, end } }, { withAlerts: false });
   const own = [subject, ...facts.filter(({ relation }) => relation === "own").map(({ entity }) => entity)];
   const isOther = (/** @type {Row} */ { job, labels }) => {
-    const fields = /** @type {const} */ (["region", "cluster", "environment", "namespace", "application"]);
+    const fields = /** @type {const} */ (["region", "location", "cluster", "environment", "namespace", "application"]);
     const entity = Object.fromEntries(fields.map((field) => [field, fieldOf(labels, field)]));
     const isSame = (/** @type {Entity} */ other) =>
       other.job === job && fields.every((field) => (other[field] ?? entity[field]) === (entity[field] ?? other[field]));

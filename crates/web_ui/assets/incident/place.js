@@ -4,7 +4,7 @@
 /** @typedef {import("../entity.js").Entity} Entity */
 
 /** Names are unique only within these. */
-const SURROUNDINGS = /** @type {const} */ (["tenant", "region", "cluster", "environment"]);
+const SURROUNDINGS = /** @type {const} */ (["tenant", "region", "location", "cluster", "environment"]);
 
 /**
  * Whether it is known to be in another region, tenant, cluster or environment than the subject.
@@ -21,8 +21,8 @@ export const isForeign = (entity, subject) =>
  */
 export const placeText = (entity, subject) =>
   [...SURROUNDINGS, /** @type {const} */ ("namespace")]
-    .filter((field) => entity[field] && entity[field] !== subject[field])
-    .map((field) => `${field} ${entity[field]}`)
+    .filter((field) => entity[field] !== subject[field] && (entity[field] || field === "cluster"))
+    .map((field) => (entity[field] ? `${field} ${entity[field]}` : "no cluster label"))
     .join(", ");
 
 /** @param {Entity} entity */

@@ -35,14 +35,15 @@ export function unitOf({ labels: { __name__: name }, measure }) {
 /**
  * What a change belongs to, and the labels that say where in that it is.
  * @param {Change} change
+ * @param {import("../entity.js").Entity} subject
  */
-export function placeOf({ labels, where, entity }) {
+export function placeOf({ labels, where, entity }, subject = {}) {
   const { job, workloadKind = "", workload, node } = entity;
   const isOfExporter = labels.job !== job && Object.keys(entity).length > 0;
   const owner = isOfExporter ? (workload ? { [workloadKind.toLowerCase()]: workload } : { node }) : { job };
-  const place = pick(entity, ["tenant", "region", "cluster", "environment", "namespace"]);
+  const place = pick(entity, ["tenant", "region", "location", "cluster", "environment", "namespace"]);
   const all = { ...place, ...owner, ...pick(entity, isOfExporter ? [] : ["application"]), ...pick(labels, where) };
-  return pick(/** @type {Record<string, string>} */ (all), Object.keys(all));
+  return { ...(subject.cluster && { cluster: "" }), ...pick(/** @type {Record<string, string>} */ (all), Object.keys(all)) };
 }
 
 /** @param {Change} change */
@@ -100,7 +101,12 @@ function changeNodes(change, search) {
   const title = search.signal?.since ? "Changed at the same time: " : "Changed most: ";
   const name = el("b", { class: "mono" }, change.labels.__name__);
   const sentence = sentenceOf(change) + versionSentence(change, search);
-  return [change.repeatsSignal ? "The signal's own change: " : title, name, badges(placeOf(change)), sentence];
+  return [
+    change.repeatsSignal ? "The signal's own change: " : title,
+    name,
+    badges(placeOf(change, search.subject)),
+    sentence,
+  ];
 }
 
 /**
@@ -152,11 +158,16 @@ export function answerOf(search, services, addressWith) {
   // Unless the signal has changed, nothing links it to the change of another service.
   const isLinked = (/** @type {Change} */ change) =>
     !search.hasAlert || !signal || signal.since ? change.relation !== "foreign" : isClose(change);
-  // When the pods of a workload fail, its other changes follow from that.
+  // A failure says more than the changes of what has failed, and than those of strangers.
   const failed = facts.filter((fact) => fact.isFailure && isLeading(fact, search)).map(({ entity }) => keyOfThing(entity));
-  const isEffect = (/** @type {Change} */ { entity }) => failed.includes(keyOfThing(entity));
+  const isEffect = (/** @type {Change} */ change) =>
+    failed.includes(keyOfThing(change.entity)) || (failed.length > 0 && !isClose(change));
   const own = facts.some(isClose) ? undefined : distinct.find(({ repeatsSignal }) => repeatsSignal);
-  const first = others.find((change) => isLinked(change) && !isEffect(change)) ?? own;
+  // A part that changed less than the signal's whole metric is not where the signal changed.
+  const whole = distinct.findIndex(({ repeatsSignal }) => repeatsSignal);
+  const isLesserPart = (/** @type {Change} */ change) =>
+    change.isSignalInput && whole >= 0 && distinct.indexOf(change) > whole;
+  const first = others.find((change) => isLinked(change) && !isEffect(change) && !isLesserPart(change)) ?? own;
   const hasLead = Boolean(first || signal?.trend || facts.length || services?.red.length);
   const missing = searched.missingSources;
   return [

@@ -16,7 +16,7 @@ import { keyOf } from "./selectors.js";
 const FIRING = 'ALERTS{alertstate="firing"}';
 /** How long an instant query finds a sample, by default. */
 const LOOKBACK_MS = 300e3;
-const SERVICE_FIELDS = /** @type {const} */ (["region", "cluster", "environment", "namespace", "application"]);
+const SERVICE_FIELDS = /** @type {const} */ (["region", "location", "cluster", "environment", "namespace", "application"]);
 
 /**
  * @param {string} selector

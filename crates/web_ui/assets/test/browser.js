@@ -6,7 +6,8 @@ import { setEntityLabels } from "../entity.js";
 export const ENTITY_LABELS = {
   region: ["__region__"],
   tenant: ["__tenant_id__"],
-  cluster: ["cluster", "k8s_cluster_name", "k8s.cluster.name"],
+  location: ["region", "cloud_region", "cloud.region", "datacenter", "dc"],
+  cluster: ["cluster", "k8s_cluster_name", "k8s.cluster.name", "cluster_name", "kubernetes_cluster"],
   environment: [
     "env",
     "environment",
