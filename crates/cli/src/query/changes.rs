@@ -113,7 +113,10 @@ fn render_facts(out: &mut String, data: &Value) {
     }
     for fact in facts {
         let place = ["region", "location", "cluster", "environment", "namespace"].into_iter();
-        let place = label_pairs(&fact["entity"], place);
+        let mut place = label_pairs(&fact["entity"], place);
+        if fact["relation"] != "own" && !data["signal"].is_null() {
+            let _ = write!(place, " ({})", text(&fact["relation"]));
+        }
         let _ = write!(
             out,
             "- {}{place}: {}",
@@ -221,6 +224,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_fact_of_another_workload_has_its_relation() {
+        let fact = json!({"name": "db", "entity": {"namespace": "data"}, "relation": "elsewhere",
+            "text": "scaled from 1 to 0", "time": 0});
+        let text = render_changes(&json!({"signal": {}, "facts": [fact]}));
+        let line = "- db namespace=data (elsewhere): scaled from 1 to 0 at 1970-01-01T00:00:00Z\n";
+        assert!(text.contains(line), "{text}");
+    }
 
     #[test]
     fn an_incomplete_search_is_no_good_news() {

@@ -181,11 +181,13 @@ export function answerOf(search, services, addressWith) {
 }
 
 /**
- * The times of new versions and rollouts, in seconds.
+ * The times of new versions, and of the rollouts that are close to the alert, in seconds.
  * @param {Search} search
  */
 export const rolloutTimes = ({ events, facts }) =>
-  [...events, ...facts].flatMap(({ type, time }) => (time && ["version", "rollout"].includes(type) ? [time] : []));
+  [...events, ...facts.filter(isClose)].flatMap(({ type, time }) =>
+    time && ["version", "rollout"].includes(type) ? [time] : [],
+  );
 
 /**
  * @param {import("./search.js").Signal} signal
