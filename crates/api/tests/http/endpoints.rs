@@ -216,7 +216,7 @@ async fn every_endpoint_applies_or_rejects_restrictions() {
     }
     assert_eq!(
         applied.join(" "),
-        "/query /query_range /query_exemplars /series /labels /label/{name}/values \
+        "/query /query_range /query_exemplars /entities /series /labels /label/{name}/values \
          /search/metric_names /search/label_names /search/label_values /read /federate"
     );
 
