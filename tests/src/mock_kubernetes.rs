@@ -36,6 +36,8 @@ struct State {
     requests: Vec<RecordedRequest>,
     /// The status with which all requests fail, if any.
     error_status: Option<u16>,
+    /// Only paths with this text fail.
+    failing_paths: &'static str,
 }
 
 /// Returns the objects that exist after all `changes`.
@@ -142,7 +144,13 @@ impl MockKubernetes {
 
     /// Makes all further requests fail with `status`, or with `None` succeed again.
     pub fn fail_requests(&self, status: Option<u16>) {
-        self.state.0.lock().error_status = status;
+        self.fail_requests_for("", status);
+    }
+
+    /// Like [`Self::fail_requests`], but only for the paths that contain `part`.
+    pub fn fail_requests_for(&self, part: &'static str, status: Option<u16>) {
+        let mut state = self.state.0.lock();
+        (state.error_status, state.failing_paths) = (status, part);
     }
 
     /// Returns all requests that the mock API server has received so far.
@@ -157,9 +165,13 @@ impl MockKubernetes {
             process,
         });
 
-        if let Some(status) = self.state.0.lock().error_status {
+        let state = self.state.0.lock();
+        if let Some(status) = state.error_status
+            && request.path().contains(state.failing_paths)
+        {
             return Ok(http_response(status, &[], ""));
         }
+        drop(state);
 
         let mut parts: Vec<&str> = request.path().split('/').skip(2).collect();
         // Ignore the namespace in a path such as `v1/namespaces/NAMESPACE/secrets/NAME`.
@@ -189,7 +201,18 @@ impl MockKubernetes {
 
         Ok(match self.find_resource(&parts) {
             Some(resource) => http_200_response("application/json", resource.to_string()),
-            None => http_response(404, &[], ""),
+            None => {
+                // Like the real server, it names the object only if the path leads to one.
+                let details = match parts[..] {
+                    ["v1", kind, name] | [_, _, kind, name] => json!({"name": name, "kind": kind}),
+                    _ => json!({}),
+                };
+                let status = json!({
+                    "kind": "Status", "apiVersion": "v1", "status": "Failure",
+                    "reason": "NotFound", "details": details, "code": 404,
+                });
+                http_response(404, &[], status.to_string())
+            }
         })
     }
 

@@ -93,6 +93,8 @@ pub enum ApiError {
         /// The suffix of the error message: a colon and the beginning of the response body, or
         /// empty if there is no body.
         text: String,
+        /// The response body, for callers that know the service's format of errors.
+        body: Vec<u8>,
     },
     /// Any other error, such as an invalid value in a response or in the configuration.
     #[error("{0}")]
@@ -374,16 +376,14 @@ impl Api {
         let status = response.status();
         let retry_after = parse_retry_after(response.headers());
         // If the body of an error response cannot be read, it is just omitted from the message.
-        let text = self
-            .read_body(response, &url)
-            .await
-            .map(|page| error_excerpt(&page.body))
-            .unwrap_or_default();
+        let page = self.read_body(response, &url).await;
+        let body = page.map(|page| page.body).unwrap_or_default();
         Err(ApiError::Status {
             url: url.redacted(),
             status,
             retry_after,
-            text,
+            text: error_excerpt(&body),
+            body,
         })
     }
 

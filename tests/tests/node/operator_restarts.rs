@@ -198,6 +198,32 @@ fn a_restart_keeps_all_objects_whatever_the_api_server_answers() -> Result<()> {
 }
 
 #[test]
+fn a_secret_is_gone_only_when_the_api_server_says_so() -> Result<()> {
+    let setup = Setup::new(json!({}))?;
+    let mut node = setup.start_node()?;
+    setup.wait_for_page(&mut node, "/team", "Team")?;
+    // A node reads the Secrets again whenever an object changes.
+    let put_rule = |name: &str| {
+        let rule = json!({"alert": name, "expr": "vector(1)", "labels": {"namespace": "shop"}});
+        let groups = json!({"groups": [{"name": "g", "rules": [rule]}]});
+        setup.api.put_object(RULES, object("shop", "pay", &groups));
+    };
+
+    for status in [404, 403, 503] {
+        setup.api.fail_requests_for("/secrets/", Some(status));
+        let name = format!("During{status}");
+        put_rule(&name);
+        setup.wait_for_page(&mut node, "/team", &name)?;
+    }
+
+    setup.api.fail_requests(None);
+    setup.api.delete_object("v1/secrets", "shop", "hook");
+    put_rule("Later");
+    node.wait_for_log("there is no secret")?;
+    Ok(())
+}
+
+#[test]
 fn without_any_objects_rule_files_page_and_the_watchdog_stops() -> Result<()> {
     let setup = Setup::new(json!({}))?;
     setup.api.fail_requests(Some(503));

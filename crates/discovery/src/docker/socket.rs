@@ -55,6 +55,7 @@ pub(super) async fn fetch_json_over_unix_socket<T: DeserializeOwned>(
                     status: head.status,
                     retry_after: None,
                     text: String::new(),
+                    body: Vec::new(),
                 });
             }
             parse_json_response(path, &body.to_bytes())

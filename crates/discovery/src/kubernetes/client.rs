@@ -321,6 +321,7 @@ async fn watch_kubernetes_object_changes<T: DeserializeOwned>(
                         status,
                         retry_after: None,
                         text,
+                        body: Vec::new(),
                     });
                 }
                 other => return Err(failed(format!("unknown event {other:?}"))),

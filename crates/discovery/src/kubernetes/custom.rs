@@ -262,7 +262,7 @@ impl Watch {
     }
 
     /// Fetches the data of a Secret if `is_secret`, and of a ConfigMap otherwise. Returns `None` if
-    /// it does not exist.
+    /// the API server says that it does not exist.
     ///
     /// # Errors
     /// Fails if the API server does not respond or denies access.
@@ -285,7 +285,7 @@ impl Watch {
             percent_encode(name)
         );
         let object: DataObject = match self.cluster.get_json(&path).await {
-            Err(error) if error.status() == Some(404) => return Ok(None),
+            Err(error) if is_object_not_found(&error, name) => return Ok(None),
             outcome => outcome?,
         };
 
@@ -305,6 +305,16 @@ impl Watch {
                 .collect(),
         ))
     }
+}
+
+/// Whether the API server has answered that there is no object `name`. A 404 alone may come from a
+/// proxy, or from a server that does not serve the path yet.
+fn is_object_not_found(error: &ApiError, name: &str) -> bool {
+    let ApiError::Status { body, .. } = error else {
+        return false;
+    };
+    serde_json::from_slice::<Value>(body)
+        .is_ok_and(|status| status["reason"] == "NotFound" && status["details"]["name"] == name)
 }
 
 impl Cluster {

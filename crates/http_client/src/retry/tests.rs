@@ -96,6 +96,7 @@ async fn retry_after_is_obeyed_up_to_a_minute() {
                 status: StatusCode::TOO_MANY_REQUESTS,
                 retry_after: Some(Duration::from_secs(demanded)),
                 text: String::new(),
+                body: Vec::new(),
             })
         };
         Retrier::new(2).run(attempt).await.unwrap_err();

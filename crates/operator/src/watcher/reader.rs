@@ -214,7 +214,7 @@ impl Reader {
                         "there is no {kind} {name:?} in namespace {namespace:?}"
                     )),
                     Err(error) => {
-                        is_complete &= error.status() == Some(403);
+                        is_complete &= matches!(error.status(), Some(403 | 404));
                         let last = known.secret(&reference).and_then(|it| it.clone().ok());
                         last.ok_or_else(|| format!("{kind} {namespace}/{name}: {error}"))
                     }
