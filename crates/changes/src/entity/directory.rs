@@ -61,6 +61,8 @@ pub(crate) fn names_object(name: &str) -> bool {
 enum Link {
     /// The resource attributes of a job and an instance.
     Target,
+    /// The surroundings in the labels of the `up` series of a job and an instance.
+    Up,
     /// The node of a namespace and a pod.
     Node,
     /// The owner of a namespace and an object of this kind.
@@ -151,13 +153,17 @@ impl Directory {
         let named = |name| Matcher::equal(METRIC_NAME, name);
         let new_jobs = Vec::from_iter(needs.jobs.difference(&self.jobs).map(String::as_str));
         if !new_jobs.is_empty() {
-            let of_jobs = [named("target_info")].into_iter();
+            let of_jobs = any_of(METRIC_NAME, ["up", "target_info"]).into_iter();
             let mut selectors = vec![of_jobs.chain(any_of("job", new_jobs)).collect()];
             selectors.extend((self.jobs.is_empty()).then(|| vec![named("kube_node_info")]));
             // Only `target_info` may show that a series is in another environment or cluster.
             let is_region = |it: &&Matcher| is_label_of(&[Field::Region], it.name());
             let region = Vec::from_iter(within.iter().filter(is_region).cloned());
-            let series = lookup(selectors, &region).await?;
+            let mut series = lookup(selectors, &region).await?;
+            for up in series.extract_if(.., |it| it.metric_name() == "up") {
+                let ((job, instance), place) = target_and_place(&up);
+                self.insert(Link::Up, job, instance, place);
+            }
             (needs.namespaces).extend(Self::needs_of(series.iter()).namespaces);
             series.iter().for_each(|it| self.add(it));
             self.jobs.extend(needs.jobs);
@@ -191,12 +197,14 @@ impl Directory {
     }
 
     /// Gives the other series of a target the surroundings that only some of its metrics name.
+    /// Without an `up`, nothing shows that they are of the same target.
     pub(crate) fn learn_surroundings<'l>(&mut self, series: impl Iterator<Item = &'l Labels>) {
         let mut learned: HashMap<Key, BTreeSet<Entity>> = HashMap::new();
         for labels in series.filter(|it| self.object_of(it).is_none()) {
-            if let Some((job, instance)) = labels.get("job").zip(labels.get("instance")) {
-                let places = learned.entry((Link::Target, job.to_owned(), instance.to_owned()));
-                (places.or_default()).insert(Entity::from_labels(labels, &SURROUNDINGS));
+            let ((job, instance), place) = target_and_place(labels);
+            let key = |link| (link, job.to_owned(), instance.to_owned());
+            if self.entries.contains_key(&key(Link::Up)) {
+                learned.entry(key(Link::Target)).or_default().insert(place);
             }
         }
         for (key, places) in learned {
@@ -246,8 +254,7 @@ impl Directory {
             name => {
                 self.targets.insert(labels.clone());
                 if name == "target_info" {
-                    let [job, instance] =
-                        ["job", "instance"].map(|it| labels.get(it).unwrap_or(""));
+                    let ((job, instance), _) = target_and_place(labels);
                     self.insert(Link::Target, job, instance, own_entity(labels));
                 }
                 return;
@@ -391,9 +398,8 @@ impl Directory {
             }
             Some(_) => Entity::default(),
             None => {
-                let [job, instance] = ["job", "instance"].map(|it| labels.get(it).unwrap_or(""));
-                let place = Entity::from_labels(labels, &SURROUNDINGS);
-                let target = self.find(Link::Target, job, instance, &place);
+                let ((job, instance), place) = target_and_place(labels);
+                let target = self.inherited(job, instance, &place);
                 target.only(&[&SURROUNDINGS[..], &[Field::Namespace]].concat())
             }
         }
@@ -402,8 +408,23 @@ impl Directory {
     fn target_of(&self, labels: &Labels) -> Entity {
         let own = own_entity(labels);
         let instance = labels.get("instance").unwrap_or("");
-        let target = self.find(Link::Target, own.get(Field::Job), instance, &own);
+        let target = self.inherited(own.get(Field::Job), instance, &own);
         own.or(&target)
+    }
+
+    /// Returns the fields that a series takes from its target. All series of a target have the
+    /// labels of its `up`, so one that lacks such a label belongs to a twin.
+    fn inherited(&self, job: &str, instance: &str, own: &Entity) -> Entity {
+        let target = self.find(Link::Target, job, instance, own);
+        let ups = (self.entries).get(&(Link::Up, job.to_owned(), instance.to_owned()));
+        let is_lacking = |up: &Entity| {
+            let mut fields = SURROUNDINGS.into_iter();
+            fields.any(|it| up.has(it) && up.get(it) == target.get(it) && !own.has(it))
+        };
+        match ups.into_iter().flatten().any(is_lacking) {
+            true => Entity::default(),
+            false => target,
+        }
     }
 
     /// Adds the node of a pod, and replaces an object by the workload that owns it.
@@ -443,6 +464,12 @@ impl Directory {
         let service = service.map(|it| it.only(&SERVICE)).unwrap_or_default();
         entity.or(&service).or(&Entity::common(environments.iter()))
     }
+}
+
+/// Returns the job and the instance of a series, and the surroundings in its labels.
+fn target_and_place(labels: &Labels) -> ((&str, &str), Entity) {
+    let [job, instance] = ["job", "instance"].map(|it| labels.get(it).unwrap_or(""));
+    ((job, instance), Entity::from_labels(labels, &SURROUNDINGS))
 }
 
 /// Returns what the labels of a series say about its own target.

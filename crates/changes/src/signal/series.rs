@@ -68,20 +68,21 @@ pub(super) fn curves_of(
     }
     curves.retain(|_, curve: &mut Curve| curve.values.iter().any(|it| it.is_finite()));
 
-    // An alert has all labels of its own series. One with fewer or more is that of another cluster.
-    let is_given = |name: &str| {
-        name == METRIC_NAME
-            || (filter.iter()).any(|it| it.name() == name && it.match_op() == MatchOp::Equal)
+    // A series that lacks a label of the filter only stands in for one that has it.
+    let wanted = Vec::from_iter(filter.iter().filter(|it| !it.matches("")));
+    let count_wanted = |labels: &Labels| {
+        let names = wanted.iter().map(|it| it.name());
+        names.filter(|name| labels.get(name).is_some()).count()
     };
-    let exact = curves
-        .keys()
-        .filter(|it| it.iter().all(|(name, _)| is_given(name)));
-    if let Some(own) = exact
-        .max_by_key(|it| it.len())
-        .filter(|_| !filter.is_empty())
-        .cloned()
-    {
-        curves.retain(|labels, _| *labels == own);
+    let most = curves.keys().map(count_wanted).max();
+    curves.retain(|labels, _| Some(count_wanted(labels)) == most);
+
+    // An alert has all labels of its own series. One with more is that of another cluster.
+    let is_of_alert = !filter.is_empty() && filter.iter().all(|it| it.match_op() == MatchOp::Equal);
+    let is_given = |name: &str| name == METRIC_NAME || filter.iter().any(|it| it.name() == name);
+    let is_exact = |labels: &Labels| labels.iter().all(|(name, _)| is_given(name));
+    if is_of_alert && curves.keys().any(is_exact) {
+        curves.retain(|labels, _| is_exact(labels));
     }
     curves
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use changes::{Direction, EventKind, Field, Measure, RecordingRule, Relation, Report, Request};
 use model::histogram::Span;
 use model::seam::fake::MemorySource;
-use model::{Histogram, Labels, Matcher};
+use model::{Histogram, Labels, MatchOp, Matcher};
 use query::Config;
 
 use crate::{DAY, MINUTE, START, frontend_over, request_for, search, summary};
@@ -486,6 +486,57 @@ async fn an_environment_that_only_target_info_names_is_kept_apart() {
     };
     assert!(expr.contains(r#"instance="production-1""#), "{expr}");
     assert_eq!(report.subject.get(Field::Environment), "production");
+}
+
+#[tokio::test]
+async fn a_twin_without_the_label_is_never_the_alerts_own() {
+    for label in ["cluster", "region", "env"] {
+        for metrics in 0..16 {
+            // Each of the two targets has or lacks each of these metrics.
+            let has = |bit: usize| metrics & 1 << bit != 0;
+            let mut data = Data::default();
+            let own = format!("job=shop,instance=web:80,{label}=prod");
+            let twin = "job=shop,instance=web:80";
+            for (bit, series) in [
+                format!("up,{own}"),
+                format!("up,{twin}"),
+                format!("target_info,{own}"),
+                format!("target_info,{twin}"),
+            ]
+            .iter()
+            .enumerate()
+            {
+                if has(bit) {
+                    data.gauge(series, |_| 1.0);
+                }
+            }
+            data.counter(&format!("errors_total,{own}"), step(1.0, 5.0));
+            data.gauge(&format!("twin_waiting,{twin}"), step(1.0, 50.0));
+            let query = format!(r#"sum(rate(errors_total{{{label}="prod"}}[2m])) > 2"#);
+            let report = data.search(&request_for(Some(&query))).await;
+
+            // With these samples, there may as well be one target, of which some metrics have the label.
+            let may_be_one_target = !has(0) && !has(3) && (has(1) || has(2));
+            let is_listed = exprs(&report).iter().any(|it| it.contains("twin_waiting"));
+            let case = format!("{label}, {metrics:04b}");
+            assert_eq!(is_listed, may_be_one_target, "{case}{}", summary(&report));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_fallback_without_labels_does_not_replace_the_signal() {
+    let regex = Matcher::new(MatchOp::Regex, "queue", "a|b").unwrap();
+    for matcher in [Matcher::equal("queue", "a"), regex] {
+        let mut data = Data::default();
+        data.gauge("waiting,job=w,queue=a", step(1.0, 50.0));
+        let request = Request {
+            filter: vec![matcher],
+            ..request_for(Some("waiting or vector(0)"))
+        };
+        let signal = data.search(&request).await.signal.unwrap();
+        assert_eq!(signal.labels.get("queue"), Some("a"));
+    }
 }
 
 #[tokio::test]

@@ -18,6 +18,7 @@ import { isForeign } from "./place.js";
 
 const HOUR_MS = 36e5;
 const STEPS = 200;
+const LOOKBACK_SECONDS = 300;
 const FIRING = 'ALERTS{alertstate="firing"}';
 
 /**
@@ -66,10 +67,11 @@ export async function loadOtherAlerts({ view, subject }) {
   const firing = (/** @type {string} */ offset) =>
     `group without (alertstate) (${FIRING}${offset} or present_over_time(${FIRING}[${step}s]${offset}))`;
   const range = { start: end - STEPS * step, end };
-  const [{ data }, { data: known }] = await Promise.all([
-    api("query_range", { query: `${firing("")} unless ${firing(` offset ${step}s`)}`, ...range, step }, { post: true }),
-    api("entities", { "match[]": FIRING, ...range }, { post: true }),
-  ]);
+  const query = `${firing("")} unless ${firing(` offset ${step}s`)}`;
+  const { data } = await api("query_range", { query, ...range, step }, { post: true });
+  // Asked afterwards and for the first step's samples too, so that the list has every alert of the result.
+  const start = range.start - Math.max(step, LOOKBACK_SECONDS);
+  const { data: known } = await api("entities", { "match[]": FIRING, start, end }, { post: true });
   const keyOf = (/** @type {Firing["labels"]} */ labels) =>
     JSON.stringify(
       Object.entries(labels)
@@ -83,8 +85,8 @@ export async function loadOtherAlerts({ view, subject }) {
   return result
     .flatMap(({ metric, values }) => {
       const entity = entities.get(keyOf(metric));
-      // Without an entity, its samples ended before the view.
-      return entity && !isForeign(entity, subject) ? values.map(([time]) => ({ time, labels: metric, entity })) : [];
+      if (!entity) throw new Error(`the server does not say what the alert ${metric.alertname} belongs to`);
+      return isForeign(entity, subject) ? [] : values.map(([time]) => ({ time, labels: metric, entity }));
     })
     .filter(({ time }) => time * 1000 > view.start)
     .sort((a, b) => a.time - b.time);

@@ -1,5 +1,5 @@
-//! A workload with a past incident on one route of one instance, which a search must find after all
-//! actions.
+//! A workload with a past rollout, and an incident on one route of one instance. A search must find
+//! both after all actions.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -28,6 +28,7 @@ impl Workload for Changes {
                 ("__name__", METRIC),
                 ("instance", instance),
                 ("job", "checkout"),
+                ("namespace", "payments"),
                 ("route", route),
             ]);
             let is_failing = (instance, route) == ("b", "/y");
@@ -37,7 +38,25 @@ impl Workload for Changes {
                 series.with_float(time, (6 * minute + extra) as f64)
             })
         });
-        Api::for_node(cluster, 0).write_series(&series)
+        let api = Api::for_node(cluster, 0);
+        api.write_series(&series)?;
+        let pods = [
+            ("checkout-6d4f7b9c8-x7k2p", "checkout:1.7.3", 0..=44),
+            ("checkout-85c9b7d64-m3n4q", "checkout:1.8.0", 44..=50),
+        ];
+        api.write_series(&pods.map(|(pod, image, minutes)| {
+            let series = Series::from_labels(&[
+                ("__name__", "kube_pod_container_info"),
+                ("container", "checkout"),
+                ("image", image),
+                ("job", "kube-state-metrics"),
+                ("namespace", "payments"),
+                ("pod", pod),
+            ]);
+            minutes.fold(series, |series, minute| {
+                series.with_float(self.end_ms - (50 - minute) * MINUTE, 1.0)
+            })
+        }))
     }
 
     fn verify_acked_data_is_stored(&self, api: &Api, _as_of_ms: i64) -> Result<()> {
@@ -58,6 +77,8 @@ impl Workload for Changes {
             expected.all(|(name, value)| labels[name] == *value),
             "changes: {report}"
         );
-        Ok("changes: the incident's route and instance are first".to_owned())
+        let fact = report["facts"][0]["text"].as_str().unwrap_or_default();
+        ensure!(fact.contains("1.7.3 → 1.8.0"), "changes: {report}");
+        Ok("changes: the rollout is the first fact, and the route and instance are the first change".to_owned())
     }
 }
