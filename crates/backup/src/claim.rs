@@ -5,7 +5,7 @@
 //! repository and in the bucket of cold storage, and a second restore that finds one must be given
 //! another name.
 
-use bucket::Store;
+use bucket::{Store, StoreError};
 use model::Failure;
 use replication::{RestoreIds, RestorePart};
 
@@ -26,7 +26,7 @@ pub(crate) async fn claim_part(
     (store, name): (&dyn Store, &str),
     prefix: &str,
     (ids, part): (RestoreIds, RestorePart),
-) -> Result<Result<(), Failure>, String> {
+) -> Result<Result<(), Failure>, StoreError> {
     let key = format!("{prefix}part-{}", part.number());
     let own = format!("{:016x}\n", ids.attempt);
     let mut found = store.get(&key).await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bucket::{Destination, ObjectInfo, Store, archive_error_code};
+use bucket::{Destination, ObjectInfo, Store};
 use bytes::Bytes;
 use model::Failure;
 
@@ -93,13 +93,14 @@ impl Repository {
     /// Reads a part of a backup for a restore. Returns `None` if the bucket says that it is missing or
     /// archived. Any other error says nothing about the object, so it is no reason to skip it.
     pub(crate) async fn get_content(&self, key: &str) -> Result<Option<Bytes>, Failure> {
-        match self.get_object(key).await {
-            Err(failure) if archive_error_code(&failure.message).is_some() => {
-                tracing::warn!(error = %failure, "an object is archived");
-                Ok(None)
+        self.store.get(key).await.or_else(|error| {
+            let failure = self.operation_error("read", key, &error);
+            if error.archive_code().is_none() {
+                return Err(failure);
             }
-            read => read,
-        }
+            tracing::warn!(error = %failure, "an object is archived");
+            Ok(None)
+        })
     }
 
     /// Writes an object that may exist already, after an interrupted backup or a lost response. A
@@ -133,11 +134,12 @@ impl Repository {
     /// then cannot tell which stored objects the backup needs, so it must not prune any.
     pub(crate) async fn read_manifest(&self, name: &str) -> Result<StoredManifest, Failure> {
         let key = backup_manifest_key(name);
-        let bytes = match self.get_object(&key).await {
+        let bytes = match self.store.get(&key).await {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return Ok(StoredManifest::Missing),
-            Err(failure) => {
-                let code = archive_error_code(&failure.message).ok_or(failure)?;
+            Err(error) => {
+                let failure = || self.operation_error("read", &key, &error);
+                let code = error.archive_code().ok_or_else(failure)?;
                 return Ok(StoredManifest::Corrupt {
                     reason: format!("it is archived ({code})"),
                     cluster_id: None,

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bucket::{ObjectInfo, Store};
+use bucket::{ObjectInfo, Store, StoreError};
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream};
@@ -47,7 +47,7 @@ impl SlowMemoryStore {
 
 #[async_trait::async_trait]
 impl Store for SlowMemoryStore {
-    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, StoreError> {
         self.simulate_latency().await;
         let objects = self.objects.lock().unwrap();
         let listed = objects.iter().filter(|(key, _)| key.starts_with(directory));
@@ -56,7 +56,7 @@ impl Store for SlowMemoryStore {
             .collect())
     }
 
-    async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         self.simulate_latency().await;
         Ok(self
             .objects
@@ -66,7 +66,7 @@ impl Store for SlowMemoryStore {
             .map(|(bytes, _)| bytes.clone()))
     }
 
-    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
         self.simulate_latency().await;
         let modified_ms =
             self.started.elapsed().as_millis() as i64 + self.clock_error_ms.load(Ordering::SeqCst);
@@ -81,7 +81,7 @@ impl Store for SlowMemoryStore {
         Ok(())
     }
 
-    async fn delete(&self, key: &str) -> Result<(), String> {
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
         self.simulate_latency().await;
         self.objects.lock().unwrap().remove(key);
         Ok(())

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{Destination, Store};
+use crate::{Destination, Store, StoreError};
 use advice::Access;
 
 /// The size of the largest parts that backups and cold storage upload.
@@ -165,9 +165,9 @@ impl<'a> BucketCheck<'a> {
 
         let listed = self.list().await.and_then(|listed| {
             match self.written.keys().find(|key| !listed.contains(*key)) {
-                Some(key) => Err(format!(
-                    "the listing lacks {key}, or has another size for it"
-                )),
+                Some(key) => {
+                    Err(format!("the listing lacks {key}, or has another size for it").into())
+                }
                 None => Ok(()),
             }
         });
@@ -182,12 +182,12 @@ impl<'a> BucketCheck<'a> {
         &mut self,
         name: &'static str,
         access: Access,
-        result: Result<(), String>,
+        result: Result<(), StoreError>,
     ) -> Result<(), CheckStop> {
         let is_silent = has_no_response(&result);
         let outcome = match result {
             Ok(()) => CheckOutcome::Passed,
-            Err(error) => CheckOutcome::Failed {
+            Err(StoreError { message: error, .. }) => CheckOutcome::Failed {
                 advice: advice::for_failure(&self.destination, access, &error),
                 error,
             },
@@ -254,7 +254,7 @@ impl<'a> BucketCheck<'a> {
     }
 
     /// Returns the listed keys, without those whose size is known to be wrong.
-    async fn list(&self) -> Result<BTreeSet<String>, String> {
+    async fn list(&self) -> Result<BTreeSet<String>, StoreError> {
         let mut objects = self.store.list(&self.directory).await?;
         objects.retain(|key, info| {
             self.uncertain.contains(key)
@@ -290,7 +290,9 @@ impl<'a> BucketCheck<'a> {
             let survivor = listed.keys().find(|key| !left.contains(*key)).cloned();
             left.retain(|key| self.written.contains_key(key));
             left.extend(listed.into_keys());
-            survivor.map_or(Ok(()), |key| Err(format!("the listing still has {key}")))
+            survivor.map_or(Ok(()), |key| {
+                Err(format!("the listing still has {key}").into())
+            })
         });
         self.record(list, Access::List, listed)?;
         Ok(left)
@@ -309,8 +311,8 @@ impl<'a> BucketCheck<'a> {
     }
 }
 
-fn has_no_response(result: &Result<(), String>) -> bool {
-    (result.as_ref()).is_err_and(|error| error.contains(advice::NO_RESPONSE))
+fn has_no_response(result: &Result<(), StoreError>) -> bool {
+    (result.as_ref()).is_err_and(|error| error.message.contains(advice::NO_RESPONSE))
 }
 
 /// Returns bytes without a short period, so that a read from a wrong offset is noticed.
@@ -323,9 +325,9 @@ fn test_content() -> Bytes {
 }
 
 fn expect_content(
-    found: Result<Option<Bytes>, String>,
+    found: Result<Option<Bytes>, StoreError>,
     expected: Option<&[u8]>,
-) -> Result<(), String> {
+) -> Result<(), StoreError> {
     let describe = |content: Option<&[u8]>| match content {
         Some(bytes) => format!("{} bytes", bytes.len()),
         None => "no object".to_owned(),
@@ -338,5 +340,6 @@ fn expect_content(
         "the content is wrong: found {}, expected {}",
         describe(found.as_deref()),
         describe(expected)
-    ))
+    )
+    .into())
 }

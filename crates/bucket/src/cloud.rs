@@ -19,7 +19,8 @@ use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, RetryConfig, StaticCredentialProvider};
 
-use crate::store::{LibraryStore, Store, describe_error, parse_object_key_as_path};
+use crate::error::describe_error;
+use crate::store::{LibraryStore, Store, parse_object_key_as_path};
 use crate::transport::Transport;
 use authorizer::Authorizer;
 use azure::AzureStore;

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `destination` | where objects are stored; the `config` crate parses into these types |
 //! | `store` | the interface, and its implementation with the `object_store` library |
+//! | `error` | why a request has failed |
 //! | `transport` | sends all requests, with timeouts and the retries of `http_client` |
 //! | `s3` | the S3 client, which shares the AWS credentials of `http_client` |
 //! | `cloud` | connects `object_store` to Google Cloud Storage and Azure |
@@ -13,6 +14,7 @@
 mod check;
 mod cloud;
 mod destination;
+mod error;
 mod s3;
 mod store;
 mod transport;
@@ -24,8 +26,9 @@ use std::sync::Arc;
 pub use check::{BucketCheck, CheckOutcome, CheckStop};
 pub use cloud::{CloudConfig, CloudCredentials, CloudProvider};
 pub use destination::{ChecksumAlgorithm, Destination, Encryption, LoadDestination, S3Config};
+pub use error::{Rejection, StoreError};
 pub use http_client::retry::Outage;
-pub use store::{ObjectInfo, Store, archive_error_code};
+pub use store::{ObjectInfo, Store};
 
 impl Destination {
     /// Opens an existing destination, without sending any request.

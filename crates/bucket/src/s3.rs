@@ -17,9 +17,9 @@ use http_client::api::percent_encode;
 use http_client::xml;
 use serde_json::Value;
 
-use crate::Outage;
 use crate::destination::{ChecksumAlgorithm, S3Config};
 use crate::store::{ObjectInfo, Store, slice_within};
+use crate::{Outage, StoreError};
 use client::{S3Client, S3Request};
 
 pub(crate) struct S3Store {
@@ -87,7 +87,7 @@ impl Store for S3Store {
         self.client.transport.retrier.outage()
     }
 
-    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, StoreError> {
         let slash = if directory.is_empty() { "" } else { "/" };
         let prefix = percent_encode(&format!("{}{directory}{slash}", self.prefix));
         let mut parameters = if self.list_objects_v1 {
@@ -123,7 +123,7 @@ impl Store for S3Store {
             match page["IsTruncated"].as_str() {
                 Some("false") => return Ok(objects),
                 Some("true") => {}
-                _ => return Err("the response is not a listing".to_owned()),
+                _ => return Err("the response is not a listing".into()),
             }
             let next =
                 next_s3_listing_page_parameters(&page, entries).filter(|next| *next != parameters);
@@ -131,7 +131,7 @@ impl Store for S3Store {
         }
     }
 
-    async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         let request = S3Request {
             headers: self.get_headers.clone(),
             ..self.build_object_request(Method::GET, key)
@@ -139,7 +139,7 @@ impl Store for S3Store {
         self.client.send_with_retries(&request).await
     }
 
-    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, String> {
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, StoreError> {
         let mut headers = self.get_headers.clone();
         let value = format!("bytes={}-{}", range.start, range.end - 1);
         headers::insert_sensitive_header(&mut headers, "range", &value)?;
@@ -159,7 +159,7 @@ impl Store for S3Store {
         }))
     }
 
-    async fn put(&self, key: &str, body: Bytes) -> Result<(), String> {
+    async fn put(&self, key: &str, body: Bytes) -> Result<(), StoreError> {
         let mut headers = self.put_headers.clone();
         if self.send_content_md5 {
             headers::insert_sensitive_header(
@@ -182,10 +182,10 @@ impl Store for S3Store {
             .send_with_retries(&request)
             .await?
             .map(drop)
-            .ok_or_else(|| "the bucket does not exist".to_owned())
+            .ok_or_else(|| "the bucket does not exist".into())
     }
 
-    async fn delete(&self, key: &str) -> Result<(), String> {
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
         self.client
             .send_with_retries(&self.build_object_request(Method::DELETE, key))
             .await

@@ -9,8 +9,8 @@ use futures::TryStreamExt as _;
 use object_store::local::LocalFileSystem;
 use object_store::{ObjectStore, ObjectStoreExt};
 
-use crate::Outage;
 use crate::transport::Transport;
+use crate::{Outage, StoreError};
 
 /// The size and modification time of a listed object.
 #[derive(Clone, Copy, Debug)]
@@ -30,14 +30,14 @@ pub trait Store: Send + Sync {
     }
 
     /// Lists all objects below `directory`, which may be empty.
-    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String>;
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, StoreError>;
 
     /// Reads an object. Returns `None` if it does not exist.
-    async fn get(&self, key: &str) -> Result<Option<Bytes>, String>;
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError>;
 
     /// Reads the non-empty `range` of an object, or less if the object ends before. Returns `None`
     /// if it does not exist.
-    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, String> {
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, StoreError> {
         Ok(self
             .get(key)
             .await?
@@ -45,17 +45,10 @@ pub trait Store: Send + Sync {
     }
 
     /// Writes an object.
-    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String>;
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError>;
 
     /// Deletes an object. Also succeeds if it does not exist.
-    async fn delete(&self, key: &str) -> Result<(), String>;
-}
-
-/// Returns the code in the `error` of a read if S3 or Azure has archived the object. Google Cloud
-/// Storage serves archived objects.
-pub fn archive_error_code(error: &str) -> Option<&'static str> {
-    let codes = ["InvalidObjectState", "BlobArchived"];
-    codes.into_iter().find(|code| error.contains(code))
+    async fn delete(&self, key: &str) -> Result<(), StoreError>;
 }
 
 pub(crate) fn slice_within(bytes: &Bytes, range: Range<u64>) -> Bytes {
@@ -76,22 +69,10 @@ impl LibraryStore {
     }
 }
 
-/// Formats an error without the query strings of its URLs, which may have a signature.
-pub(crate) fn describe_error(error: &object_store::Error) -> String {
-    let text = error.to_string();
-    let words = text
-        .split_whitespace()
-        .map(|word| match word.split_once('?') {
-            Some((url, _)) if url.contains("://") => url,
-            _ => word,
-        });
-    model::text::first_chars(&Vec::from_iter(words).join(" "), 500).to_owned()
-}
-
-fn none_if_not_found<T>(result: object_store::Result<T>) -> Result<Option<T>, String> {
+fn none_if_not_found<T>(result: object_store::Result<T>) -> Result<Option<T>, StoreError> {
     match result {
         Err(object_store::Error::NotFound { .. }) => Ok(None),
-        result => result.map(Some).map_err(|error| describe_error(&error)),
+        result => Ok(Some(result?)),
     }
 }
 
@@ -107,7 +88,7 @@ impl Store for LibraryStore {
         self.1.as_ref()?.retrier.outage()
     }
 
-    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, StoreError> {
         let objects = self
             .0
             .list(Some(&parse_object_key_as_path(directory)?))
@@ -118,13 +99,10 @@ impl Store for LibraryStore {
                 };
                 (object.location.to_string(), info)
             });
-        objects
-            .try_collect()
-            .await
-            .map_err(|error| describe_error(&error))
+        Ok(objects.try_collect().await?)
     }
 
-    async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         let Some(object) = none_if_not_found(self.0.get(&parse_object_key_as_path(key)?).await)?
         else {
             return Ok(None);
@@ -132,11 +110,11 @@ impl Store for LibraryStore {
         none_if_not_found(object.bytes().await)
     }
 
-    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, String> {
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, StoreError> {
         let path = parse_object_key_as_path(key)?;
         let result = none_if_not_found(self.0.get_range(&path, range.clone()).await);
         // The library has no distinct error for a range that begins after the end of the object.
-        if (result.as_ref()).is_err_and(|error| error.to_lowercase().contains("range"))
+        if (result.as_ref()).is_err_and(|error| error.message.to_lowercase().contains("range"))
             && (self.0.head(&path).await).is_ok_and(|meta| meta.size <= range.start)
         {
             return Ok(Some(Bytes::new()));
@@ -144,15 +122,14 @@ impl Store for LibraryStore {
         result
     }
 
-    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
         self.0
             .put(&parse_object_key_as_path(key)?, bytes.into())
-            .await
-            .map(drop)
-            .map_err(|error| describe_error(&error))
+            .await?;
+        Ok(())
     }
 
-    async fn delete(&self, key: &str) -> Result<(), String> {
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
         none_if_not_found(self.0.delete(&parse_object_key_as_path(key)?).await).map(drop)
     }
 }

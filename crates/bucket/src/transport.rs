@@ -19,6 +19,8 @@ use model::text::first_chars;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::{Rejection, StoreError};
+
 /// With the backoff, this covers an outage of about a minute.
 const DEFAULT_RETRIES: u64 = 10;
 /// How long the first attempt to read an object may make no progress.
@@ -143,7 +145,7 @@ pub(crate) enum Outcome {
 }
 
 /// Interprets a response of S3, Google Cloud Storage or Azure.
-pub(crate) fn interpret_response(response: &OutboundResponse) -> Result<Outcome, Failure> {
+pub(crate) fn interpret_response(response: &OutboundResponse) -> Result<Outcome, StoreError> {
     if (200..300).contains(&response.status) {
         return Ok(Outcome::Success);
     }
@@ -165,5 +167,9 @@ pub(crate) fn interpret_response(response: &OutboundResponse) -> Result<Outcome,
     let words = [&response.status.to_string(), &code, &text];
     let words = Vec::from_iter(words.into_iter().flat_map(|text| text.split_whitespace()));
     let message = format!("status {}", first_chars(&words.join(" "), 500));
-    Err(Failure { cause, message })
+    Err(StoreError {
+        rejection: Rejection::from_code(&code),
+        cause,
+        message,
+    })
 }

@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bucket::{Destination, ObjectInfo, Store};
+use bucket::{Destination, ObjectInfo, Rejection, Store, StoreError};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::Failure;
@@ -98,7 +98,7 @@ impl BucketClient {
         error.map(|error| self.describe_failure(&error))
     }
 
-    fn describe_failure(&self, error: &str) -> String {
+    fn describe_failure(&self, error: &dyn fmt::Display) -> String {
         format!("a request to {} failed: {error}", self.name)
     }
 
@@ -106,18 +106,28 @@ impl BucketClient {
     async fn send<T>(
         &self,
         operation: Operation,
-        request: impl Future<Output = Result<T, String>>,
+        request: impl Future<Output = Result<T, StoreError>>,
         size: impl FnOnce(&T) -> usize,
     ) -> Result<T, Failure> {
+        let response = self.send_unless_outage(operation, request, size).await;
+        response.map_err(|error| unavailable(self.describe_failure(&error)))
+    }
+
+    async fn send_unless_outage<T>(
+        &self,
+        operation: Operation,
+        request: impl Future<Output = Result<T, StoreError>>,
+        size: impl FnOnce(&T) -> usize,
+    ) -> Result<T, StoreError> {
         let mut outages = self.outage.subscribe();
         let outage = async { outages.wait_for(Option::is_some).await.ok()?.clone() };
         let response = tokio::select! {
             biased;
-            Some(error) = outage, if operation != Operation::Probe => Err(error),
+            Some(error) = outage, if operation != Operation::Probe => Err(error.into()),
             response = request => response,
         };
         (self.metrics).count_request(operation, response.as_ref().ok().map(size));
-        response.map_err(|error| unavailable(self.describe_failure(&error)))
+        response
     }
 
     pub(crate) async fn get(
@@ -199,28 +209,27 @@ impl BucketClient {
             }
         };
         let size = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
-        let problem = match self.send(Operation::Get, request, size).await {
+        let problem = match self.send_unless_outage(Operation::Get, request, size).await {
             Ok(Some(bytes)) => return Ok(bytes),
             Ok(None) => "is missing".to_owned(),
-            Err(failure) => match self
-                .reason_for_unreadable_object(&key, &failure.message)
-                .await
-            {
-                Some(code) => format!("{UNREADABLE} ({code})"),
-                None => return Err(ColdError::Unavailable(failure.message)),
+            Err(error) => match error.rejection {
+                Some(rejection) if self.concerns_only_object(rejection, &key).await => {
+                    format!("{UNREADABLE} ({})", rejection.code())
+                }
+                _ => return Err(ColdError::Unavailable(self.describe_failure(&error))),
             },
         };
         Err(ColdError::BadObject { key, problem })
     }
 
-    /// Returns the code in `error` if it concerns the object `key` alone.
-    async fn reason_for_unreadable_object(&self, key: &str, error: &str) -> Option<&'static str> {
-        const DENIED: &str = "AccessDenied";
-        if !error.contains(DENIED) {
-            return bucket::archive_error_code(error);
+    /// Whether `rejection` is about the object `key`, and not about the whole bucket.
+    async fn concerns_only_object(&self, rejection: Rejection, key: &str) -> bool {
+        match rejection {
+            Rejection::Archived { .. } => true,
+            Rejection::AccessDenied => {
+                (self.get(Operation::Probe, &marker_key_beside(key)).await).is_ok()
+            }
         }
-        let marker = self.get(Operation::Probe, &marker_key_beside(key)).await;
-        marker.is_ok().then_some(DENIED)
     }
 }
 

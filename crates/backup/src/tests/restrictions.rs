@@ -26,7 +26,7 @@ impl RestrictedStore {
         (store, repository)
     }
 
-    fn fail_if_locked(&self, key: &str) -> Result<(), String> {
+    fn fail_if_locked(&self, key: &str) -> Result<(), StoreError> {
         match self.written.lock().unwrap().get(key) {
             Some(at) if at.elapsed() < self.lock => Err("status 403 RetentionPolicyNotMet".into()),
             _ => Ok(()),
@@ -40,25 +40,27 @@ impl RestrictedStore {
 
 #[async_trait::async_trait]
 impl Store for RestrictedStore {
-    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, StoreError> {
         self.inner.list(directory).await
     }
 
-    async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         if let Some(error) = self.read_errors.lock().unwrap().get(key) {
-            return Err(error.to_string());
+            let mut failure = StoreError::from(*error);
+            failure.rejection = error.split(' ').find_map(bucket::Rejection::from_code);
+            return Err(failure);
         }
         self.inner.get(key).await
     }
 
-    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
         self.fail_if_locked(key)?;
         (self.written.lock().unwrap()).insert(key.into(), Instant::now());
         self.read_errors.lock().unwrap().remove(key);
         self.inner.put(key, bytes).await
     }
 
-    async fn delete(&self, key: &str) -> Result<(), String> {
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
         self.fail_if_locked(key)?;
         self.written.lock().unwrap().remove(key);
         self.inner.delete(key).await

@@ -16,7 +16,7 @@ use object_store::azure::{AzureAccessKey, AzureAuthorizer, AzureCredential, spli
 use object_store::client::HttpRequest;
 
 use super::{CloudConfig, CloudCredentials, CloudProvider};
-use crate::store::describe_error;
+use crate::error::describe_error;
 use crate::transport::credentials_failure;
 
 const GOOGLE_SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";

@@ -9,9 +9,9 @@ use http_client::api::percent_encode;
 
 use super::CloudConfig;
 use super::connector::Connector;
-use crate::Outage;
 use crate::store::{LibraryStore, ObjectInfo, Store, parse_object_key_as_path};
 use crate::transport::interpret_response;
+use crate::{Outage, StoreError};
 
 pub(super) struct AzureStore {
     pub(super) library: LibraryStore,
@@ -25,23 +25,23 @@ impl Store for AzureStore {
         self.library.outage()
     }
 
-    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, StoreError> {
         self.library.list(directory).await
     }
 
-    async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         self.library.get(key).await
     }
 
-    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, String> {
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, StoreError> {
         self.library.get_range(key, range).await
     }
 
-    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
         self.library.put(key, bytes).await
     }
 
-    async fn delete(&self, key: &str) -> Result<(), String> {
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
         let config = &self.config;
         let endpoint = config.endpoint.as_deref().unwrap_or_default();
         let mut url = format!("{}/{}", endpoint.trim_end_matches('/'), config.bucket);
@@ -52,8 +52,6 @@ impl Store for AzureStore {
         }
         let request = http::Request::delete(url).body(Bytes::new());
         let request = request.map_err(|error| error.to_string())?;
-        let response = self.connector.send(&request).await;
-        let outcome = response.and_then(|response| interpret_response(&response));
-        outcome.map(drop).map_err(|error| error.message)
+        interpret_response(&self.connector.send(&request).await?).map(drop)
     }
 }

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use http_client::OutboundResponse;
-use http_client::retry::{Cause, Failure};
+use http_client::retry::Cause;
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 
 use super::authorizer::Authorizer;
+use crate::StoreError;
 use crate::transport::{Request, Transport, interpret_response};
 
 #[derive(Clone)]
@@ -26,7 +27,7 @@ impl Connector {
     pub(super) async fn send(
         &self,
         request: &http::Request<Bytes>,
-    ) -> Result<OutboundResponse, Failure> {
+    ) -> Result<OutboundResponse, StoreError> {
         let tokens = &self.authorizer.tokens;
         let attempt = |earlier| tokens.renew_if_rejected(move || self.send_once(request, earlier));
         self.transport.retrier.run(attempt).await
@@ -36,7 +37,7 @@ impl Connector {
         &self,
         request: &http::Request<Bytes>,
         earlier_attempts: u32,
-    ) -> Result<OutboundResponse, Failure> {
+    ) -> Result<OutboundResponse, StoreError> {
         let mut authorized = request.clone().map(Into::into);
         self.authorizer.authorize(&mut authorized).await?;
         let signed = Request {
@@ -49,6 +50,7 @@ impl Connector {
         match interpret_response(&response) {
             // The library takes any 404 for a missing object. It describes other rejections itself.
             Err(error) if error.cause != Cause::Permanent || response.status == 404 => Err(error),
+            Err(error) if error.rejection.is_some() => Err(error),
             _ => Ok(response),
         }
     }
@@ -71,12 +73,12 @@ impl HttpService for Connector {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (parts, body) = request.into_parts();
         let request = http::Request::from_parts(parts, body.collect().await?.to_bytes());
-        let failed = |error: String| HttpError::new_boxed(HttpErrorKind::Unknown, error.into());
-        let received = (self.send(&request).await).map_err(|error| failed(error.message))?;
+        let failed = |error: StoreError| HttpError::new(HttpErrorKind::Unknown, error);
+        let received = (self.send(&request).await).map_err(failed)?;
 
         let mut response = HttpResponse::new(received.body.into());
         let status = received.status.try_into();
-        *response.status_mut() = status.map_err(|_| failed("invalid status".to_owned()))?;
+        *response.status_mut() = status.map_err(|_| failed("invalid status".into()))?;
         *response.headers_mut() = received.headers;
         Ok(response)
     }

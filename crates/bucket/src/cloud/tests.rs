@@ -6,7 +6,7 @@ use bytes::Bytes;
 use testkit::mock_http::{MockServer, http_response};
 
 use super::*;
-use crate::Destination;
+use crate::{Destination, Rejection};
 
 /// Starts a server that responds with the statuses of `script`, and then with success. Its tokens
 /// are named after the position of their request.
@@ -100,8 +100,28 @@ async fn a_rejection_by_the_token_server_or_of_a_new_token_is_final() {
         let server = start_scripted_server(script).await;
         let store = open(&server, CloudProvider::Gcs, CloudCredentials::Default);
         let error = store.get("a").await.unwrap_err();
-        assert!(error.contains(expected), "{error}");
+        assert!(error.message.contains(expected), "{error}");
         assert_eq!(server.take_requests().len(), requests);
+    }
+}
+
+#[tokio::test]
+async fn a_rejection_is_known_by_its_code_and_not_by_words_in_the_message() {
+    let archived = Rejection::Archived {
+        code: "BlobArchived",
+    };
+    for (status, code, expected) in [
+        (409, "BlobArchived", Some(archived)),
+        (403, "AccessDenied", Some(Rejection::AccessDenied)),
+        (400, "InvalidUri", None),
+    ] {
+        let body = format!("<Error><Code>{code}</Code><Message>AccessDenied</Message></Error>");
+        let server = MockServer::start(move |_| http_response(status, &[], body.clone())).await;
+        let signature = CloudCredentials::SharedAccessSignature(Secret::new("sv=1&sig=s"));
+        let store = open(&server, CloudProvider::Azure, signature);
+        let whole = store.get("BlobArchived").await.unwrap_err();
+        let range = store.get_range("BlobArchived", 0..1).await.unwrap_err();
+        assert_eq!([whole.rejection, range.rejection], [expected; 2]);
     }
 }
 
@@ -119,7 +139,7 @@ async fn an_azure_blob_is_deleted_by_a_request_of_its_own_which_is_retried() {
     );
     assert_eq!(lines, ["DELETE /b/p%20q/d/a%25?sv=1&sig=s"; 2]);
     assert_ne!(requests[0].header("x-ms-version"), "");
-    assert_eq!(store.delete("a").await.unwrap_err(), "status 403");
+    assert_eq!(store.delete("a").await.unwrap_err().message, "status 403");
 }
 
 #[tokio::test]

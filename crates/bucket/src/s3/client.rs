@@ -12,6 +12,7 @@ use model::seam::SystemClock;
 use tokio::sync::Mutex;
 
 use super::{endpoint, headers};
+use crate::StoreError;
 use crate::destination::S3Config;
 use crate::transport::{
     Outcome, Request, Transport, credentials_failure, interpret_response, parse_xml_body,
@@ -92,20 +93,19 @@ impl S3Client {
     pub(super) async fn send_with_retries(
         &self,
         request: &S3Request,
-    ) -> Result<Option<Bytes>, String> {
+    ) -> Result<Option<Bytes>, StoreError> {
         let credentials = self.signer.credentials_client();
         let attempt = |earlier| {
             credentials.renew_if_rejected(move || self.send_without_retry(request, earlier))
         };
-        let outcome = self.transport.retrier.run(attempt).await;
-        outcome.map_err(|error| error.message)
+        self.transport.retrier.run(attempt).await
     }
 
     async fn send_without_retry(
         &self,
         request: &S3Request,
         earlier_attempts: u32,
-    ) -> Result<Option<Bytes>, Failure> {
+    ) -> Result<Option<Bytes>, StoreError> {
         let location = self
             .current_bucket_location()
             .await

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bucket::{ObjectInfo, Store};
+use bucket::{ObjectInfo, Store, StoreError};
 use bytes::Bytes;
 use model::Failure;
 use model::seam::BoxFuture;
@@ -106,25 +106,29 @@ impl MemoryBucket {
 
 #[async_trait::async_trait]
 impl Store for MemoryBucket {
-    async fn list(&self, _: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
-        Err("neither uploads nor collections list the bucket".to_owned())
+    async fn list(&self, _: &str) -> Result<BTreeMap<String, ObjectInfo>, StoreError> {
+        Err("neither uploads nor collections list the bucket".into())
     }
 
-    async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         let (objects, key) = (Arc::clone(&self.1), key.to_owned());
-        self.0.send(move || objects.lock().get(&key).cloned()).await
+        Ok(self
+            .0
+            .send(move || objects.lock().get(&key).cloned())
+            .await?)
     }
 
-    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
         let (objects, key) = (Arc::clone(&self.1), key.to_owned());
-        self.0
+        Ok(self
+            .0
             .send(move || _ = objects.lock().insert(key, bytes))
-            .await
+            .await?)
     }
 
-    async fn delete(&self, key: &str) -> Result<(), String> {
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
         let (objects, key) = (Arc::clone(&self.1), key.to_owned());
-        self.0.send(move || _ = objects.lock().remove(&key)).await
+        Ok(self.0.send(move || _ = objects.lock().remove(&key)).await?)
     }
 }
 

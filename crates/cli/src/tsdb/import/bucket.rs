@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bucket::{Destination, Store, archive_error_code};
+use bucket::{Destination, Store, StoreError};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use model::time::format_rfc3339;
@@ -57,7 +57,9 @@ impl BucketFiles {
         let failed = |error| format!("failed to read {destination}: {error}");
         let (store, root) = (destination.open()?, PathBuf::from(destination.to_string()));
         eprintln!("listing {}", root.join(directory).display());
-        let objects = runtime.block_on(store.list(directory)).map_err(failed)?;
+        let objects = runtime
+            .block_on(store.list(directory))
+            .map_err(|error| failed(error.to_string()))?;
 
         let is_small = |key: &&String| key.ends_with(META) || key.ends_with(DELETION_MARK);
         let reads = objects.keys().filter(is_small).map(async |key| {
@@ -221,7 +223,7 @@ impl BucketFiles {
 
 /// Repeats `read` while the bucket is unavailable, for up to `timeout`. The error is of the kind
 /// `InvalidData` if a listed object is missing or archived.
-async fn read_through_outage<F: Future<Output = Result<Option<Bytes>, String>>>(
+async fn read_through_outage<F: Future<Output = Result<Option<Bytes>, StoreError>>>(
     store: &dyn Store,
     timeout: Duration,
     read: impl Fn() -> F,
@@ -237,7 +239,7 @@ async fn read_through_outage<F: Future<Output = Result<Option<Bytes>, String>>>(
             }
             Err(error) => error,
         };
-        if let Some(code) = archive_error_code(&error) {
+        if let Some(code) = error.archive_code() {
             return Err(unusable(format!("it is archived ({code})")));
         }
         // The store has logged its failed attempts.
