@@ -143,6 +143,11 @@ impl Iterator for Blocks<'_> {
 pub(super) struct BlockWindow(Vec<Block>);
 
 impl BlockWindow {
+    /// Returns a window with only the block of `record`, for a caller that has the table at hand.
+    pub(super) fn of_record(table: &BlockTable, record: u32) -> Self {
+        Self(Vec::from_iter(table.iter_from_record(record).next()))
+    }
+
     /// Returns the block of `file` that has `record`, and some of the following ones.
     pub(super) fn locate(&mut self, file: &DayFile, record: u32) -> Result<&[Block], StorageError> {
         let known = self.0.first().zip(self.0.last());

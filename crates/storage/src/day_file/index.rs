@@ -91,8 +91,8 @@ impl DayFile {
             return Ok(None);
         };
         let load = || {
-            let bytes =
-                self.read_single_record_block(&mut BlockWindow::default(), records.start)?;
+            let mut window = BlockWindow::of_record(&directory.blocks, records.start);
+            let bytes = self.read_single_record_block(&mut window, records.start)?;
             let mut index =
                 SealedIndex::open(bytes).map_err(|error| self.report_index_error(error))?;
             let whole = self.add_blocks_to_index(&index, &records, None);

@@ -117,7 +117,7 @@ proptest! {
 #[test]
 fn sliding_label_query_searches_only_the_days_at_the_ends_of_its_range() {
     // Without an index cache, every use of a day file's index or directory counts as a miss.
-    const PER_DAY: u64 = 3;
+    const PER_DAY: u64 = 2;
     let config = StoreConfig {
         index_cache_bytes: 0,
         ..StoreConfig::default()
