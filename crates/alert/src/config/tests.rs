@@ -8,47 +8,42 @@ fn collect_alertmanager_config_errors(text: &str) -> Vec<String> {
     Config::parse(text, Path::new("/etc/am")).unwrap_err().0
 }
 
-/// The example configuration from Alertmanager's documentation, with secrets added.
+/// A configuration with every section, whose secrets all contain "canary".
 const EXAMPLE: &str = r#"
-global:
-  smtp_smarthost: 'localhost:25'
-  smtp_from: 'alertmanager@example.org'
-  smtp_auth_username: 'alertmanager'
-  smtp_auth_password: canary-mail
-  slack_api_url: https://hooks.slack.com/services/canary-slack
-  http_config:
-    basic_auth: {username: me, password: canary-http}
 templates: ['templates/*.tmpl']
+time_intervals:
+- name: stocktaking
+  time_intervals:
+  - {months: [january], days_of_month: ['2:3']}
 route:
-  group_by: ['alertname', 'cluster', 'service']
-  group_wait: 30s
-  group_interval: 5m
-  repeat_interval: 3h
-  receiver: team-X-mails
+  receiver: mailbox
+  group_by: [warehouse]
+  repeat_interval: 8h
   routes:
-  - matchers: [ service=~"foo1|foo2|baz" ]
-    receiver: team-X-mails
+  - matchers: [ service=~"cart|checkout" ]
     routes:
-    - matchers: [ severity="critical" ]
-      receiver: team-X-pager
-  - match: {owner: team-X}
+    - {matchers: [ severity="critical" ], receiver: on-call}
+  - match: {owner: logistics}
     match_re: {service: 'a.*'}
     group_by: ['...']
     continue: true
-    mute_time_intervals: [offhours]
+    mute_time_intervals: [stocktaking]
 inhibit_rules:
-- source_matchers: [ severity="critical" ]
-  target_matchers: [ severity="warning" ]
-  equal: ['alertname', 'cluster']
-time_intervals:
-- name: offhours
-  time_intervals:
-  - weekdays: ['saturday', 'sunday']
+- source_matchers: [ alertname="PowerLost" ]
+  target_matchers: [ alertname="ScannerOffline" ]
+  equal: [warehouse]
+global:
+  slack_api_url: https://slack.example/canary-slack
+  smtp_smarthost: 'mail.shop.example:587'
+  smtp_from: alerts@shop.example
+  smtp_auth_username: alerts
+  smtp_auth_password: canary-mail
+  http_config:
+    basic_auth: {username: me, password: canary-http}
 receivers:
-- name: team-X-mails
-  email_configs:
-  - to: 'team-X+alerts@example.org'
-- name: team-X-pager
+- name: mailbox
+  email_configs: [{to: operations@shop.example}]
+- name: on-call
   pagerduty_configs:
   - service_key: canary-pager
   slack_configs:
@@ -63,25 +58,25 @@ receivers:
 "#;
 
 #[test]
-fn alertmanager_example_config_loads() {
+fn a_config_with_every_section_loads() {
     let config = Config::parse(EXAMPLE, Path::new("/etc/am")).unwrap();
     assert_eq!(config.templates, ["/etc/am/templates/*.tmpl"]);
 
     let routes = config.route.routes_by_id();
     // The route IDs have the format of upstream's `Route.ID`.
-    let pager = routes[r#"{}/{service=~"foo1|foo2|baz"}/0/{severity="critical"}/0"#];
+    let pager = routes[r#"{}/{service=~"cart|checkout"}/0/{severity="critical"}/0"#];
     assert_eq!(
         pager.key,
-        r#"{}/{service=~"foo1|foo2|baz"}/{severity="critical"}"#
+        r#"{}/{service=~"cart|checkout"}/{severity="critical"}"#
     );
-    assert_eq!(pager.timers.repeat, 3 * 3_600_000);
+    assert_eq!(pager.timers.repeat, 8 * 3_600_000);
     assert_eq!(
-        routes[r#"{}/{owner="team-X",service=~"^(?:a.*)$"}/1"#].group_by,
+        routes[r#"{}/{owner="logistics",service=~"^(?:a.*)$"}/1"#].group_by,
         None
     );
     assert_eq!(routes.len(), 4);
 
-    let pager = &config.receivers["team-X-pager"];
+    let pager = &config.receivers["on-call"];
     let names: Vec<&str> = pager
         .integrations
         .iter()
@@ -368,12 +363,12 @@ fn alerts_are_routed_to_their_receivers() {
             .map(|route| route.receiver.clone())
             .collect()
     };
-    assert_eq!(receivers(&[]), ["team-X-mails"]);
+    assert_eq!(receivers(&[]), ["mailbox"]);
     assert_eq!(
-        receivers(&[("service", "foo1"), ("severity", "critical")]),
-        ["team-X-pager"]
+        receivers(&[("service", "cart"), ("severity", "critical")]),
+        ["on-call"]
     );
-    assert_eq!(receivers(&[("service", "foo1")]), ["team-X-mails"]);
+    assert_eq!(receivers(&[("service", "cart")]), ["mailbox"]);
 }
 
 #[test]

@@ -66,14 +66,14 @@ const RUN_ALL: TestOptions<'_> = TestOptions {
 
 const RULES: &str = r#"
 groups:
-- name: example
+- name: tills
   rules:
-  - alert: InstanceDown
-    expr: up == 0
+  - alert: TillOffline
+    expr: up < 1
     for: 5m
     labels: {severity: page}
     annotations:
-      summary: "Instance {{ $labels.instance }} down"
+      summary: "No sales at {{ $labels.instance }}"
       others: '{{ with query "count(up)" }}{{ . | first | value }}{{ end }} in {{ $externalLabels.region }}'
   - record: job:up:sum
     expr: sum by (job) (up)
@@ -96,7 +96,7 @@ fn run_rule_unit_tests_and_collect_failures(tests: &str) -> Vec<String> {
 }
 
 #[test]
-fn documented_rule_unit_test_example_passes() {
+fn a_rule_unit_test_with_alerts_and_expressions_passes() {
     let tests = r#"
 rule_files: [r.yml]
 evaluation_interval: 1m
@@ -104,22 +104,22 @@ tests:
 - interval: 1m
   external_labels: {region: eu}
   input_series:
-  - {series: 'up{job="prometheus", instance="localhost:9090"}', values: '0 0 0 0 0 0 0 0 0 0 0 0 0 0 0'}
-  - {series: 'up{job="node", instance="b:1"}', values: '1+0x6 0 0 0 0 0 0 0 0'}
+  - {series: 'up{job="kiosk", instance="door"}', values: '0x12'}
+  - {series: 'up{job="market", instance="hall"}', values: '1x7 0x4'}
   alert_rule_test:
   - eval_time: 4m
-    alertname: InstanceDown
-  - eval_time: 10m
-    alertname: InstanceDown
+    alertname: TillOffline
+  - eval_time: 9m
+    alertname: TillOffline
     exp_alerts:
-    - exp_labels: {severity: page, instance: localhost:9090, job: prometheus}
-      exp_annotations: {summary: "Instance localhost:9090 down", others: 2 in eu}
+    - exp_labels: {severity: page, instance: door, job: kiosk}
+      exp_annotations: {summary: "No sales at door", others: 2 in eu}
   promql_expr_test:
   - expr: job:up:twice
     eval_time: 4m
     exp_samples:
-    - {labels: 'job:up:twice{job="node"}', value: 2}
-    - {labels: 'job:up:twice{job="prometheus"}', value: 0}
+    - {labels: 'job:up:twice{job="market"}', value: 2}
+    - {labels: 'job:up:twice{job="kiosk"}', value: 0}
   - expr: vector(0) / 0
     eval_time: 4m
     exp_samples: [{labels: '{}', value: NaN}]
@@ -138,7 +138,7 @@ tests:
   input_series: [{series: 'up{instance="a"}', values: 0x10}]
   alert_rule_test:
   - eval_time: 6m
-    alertname: InstanceDown
+    alertname: TillOffline
     exp_alerts: [{exp_labels: {severity: page}}]
   promql_expr_test:
   - expr: up
@@ -148,16 +148,16 @@ tests:
 
     let errors = run_rule_unit_tests_and_collect_failures(tests);
     let expected = r#"    name: t,
-    alertname: InstanceDown, time: 6m, 
+    alertname: TillOffline, time: 6m, 
         exp:[
             0:
-              Labels:{alertname="InstanceDown", severity="page"}
+              Labels:{alertname="TillOffline", severity="page"}
               Annotations:{}
             ], 
         got:[
             0:
-              Labels:{alertname="InstanceDown", instance="a", severity="page"}
-              Annotations:{others="1 in ", summary="Instance a down"}
+              Labels:{alertname="TillOffline", instance="a", severity="page"}
+              Annotations:{others="1 in ", summary="No sales at a"}
             ]"#;
     assert_eq!(errors[0], expected);
     let expected = r#"    expr: "up", time: 1m,
@@ -174,7 +174,7 @@ tests:
   input_series: [{series: 'up{instance="a"}', values: 0 0 0}]
   alert_rule_test:
   - eval_time: 6m
-    alertname: InstanceDown
+    alertname: TillOffline
     exp_alerts: [{exp_labels: {severity: info, instance: a, team: x}}]
 "#;
 
@@ -201,7 +201,7 @@ tests:
     for part in [
         "\x1b[0;33m\"info\" => \"page\"\x1b[0m",
         "\x1b[0;31m\"team\": \"x\"\x1b[0m",
-        "\x1b[0;32m\"summary\": \"Instance a down\"\x1b[0m",
+        "\x1b[0;32m\"summary\": \"No sales at a\"\x1b[0m",
         "\n                        \"instance\": \"a\"\n",
     ] {
         assert!(failure.contains(part), "{failure}");
