@@ -9,12 +9,12 @@ mod resolver;
 
 use std::path::Path;
 
+use hickory_proto::rr::{Name, RData};
 use http_client::api::ApiError;
 
 use crate::config::TargetGroup;
 use crate::lookups::{ItemKind, Lookups};
 use crate::meta_labels::{MetaLabels, join_host_port};
-use message::Record;
 pub use message::RecordType;
 use resolver::Resolver;
 
@@ -64,31 +64,31 @@ impl Dns {
         results.into_iter().flat_map(|(_, groups)| groups).collect()
     }
 
-    fn build_target_from_dns_record(&self, name: &str, record: &Record) -> Option<TargetGroup> {
+    fn build_target_from_dns_record(&self, name: &str, record: &RData) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_dns_");
         labels.set("name", name);
-        let host = |name: &String| name.trim_end_matches('.').to_owned();
+        let host = |name: &Name| name.to_ascii().trim_end_matches('.').to_owned();
 
         let address = match record {
-            Record::A(ip) => join_host_port(&ip.to_string(), self.port),
-            Record::Aaaa(ip) => join_host_port(&ip.to_string(), self.port),
-            Record::Srv { target, port } => {
+            RData::A(ip) => join_host_port(&ip.to_string(), self.port),
+            RData::AAAA(ip) => join_host_port(&ip.to_string(), self.port),
+            RData::SRV(srv) => {
                 labels
-                    .set("srv_record_target", target)
-                    .set("srv_record_port", port.to_string());
-                join_host_port(&host(target), port)
+                    .set("srv_record_target", srv.target.to_ascii())
+                    .set("srv_record_port", srv.port.to_string());
+                join_host_port(&host(&srv.target), srv.port)
             }
-            Record::Mx(target) => {
-                labels.set("mx_record_target", target);
-                join_host_port(&host(target), self.port)
+            RData::MX(mx) => {
+                labels.set("mx_record_target", mx.exchange.to_ascii());
+                join_host_port(&host(&mx.exchange), self.port)
             }
-            Record::Ns(target) => {
-                labels.set("ns_record_target", target);
+            RData::NS(target) => {
+                labels.set("ns_record_target", target.to_ascii());
                 join_host_port(&host(target), self.port)
             }
             // Skip other DNS record types, such as the CNAME records that precede the addresses
             // that they resolve to.
-            Record::Other => return None,
+            _ => return None,
         };
         Some(labels.into_target_group(address, name))
     }

@@ -1,22 +1,20 @@
 //! A DNS resolver that queries the system's name servers in turn, for a name and for its expansions
 //! with the search domains.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RData;
 use http_client::api::ApiError;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
 use super::message::{
-    DnsResponse, MAX_UDP_RESPONSE_BYTES, Record, RecordType, decode_dns_response, encode_dns_query,
+    DnsResponse, MAX_UDP_RESPONSE_BYTES, RecordType, build_dns_query, decode_dns_response,
 };
-
-/// The NXDOMAIN response code: the name does not exist.
-const NXDOMAIN: u8 = 3;
 
 /// The name servers to query and the options from `resolv.conf`.
 #[derive(Debug, PartialEq, Eq)]
@@ -114,11 +112,11 @@ impl Resolver {
         &self,
         name: &str,
         kind: RecordType,
-    ) -> Result<Vec<Record>, ApiError> {
+    ) -> Result<Vec<RData>, ApiError> {
         let mut failure = None;
         for candidate in self.expand_with_search_domains(name) {
             match self.query_name_servers_in_turn(&candidate, kind).await {
-                Ok(reply) if reply.code == 0 => return Ok(reply.records),
+                Ok(reply) if reply.code == ResponseCode::NoError => return Ok(reply.records),
                 Ok(_) => {}
                 Err(reason) => failure = Some(format!("{candidate}: {reason}")),
             }
@@ -141,10 +139,15 @@ impl Resolver {
             let result =
                 tokio::time::timeout(self.timeout, query_server(*server, name, kind)).await;
             match result.unwrap_or_else(|_| Err(format!("no response within {:?}", self.timeout))) {
-                Ok(reply) if reply.code == 0 || reply.code == NXDOMAIN => return Ok(reply),
-                Ok(reply) => {
-                    failures.push(format!("{server} returned response code {}", reply.code))
+                Ok(reply)
+                    if matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain) =>
+                {
+                    return Ok(reply);
                 }
+                Ok(reply) => failures.push(format!(
+                    "{server} returned response code {}",
+                    u16::from(reply.code)
+                )),
                 Err(reason) => failures.push(format!("{server}: {reason}")),
             }
         }
@@ -159,9 +162,8 @@ async fn query_server(
     kind: RecordType,
 ) -> Result<DnsResponse, String> {
     let to_message = |error: io::Error| error.to_string();
-    let id = RandomState::new().hash_one(name).to_be_bytes();
-    let id = u16::from_be_bytes([id[0], id[1]]);
-    let query = encode_dns_query(id, name, kind, true)?;
+    let query = build_dns_query(name, kind, true)?;
+    let encoded = query.to_vec().map_err(|error| error.to_string())?;
 
     let local_ip: IpAddr = if server.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
@@ -170,7 +172,7 @@ async fn query_server(
     };
     let socket = UdpSocket::bind((local_ip, 0)).await.map_err(to_message)?;
     socket.connect(server).await.map_err(to_message)?;
-    socket.send(&query).await.map_err(to_message)?;
+    socket.send(&encoded).await.map_err(to_message)?;
 
     let mut buffer = vec![0; usize::from(MAX_UDP_RESPONSE_BYTES)];
     loop {
@@ -183,16 +185,17 @@ async fn query_server(
         }
     }
 
-    let query = encode_dns_query(id, name, kind, false)?;
+    let query = build_dns_query(name, kind, false)?;
+    let encoded = query.to_vec().map_err(|error| error.to_string())?;
     let mut stream = TcpStream::connect(server).await.map_err(to_message)?;
-    let len = u16::try_from(query.len()).map_err(|error| error.to_string())?;
+    let len = u16::try_from(encoded.len()).map_err(|error| error.to_string())?;
     stream
-        .write_all(&[&len.to_be_bytes(), query.as_slice()].concat())
+        .write_all(&[&len.to_be_bytes(), encoded.as_slice()].concat())
         .await
         .map_err(to_message)?;
     let mut bytes = vec![0; usize::from(stream.read_u16().await.map_err(to_message)?)];
     stream.read_exact(&mut bytes).await.map_err(to_message)?;
-    match decode_dns_response(&bytes, &query)? {
+    match decode_dns_response(&bytes, &query).map_err(|error| error.to_string())? {
         Some(reply) if reply.truncated => Err("the response is too large even for TCP".to_owned()),
         Some(reply) => Ok(reply),
         None => Err("the response does not match the query".to_owned()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 
-use super::message::{decode_dns_response, encode_dns_query};
+use super::message::{build_dns_query, decode_dns_response};
 use super::*;
 use crate::lookups::LastResults;
 use crate::refresh::tests::format_refresh;
@@ -225,8 +225,8 @@ fn resolv_conf_is_parsed() {
 
 #[test]
 fn response_that_is_cut_within_a_record_counts_as_truncated() {
-    let query = encode_dns_query(7, "web.x.org", RecordType::Srv, true).unwrap();
-    let mut response = encode_dns_response(&query, 0, &[srv_record(1, "a.b")]);
+    let query = build_dns_query("web.x.org", RecordType::Srv, true).unwrap();
+    let mut response = encode_dns_response(&query.to_vec().unwrap(), 0, &[srv_record(1, "a.b")]);
     response[2] |= 0x02;
     response.truncate(response.len() - 3);
     assert!(
@@ -239,11 +239,15 @@ fn response_that_is_cut_within_a_record_counts_as_truncated() {
 
 #[test]
 fn malformed_dns_responses_do_not_panic() {
-    let query = encode_dns_query(7, "web.x.org", RecordType::Srv, true).unwrap();
-    assert!(encode_dns_query(7, "a..b", RecordType::A, true).is_err());
-    assert!(encode_dns_query(7, &"a.".repeat(200), RecordType::A, true).is_err());
+    let query = build_dns_query("web.x.org", RecordType::Srv, true).unwrap();
+    assert!(build_dns_query("a..b", RecordType::A, true).is_err());
+    assert!(build_dns_query(&"a.".repeat(200), RecordType::A, true).is_err());
 
-    let good = encode_dns_response(&query, 0, &[srv_record(1, "a.b"), (1, vec![1, 2, 3, 4])]);
+    let good = encode_dns_response(
+        &query.to_vec().unwrap(),
+        0,
+        &[srv_record(1, "a.b"), (1, vec![1, 2, 3, 4])],
+    );
     assert_eq!(
         decode_dns_response(&good, &query)
             .unwrap()
@@ -269,14 +273,10 @@ fn malformed_dns_responses_do_not_panic() {
     }
 
     // A name whose compression pointer points to itself is rejected.
-    let mut looping = encode_dns_response(&query, 0, &[(2, vec![0xc0, 0])]);
+    let mut looping = encode_dns_response(&query.to_vec().unwrap(), 0, &[(2, vec![0xc0, 0])]);
     let position = looping.len() - 2;
     looping[position + 1] = position as u8;
-    assert!(
-        decode_dns_response(&looping, &query)
-            .unwrap_err()
-            .contains("later")
-    );
+    assert!(decode_dns_response(&looping, &query).is_err());
 }
 
 #[test]
