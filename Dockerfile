@@ -1,5 +1,5 @@
 # Builds Isobar's image from source, for the platform of the builder: `docker build --tag isobar .`
-# docs/get-started/install.md describes the image. scripts/image.sh makes the same one without a container engine.
+# docs/get-started/install.md describes the image. scripts/release/image.sh makes the same one without a container engine.
 
 FROM docker.io/library/rust:1.100.1-slim-bookworm AS build
 RUN apt-get update \
@@ -27,7 +27,7 @@ RUN ["bash", "-euo", "pipefail", "-c", "source scripts/release-env.sh && cargo b
 RUN scripts/image-root.sh target/release/isobar /image \
     && chown 65532:65534 /image/var/lib/isobar /image/prometheus
 
-# scripts/image.sh reads the settings of this stage.
+# scripts/release/image.sh reads the settings of this stage.
 FROM scratch
 COPY --from=build /image /
 LABEL org.opencontainers.image.title=isobar org.opencontainers.image.licenses=Apache-2.0

@@ -36,15 +36,15 @@ isobar=${ISOBAR_BIN:-$target/isobar}
 [ -n "${ISOBAR_BIN:-}" ] || cargo build --release --locked --quiet -p isobar
 [ "$what" = small-results ] || cargo build --release --locked --quiet -p benches --bins
 size=(--series "${SERIES:-100000}" --runs "${RUNS:-2}")
-case $what in peers | workloads | sender | rules | scrape | small-results | all) prometheus=${PROM_BIN:-$(scripts/prometheus3.sh prometheus)} ;; esac
-case $what in peers | workloads | dashboard | sender | scrape | history | small-results | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
+case $what in peers | workloads | sender | rules | scrape | small-results | all) prometheus=${PROM_BIN:-$(scripts/install/prometheus3.sh prometheus)} ;; esac
+case $what in peers | workloads | dashboard | sender | scrape | history | small-results | all) victoria=${VM_BIN:-$(scripts/install/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$isobar" --prometheus "$prometheus" --victoria "$victoria" \
         "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-24}"
 fi
 if [ "$what" = workloads ] || [ "$what" = all ]; then
     "$target/workloads" --isobar "$isobar" --prometheus "$prometheus" --victoria "$victoria" --baseline "${BASELINE_BIN:-}" \
-        --vmagent "${VMAGENT_BIN:-$(scripts/peers.sh victoria-metrics vmagent)}" --parts "${PARTS:-}" --runs "${RUNS:-3}"
+        --vmagent "${VMAGENT_BIN:-$(scripts/install/peers.sh victoria-metrics vmagent)}" --parts "${PARTS:-}" --runs "${RUNS:-3}"
 fi
 if [ "$what" = dashboard ] || [ "$what" = all ]; then
     "$target/dashboard" --isobar "$isobar" --victoria "$victoria" --parts "${PARTS:-today,month}" \
@@ -70,13 +70,13 @@ if [ "$what" = rules ] || [ "$what" = all ]; then
 fi
 if [ "$what" = scrape ] || [ "$what" = all ]; then
     "$target/scrape" --isobar "$isobar" --prometheus "$prometheus" --victoria "$victoria" \
-        --vmagent "${VMAGENT_BIN:-$(scripts/peers.sh victoria-metrics vmagent)}" --runs "${RUNS:-2}" --targets "${TARGETS:-1000}"
+        --vmagent "${VMAGENT_BIN:-$(scripts/install/peers.sh victoria-metrics vmagent)}" --runs "${RUNS:-2}" --targets "${TARGETS:-1000}"
 fi
 if [ "$what" = regions ] || [ "$what" = all ]; then
     "$target/federation" --isobar "$isobar" "${size[@]}" --steps "${STEPS:-20}"
 fi
 if [ "$what" = stores ] || [ "$what" = all ]; then
-    "$target/store-pushdown" --isobar "$isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" "${size[@]}" --steps "${STEPS:-20}"
+    "$target/store-pushdown" --isobar "$isobar" --prometheus "$(scripts/install/prometheus3.sh prometheus)" "${size[@]}" --steps "${STEPS:-20}"
 fi
 for feature in ha relabel; do
     if [ "$what" = "$feature" ] || [ "$what" = all ]; then
@@ -84,7 +84,7 @@ for feature in ha relabel; do
     fi
 done
 if [ "$what" = import ] || [ "$what" = all ]; then
-    "$target/import-rate" --isobar "$isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" \
+    "$target/import-rate" --isobar "$isobar" --prometheus "$(scripts/install/prometheus3.sh prometheus)" \
         --series "${SERIES:-20000}" --steps "${STEPS:-480}" --runs "${RUNS:-2}"
 fi
 if [ "$what" = history ] || [ "$what" = all ]; then

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates the files of the container image, for the Dockerfile and for scripts/image.sh: the binary, the libraries that it was
+# Creates the files of the container image, for the Dockerfile and for scripts/release/image.sh: the binary, the libraries that it was
 # linked with, and the certificate authorities; no shell. The caller gives the two data directories to 65532:65534.
 # Usage: scripts/image-root.sh BINARY DIRECTORY
 set -euo pipefail
@@ -26,7 +26,7 @@ echo "hosts: files dns" >"$tree/etc/nsswitch.conf"
 
 install -D -m 644 "$root/LICENSE" "$tree/usr/share/doc/isobar/copyright"
 install -m 644 "$root/NOTICE" "$tree/usr/share/doc/isobar/NOTICE"
-"$root/scripts/licences.sh" >"$tree/usr/share/doc/isobar/licences"
+"$root/scripts/release/licences.sh" >"$tree/usr/share/doc/isobar/licences"
 for package in libc6 libgcc-s1 libstdc++6 ca-certificates; do
     install -D -m 644 "/usr/share/doc/$package/copyright" "$tree/usr/share/doc/$package/copyright"
 done

@@ -6,26 +6,26 @@ cd "$(dirname "$0")/.." || exit
 
 mode=${1:-all}
 case $mode in all | rust | other) ;; *) sed -n '2,3p' "$0" >&2; exit 2 ;; esac
-. scripts/stages.sh
+. scripts/testing/stages.sh
 web_ui=crates/web_ui/assets
 
 lint_scripts() {
     local script status=0
-    for script in scripts/*.sh .ci/run; do
+    for script in scripts/*.sh scripts/*/*.sh .ci/run; do
         [ -x "$script" ] || { echo "$script is not executable"; status=1; }
     done
-    shellcheck scripts/*.sh .ci/run deploy/package/{postinst,prerm,postrm,isobar.bash} || status=1
-    scripts/proto.sh check || status=1
+    shellcheck scripts/*.sh scripts/*/*.sh .ci/run deploy/package/{postinst,prerm,postrm,isobar.bash} || status=1
+    scripts/generate/proto.sh check || status=1
     return "$status"
 }
 lint_web_ui() {
     local tools typed status=0
     command -v node >/dev/null || { skip lint "Node.js is not installed"; return; }
-    if grep -n '"resolved":' scripts/{lint,azurite}/package-lock.json; then
+    if grep -n '"resolved":' scripts/{lint,install/azurite}/package-lock.json; then
         echo "a package-lock.json must not name a registry"
         return 1
     fi
-    tools=$(scripts/node-tools.sh) || { skip lint "failed to install ESLint, TypeScript and Prettier"; return; }
+    tools=$(scripts/install/node-tools.sh) || { skip lint "failed to install ESLint, TypeScript and Prettier"; return; }
     mapfile -t typed < <(grep -rlx --include='*.js' '// @ts-check' "$web_ui")
     "$tools/eslint" --config "$web_ui/eslint.config.js" "$web_ui" || status=1
     "$tools/tsc" --noEmit --allowJs --strict --target es2025 --module es2022 "${typed[@]}" || status=1
@@ -40,7 +40,7 @@ test_web_ui() {
 }
 lint_python() {
     local python file files status=0
-    python=$(scripts/python.sh scripts/lint/requirements.txt lint) || { skip lint "failed to install ruff and mypy"; return; }
+    python=$(scripts/install/python.sh scripts/lint/requirements.txt lint) || { skip lint "failed to install ruff and mypy"; return; }
     mapfile -t files < <(git ls-files --cached --others --exclude-standard '*.py' | grep -vxFf scripts/lint/python-exempt.txt)
     [ ${#files[@]} -gt 0 ] || { skip lint "git lists no Python files"; return; }
     "$python" -m ruff check --quiet --no-cache --config scripts/lint/ruff.toml "${files[@]}" || status=1
@@ -53,12 +53,12 @@ lint_python() {
 }
 lint_workflows() {
     local actionlint
-    actionlint=$(scripts/tool.sh actionlint) || { skip lint "failed to install actionlint"; return; }
+    actionlint=$(scripts/install/tool.sh actionlint) || { skip lint "failed to install actionlint"; return; }
     "$actionlint" .github/workflows/*.yml
 }
 lint_dependencies() {
     local deny
-    deny=$(scripts/tool.sh cargo-deny) || { skip lint "failed to install cargo-deny"; return; }
+    deny=$(scripts/install/tool.sh cargo-deny) || { skip lint "failed to install cargo-deny"; return; }
     "$deny" --locked --log-level error check licenses bans sources
 }
 cargo_with_clippy() {
@@ -67,7 +67,7 @@ cargo_with_clippy() {
 }
 
 stage "format" cargo fmt --all --check
-stage "word list" python3 scripts/words.py
+stage "word list" python3 scripts/lint/words.py
 if [ "$mode" != rust ]; then
     stage "shell scripts" lint_scripts
     stage "web UI" lint_web_ui

@@ -29,7 +29,7 @@ if selected faults; then
     cargo test --locked -p tests --test faults -- --exact faults::soak --nocapture
 fi
 if selected production; then
-    ISOBAR_PROMETHEUS=${ISOBAR_PROMETHEUS:-$(scripts/prometheus3.sh prometheus)}
+    ISOBAR_PROMETHEUS=${ISOBAR_PROMETHEUS:-$(scripts/install/prometheus3.sh prometheus)}
     export ISOBAR_PROMETHEUS ISOBAR_PRODUCTION_ACTIONS=${ACTIONS:-${ISOBAR_PRODUCTION_ACTIONS:-}}
     echo "production scenario: $ISOBAR_SOAK_MINUTES minutes, SEED=$ISOBAR_SOAK_SEED"
     cargo test --locked -p tests --test faults -- production:: --nocapture --test-threads=1

@@ -21,7 +21,7 @@ any) selection=(--profile any) ;;
 esac
 read -ra names <<<"${TESTS:-}"
 report=target/nextest/$tier/junit.xml
-. scripts/stages.sh
+. scripts/testing/stages.sh
 
 packages=(--workspace)
 if [ -n "${CRATE:-}" ]; then
@@ -30,7 +30,7 @@ if [ -n "${CRATE:-}" ]; then
 fi
 
 install_nextest() {
-    nextest=$(scripts/tool.sh cargo-nextest)
+    nextest=$(scripts/install/tool.sh cargo-nextest)
 }
 build() {
     # The package `tests` starts the binaries of other packages.
@@ -41,7 +41,7 @@ build() {
     esac
 }
 install_peers() {
-    scripts/install-peers.sh || skip peers "failed to install some peers"
+    scripts/install/install-peers.sh || skip peers "failed to install some peers"
 }
 run_tests() {
     "$nextest" nextest run --locked --tests "${packages[@]}" "${selection[@]}" "$@" -- "${names[@]}"

@@ -8,8 +8,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from summary import Results, summarize
-from words import WordList
+from lint.words import WordList
+from testing.summary import Results, summarize
 
 ROOT = Path(__file__).resolve().parent.parent
 REPORT = """\
@@ -32,7 +32,7 @@ class DepsTest(unittest.TestCase):
                 mock.write_text("#!/bin/sh\necho 1000\n")
                 mock.chmod(0o755)
 
-            command = [str(shutil.which("bash")), str(Path(__file__).with_name("deps.sh")), "test-slow"]
+            command = [str(shutil.which("bash")), str(ROOT / "scripts/install/deps.sh"), "test-slow"]
             return subprocess.run(command, env={"PATH": directory}, capture_output=True, text=True, check=False)
 
     def test_tools_of_optional_tiers_are_only_reported(self) -> None:

@@ -12,7 +12,7 @@ released=${RELEASED:-26dc860b}
 target=${CARGO_TARGET_DIR:-target}/quick
 new=${ISOBAR_BIN:-$target/isobar}
 old=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/isobar-$released
-. scripts/background.sh
+. scripts/demo/background.sh
 trap 'exit 1' INT TERM
 
 includes() { git merge-base --is-ancestor "$1" "$released"; } # includes COMMIT: whether the earlier version does

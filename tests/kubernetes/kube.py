@@ -1,4 +1,4 @@
-"""Commands and requests on the node of scripts/kubernetes.sh, for the release `isobar` in `monitoring`."""
+"""Commands and requests on the node of scripts/testing/kubernetes.sh, for the release `isobar` in `monitoring`."""
 
 import contextlib
 import http.client

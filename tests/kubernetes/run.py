@@ -101,7 +101,7 @@ def run_on_node(suite: str) -> None:
 
 def run_suite(suite: str) -> str:
     directory = ROOT / "target/kubernetes" / suite
-    cluster = [str(ROOT / "scripts/kubernetes.sh"), str(directory)]
+    cluster = [str(ROOT / "scripts/testing/kubernetes.sh"), str(directory)]
     if directory.exists():
         subprocess.run([*cluster, "down"], check=True)
         shutil.rmtree(directory)

@@ -47,7 +47,7 @@ def prepare(checkout: Path, directory: Path) -> None:
     """Provides the binaries, and the chart without the dependencies that are switched off."""
     (directory / "bin").mkdir()
     (directory / "bin/isobar").symlink_to(Path(os.environ["ISOBAR_BIN"]).resolve())
-    (directory / "bin/alertmanager").symlink_to(sh(f"{ROOT}/scripts/peers.sh prometheus-alertmanager{{,}}").strip())
+    (directory / "bin/alertmanager").symlink_to(sh(f"{ROOT}/scripts/install/peers.sh prometheus-alertmanager{{,}}").strip())
     shutil.copytree(checkout / "charts" / CHART.name, directory / CHART)
     file = directory / CHART / "Chart.yaml"
     file.write_text(

@@ -42,33 +42,33 @@ pub fn debian_prometheus_binary(binary: &str) -> Result<String, String> {
 /// Returns the path of a binary from a Debian package, unpacked, or the reason why it is
 /// unavailable.
 pub fn debian_package_binary(package: &str, binary: &str) -> Result<String, String> {
-    run_script_and_return_printed_path("peers.sh", &[package, binary])
+    run_script_and_return_printed_path("install/peers.sh", &[package, binary])
 }
 
 /// Returns the path of `prometheus` or `promtool` from Prometheus 3, built on first use, or the
 /// reason why it is unavailable (tier `peers`).
 pub fn prometheus3_binary(binary: &str) -> Result<String, String> {
-    run_script_and_return_printed_path("prometheus3.sh", &[binary])
+    run_script_and_return_printed_path("install/prometheus3.sh", &[binary])
 }
 
 /// Returns the path of SeaweedFS, installed on first use, or the reason why it is unavailable (tier
 /// `peers`).
 pub fn seaweedfs_binary() -> Result<String, String> {
-    run_script_and_return_printed_path("tool.sh", &["weed"])
+    run_script_and_return_printed_path("install/tool.sh", &["weed"])
 }
 
 /// Returns the path of Azurite's blob server, installed on first use, or the reason why it is
 /// unavailable (tier `peers`).
 pub fn azurite_binary() -> Result<String, String> {
-    run_script_and_return_printed_path("azurite.sh", &[])
+    run_script_and_return_printed_path("install/azurite.sh", &[])
 }
 
 /// Returns the directory in which the products of the web UI's catalogue are unpacked and the path
 /// of Traefik, or the reason why they are unavailable (tier `peers`).
 pub fn catalogue_products() -> Result<(String, String), String> {
     Ok((
-        run_script_and_return_printed_path("products.sh", &[])?,
-        run_script_and_return_printed_path("tool.sh", &["traefik"])?,
+        run_script_and_return_printed_path("install/products.sh", &[])?,
+        run_script_and_return_printed_path("install/tool.sh", &["traefik"])?,
     ))
 }
 

@@ -38,7 +38,7 @@ runs:
       uses: actions/cache@v4
       with:
         path: /var/cache/isobar
-        key: tools-${{ inputs.cache }}-${{ hashFiles('native/**', 'scripts/native.sh', 'scripts/prometheus3.sh', 'scripts/tool.sh', 'scripts/*/package-lock.json', '**/requirements.txt') }}
+        key: tools-${{ inputs.cache }}-${{ hashFiles('native/**', 'scripts/native.sh', 'scripts/install/prometheus3.sh', 'scripts/install/tool.sh', 'scripts/**/package-lock.json', '**/requirements.txt') }}
         restore-keys: |
           tools-${{ inputs.cache }}-
           tools-

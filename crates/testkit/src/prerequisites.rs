@@ -2,7 +2,7 @@
 
 /// Returns whether a test of `tier`, a class of tests with a common prerequisite, can run.
 /// `missing` names the absent prerequisite, if any. In that case it prints `skipped: tier …`, which
-/// `scripts/summary.py` counts as a skipped test.
+/// `scripts/testing/summary.py` counts as a skipped test.
 ///
 /// # Panics
 /// If a prerequisite is missing and `REQUIRE_TIERS` (names separated by commas) contains `tier` or

@@ -1,4 +1,4 @@
-//! The declarations of RocksDB's C interface that the crate `rocksdb` uses, made by `scripts/rocksdb-bindings.sh`.
+//! The declarations of RocksDB's C interface that the crate `rocksdb` uses, made by `scripts/generate/rocksdb-bindings.sh`.
 
 #[repr(C)]
 #[derive(Copy, Clone)]

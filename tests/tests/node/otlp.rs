@@ -15,7 +15,7 @@ use tests::three_nodes;
 /// Returns the path of a Python interpreter with the OpenTelemetry SDK, or the reason that none is
 /// available.
 fn find_python_with_opentelemetry_sdk() -> Result<PathBuf, String> {
-    let output = Command::new(script_path("otel.sh"))
+    let output = Command::new(script_path("install/otel.sh"))
         .output()
         .map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -25,7 +25,7 @@ fn find_python_with_opentelemetry_sdk() -> Result<PathBuf, String> {
     Err(text(&output.stderr)
         .lines()
         .last()
-        .unwrap_or("scripts/otel.sh failed without output")
+        .unwrap_or("scripts/install/otel.sh failed without output")
         .to_owned())
 }
 

@@ -402,7 +402,7 @@ fn the_default_metrics_of_python_libraries_are_recognised() -> Result<()> {
         return Ok(());
     }
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("python_services");
-    let installed = Command::new(script_path("python.sh"))
+    let installed = Command::new(script_path("install/python.sh"))
         .arg(sources.join("requirements.txt"))
         .arg("services")
         .output()?;

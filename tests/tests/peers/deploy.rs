@@ -51,10 +51,10 @@ fn helm_chart_file_path(file: &str) -> PathBuf {
 /// are unavailable.
 fn build_helm_chart_check_command(args: &[&str]) -> Result<Option<Command>> {
     let requirements = helm_chart_file_path("check/requirements.txt");
-    let found = run_command_and_capture_stdout(Command::new(script_path("tool.sh")).arg("helm"))
+    let found = run_command_and_capture_stdout(Command::new(script_path("install/tool.sh")).arg("helm"))
         .and_then(|helm| {
             let python = run_command_and_capture_stdout(
-                Command::new(script_path("python.sh"))
+                Command::new(script_path("install/python.sh"))
                     .arg(requirements)
                     .arg("helm"),
             )?;
@@ -98,7 +98,7 @@ fn debian_package_can_be_installed_upgraded_and_removed() -> Result<()> {
         return Ok(());
     }
     let output = run_command_and_capture_stdout(
-        Command::new(script_path("package-check.sh")).arg(binary_path()),
+        Command::new(script_path("release/package-check.sh")).arg(binary_path()),
     )?;
     ensure!(output.ends_with("purged without"), "{output}");
     Ok(())
@@ -264,7 +264,7 @@ impl Pods {
         // The pod reads its arguments from its directory. The ones that `Node::builder`
         // appends are meant for a local binary and are ignored.
         let image = self.dir.join("image");
-        let wrapper_args = [script_path("image-run.sh"), image, dir.clone()];
+        let wrapper_args = [script_path("release/image-run.sh"), image, dir.clone()];
         launch
             .wrapper
             .extend(wrapper_args.map(|arg| arg.display().to_string()));

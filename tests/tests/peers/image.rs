@@ -28,20 +28,20 @@ fn run_script(command: &mut Command) -> Result<String> {
 /// Builds the image in `dir`, unpacks it into `dir/image`, and returns the path of its archive.
 pub(crate) fn build_and_unpack(dir: &Path) -> Result<String> {
     let archive = run_script(
-        Command::new(script_path("image.sh"))
+        Command::new(script_path("release/image.sh"))
             .env("GZIP_LEVEL", "1")
             .arg(binary_path())
             .arg(dir),
     )?;
     run_script(
-        Command::new(script_path("image-run.sh"))
+        Command::new(script_path("release/image-run.sh"))
             .args(["unpack", &archive])
             .arg(dir.join("image")),
     )?;
     Ok(archive)
 }
 
-/// A Compose service, whose volumes outlive its containers. `scripts/image-run.sh` describes the
+/// A Compose service, whose volumes outlive its containers. `scripts/release/image-run.sh` describes the
 /// files in `dir`.
 struct Service<'a> {
     dir: PathBuf,
@@ -67,7 +67,7 @@ impl<'a> Service<'a> {
         std::fs::write(self.dir.join("arguments"), command.join("\n"))?;
         let mut wrapper = self.network.launch_options(0).wrapper;
         let words = [
-            script_path("image-run.sh"),
+            script_path("release/image-run.sh"),
             self.image.to_owned(),
             self.dir.clone(),
         ];

@@ -265,7 +265,7 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
 fn read_yaml(path: &Path) -> Result<Option<Value>> {
     let requirements = repository_path("deploy/helm/check/requirements.txt");
     let python = run_command(
-        Command::new(script_path("python.sh"))
+        Command::new(script_path("install/python.sh"))
             .arg(requirements)
             .arg("helm"),
     );
@@ -387,7 +387,7 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     let network = PacketNetwork::new(1)?;
     let mut options = network.launch_options(0);
     let arguments = [
-        script_path("image-run.sh"),
+        script_path("release/image-run.sh"),
         temp_dir.path().join("image"),
         pod,
     ];

@@ -1,5 +1,5 @@
 //! Seeded bugs that tests enable to prove that the fault scenarios detect them. They are compiled
-//! only with the feature `seeded_bugs`; see `scripts/seeded-bugs.sh`.
+//! only with the feature `seeded_bugs`; see `scripts/testing/seeded-bugs.sh`.
 
 use std::sync::Arc;
 

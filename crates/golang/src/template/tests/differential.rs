@@ -13,7 +13,7 @@ const OLDEST_GO: [u32; 3] = [1, 27, 5];
 fn go_command(arguments: &[&str]) -> Command {
     let mut command = Command::new("go");
     command.args(arguments).env("GOTOOLCHAIN", "local");
-    // As in `scripts/prometheus3.sh`, so that Go compiles its standard library only once.
+    // As in `scripts/install/prometheus3.sh`, so that Go compiles its standard library only once.
     command.env(
         "GOFLAGS",
         "-buildvcs=false -trimpath -gcflags=all=-dwarf=false",

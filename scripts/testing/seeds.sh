@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Runs the property tests of storage and the simulations with other seeds than the fixed ones of the test suite.
-# Usage: [FIRST=2] [SEEDS=200] scripts/seeds.sh     the simulation of pages takes as many seeds, and the others ten times as many
+# Usage: [FIRST=2] [SEEDS=200] scripts/testing/seeds.sh     the simulation of pages takes as many seeds, and the others ten times as many
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 first=${FIRST:-2} count=${SEEDS:-200}
 # The tests within `proptest!` blocks.

@@ -2,7 +2,7 @@
 # Starts one node on port 9090 that scrapes itself (or what prometheus.yml in this directory says), and prints where it
 # is and a first query once it is ready.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 bin=${CARGO_TARGET_DIR:-target}/quick/isobar
 port=${ISOBAR_PORT:-9090}

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Writes the release files of a built binary for this machine's architecture, and prints their checksums: tarball, Debian
 # package, image, Helm chart and SBOM. IMAGE_REPOSITORY, if set, becomes the chart's default image.
-# Usage: scripts/dist.sh BINARY DIRECTORY     e.g. scripts/dist.sh target/release/isobar target/dist
+# Usage: scripts/release/dist.sh BINARY DIRECTORY     e.g. scripts/release/dist.sh target/release/isobar target/dist
 set -euo pipefail
 umask 022
 
-binary=$(realpath "${1:?usage: scripts/dist.sh BINARY DIRECTORY}")
-out=$(realpath -m "${2:?usage: scripts/dist.sh BINARY DIRECTORY}")
-root=$(cd "$(dirname "$0")/.." && pwd)
+binary=$(realpath "${1:?usage: scripts/release/dist.sh BINARY DIRECTORY}")
+out=$(realpath -m "${2:?usage: scripts/release/dist.sh BINARY DIRECTORY}")
+root=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=scripts/release-env.sh
 source "$root/scripts/release-env.sh"
 version=$(binary_version "$binary")
@@ -28,8 +28,8 @@ write_tarball() {
     # Function names stay, for backtraces.
     strip --strip-debug "$tree/isobar"
     cp "$root"/{LICENSE,NOTICE,CHANGELOG.md} "$root"/deploy/package/{prometheus.yml,isobar.service,isobar.bash} "$tree"
-    "$root/scripts/licences.sh" >"$tree/THIRD-PARTY-LICENCES"
-    "$root/scripts/manual.sh" "$binary" >"$tree/isobar.1"
+    "$root/scripts/release/licences.sh" >"$tree/THIRD-PARTY-LICENCES"
+    "$root/scripts/release/manual.sh" "$binary" >"$tree/isobar.1"
     pack_directory "$name" "$name.tar.gz"
 }
 
@@ -50,8 +50,8 @@ write_chart() {
 
 write_chart
 write_tarball
-"$root/scripts/package.sh" "$binary" "$files" >/dev/null
-"$root/scripts/image.sh" "$binary" "$files" >/dev/null
+"$root/scripts/release/package.sh" "$binary" "$files" >/dev/null
+"$root/scripts/release/image.sh" "$binary" "$files" >/dev/null
 python3 -B "$root/deploy/package/sbom.py" "$version" >"$files/isobar_${version}_$architecture.cdx.json"
 
 (cd "$files" && sha256sum isobar* >SHA256SUMS)

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Installs, starts, upgrades, removes and purges the Debian package of a built binary, in a copy of this machine's root that is
 # gone afterwards: an overlay in memory, with a network of its own. Needs root.
-# Usage: scripts/package-check.sh BINARY
+# Usage: scripts/release/package-check.sh BINARY
 set -euo pipefail
 
-program=$(realpath "${1:?usage: scripts/package-check.sh BINARY}")
+program=$(realpath "${1:?usage: scripts/release/package-check.sh BINARY}")
 if [ -z "${ISOBAR_OVERLAY:-}" ]; then
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT

@@ -1,6 +1,6 @@
 """Checks documentation and user-facing strings against the word list in scripts/lint/words.toml.
 
-Checked: Markdown, string literals and clap help of non-test Rust under crates/, texts of the web UI, and deploy/rules.
+Checked: Markdown, string literals and clap help of non-test Rust under crates/, texts of the web UI, and the shipped rules.
 Not checked: code spans and blocks, comments in code, and names (a literal without a space, `a_name`, `a/path`, `key=value`).
 
 Usage: words.py [ROOT]     prints file:line and the preferred term for each finding; the exit code is 1 if there is one
@@ -16,7 +16,7 @@ from pathlib import Path
 # A piece of prose and its offset in the file.
 Text = tuple[int, str]
 
-WORD_LIST = Path(__file__).parent / "lint" / "words.toml"
+WORD_LIST = Path(__file__).parent / "words.toml"
 CODE = re.compile(r"^[ \t]*```.*?^[ \t]*```|(`+)(?:(?!\n\n).)+?\1|\]\([^)\s]*\)|https?://\S+", re.DOTALL | re.MULTILINE)
 PLACEHOLDER = re.compile(r"\{[\w.:?#$<>]*\}|\\[nrt\n]")
 RUST_TOKEN = re.compile(
@@ -127,7 +127,7 @@ def checked_files(root: Path) -> list[Path]:
     rust = list(root.glob("crates/*/src/**/*.rs"))
     tests = test_modules(rust)
     files += [file for file in rust if tests.isdisjoint([file, *file.parents])]
-    for pattern in ("crates/web_ui/assets/**/*.js", "crates/web_ui/assets/**/*.html", "deploy/rules/*.yml"):
+    for pattern in ("crates/web_ui/assets/**/*.js", "crates/web_ui/assets/**/*.html", "deploy/helm/isobar/rules/*.yml"):
         files += root.glob(pattern)
     return sorted(files)
 
@@ -150,14 +150,14 @@ class WordList:
 
 
 def main() -> int:
-    root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).parent.parent
+    root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).parents[2]
     words, count = WordList(), 0
     for path in checked_files(root):
         for line, word, terms in words.findings(path, path.read_text()):
             print(f'{path.relative_to(root)}:{line}: "{word}": use {terms}')
             count += 1
     if count:
-        print(f"{count} findings; see the glossary in CONTRIBUTING.md and the exceptions in scripts/lint/words.toml")
+        print(f"{count} findings; scripts/lint/words.toml has the terms and the exceptions")
     return 1 if count else 0
 
 

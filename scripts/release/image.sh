@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Makes a container image of a built binary, without a container engine, and prints its path: an OCI archive that `docker load`
 # reads, too. It has the same files and settings as the image of the Dockerfile.
-# Usage: [GZIP_LEVEL=6] scripts/image.sh BINARY DIRECTORY     e.g. scripts/image.sh target/release/isobar target/image
+# Usage: [GZIP_LEVEL=6] scripts/release/image.sh BINARY DIRECTORY     e.g. scripts/release/image.sh target/release/isobar target/image
 set -euo pipefail
 umask 022
 
-program=$(realpath "${1:?usage: scripts/image.sh BINARY DIRECTORY}")
-out=$(realpath -m "${2:?usage: scripts/image.sh BINARY DIRECTORY}")
-root=$(cd "$(dirname "$0")/.." && pwd)
+program=$(realpath "${1:?usage: scripts/release/image.sh BINARY DIRECTORY}")
+out=$(realpath -m "${2:?usage: scripts/release/image.sh BINARY DIRECTORY}")
+root=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=scripts/release-env.sh
 source "$root/scripts/release-env.sh"
 version=$(binary_version "$program")
@@ -36,7 +36,7 @@ settings=$(python3 -B "$root/deploy/image/config.py" "$root/Dockerfile" \
 cat >"$work/config" <<JSON
 {"created": "$created", "architecture": "$architecture", "os": "linux",
  "config": $settings,
- "rootfs": {"type": "layers", "diff_ids": ["sha256:$content"]}, "history": [{"created": "$created", "created_by": "scripts/image.sh"}]}
+ "rootfs": {"type": "layers", "diff_ids": ["sha256:$content"]}, "history": [{"created": "$created", "created_by": "scripts/release/image.sh"}]}
 JSON
 read -r config config_size < <(keep "$work/config")
 cat >"$work/manifest" <<JSON

@@ -2,9 +2,9 @@
 # Proves that the tests of crashes, corruption and faults find bugs: builds the binary with bugs in it (cargo feature
 # seeded_bugs, which no product has), switches on one after the other, and runs the test that must find it, at most TRIES
 # times with other seeds (default 5). Each test must pass without a bug first. Fails when a bug is not found.
-# Usage: scripts/seeded-bugs.sh [BUG...]     (default: all)
+# Usage: scripts/testing/seeded-bugs.sh [BUG...]     (default: all)
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 # bug, test binary, test, and what its failure must say (dots for spaces). For `production`, the test is a list of actions.
 bugs=(

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
 # Prints what is compiled into the binary, and the licences of all of it.
-# Usage: scripts/licences.sh
+# Usage: scripts/release/licences.sh
 set -euo pipefail
-exec python3 -B "$(dirname "$0")/../deploy/package/licences.py"
+exec python3 -B "$(dirname "$0")/../../deploy/package/licences.py"

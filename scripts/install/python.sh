@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Installs packages for Python into a directory of their own, once, and prints the path of the Python that has them.
 # With concurrent callers, one installs them and the others wait.
-# Usage: scripts/python.sh REQUIREMENTS NAME     e.g. scripts/python.sh tests/otlp/requirements.txt otel
+# Usage: scripts/install/python.sh REQUIREMENTS NAME     e.g. scripts/install/python.sh tests/otlp/requirements.txt otel
 set -euo pipefail
 
-requirements=${1:?usage: scripts/python.sh REQUIREMENTS NAME} name=${2:?usage: scripts/python.sh REQUIREMENTS NAME}
+requirements=${1:?usage: scripts/install/python.sh REQUIREMENTS NAME} name=${2:?usage: scripts/install/python.sh REQUIREMENTS NAME}
 cache=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}
 command -v python3 >/dev/null || { echo "python3 is not installed" >&2; exit 1; }
 # Other versions of the packages or of Python get another directory.

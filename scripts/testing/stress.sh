@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Repeats tests while one busy loop per core competes with them, and stops at the first failure.
-# Usage: TESTS="NAME..." [RUNS=20] [CRATE=NAME] scripts/stress.sh
+# Usage: TESTS="NAME..." [RUNS=20] [CRATE=NAME] scripts/testing/stress.sh
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 [ -n "${TESTS:-}" ] || { echo 'name the tests to repeat: make stress TESTS="NAME..."' >&2; exit 2; }
 # The build should not compete with the load.

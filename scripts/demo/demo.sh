@@ -5,17 +5,17 @@
 # it after N seconds. ISOBAR_BIN names another isobar, EXAMPLES_BIN the directory of example-services and example-receivers;
 # what is named is not built.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 target=${CARGO_TARGET_DIR:-target}/quick
-. scripts/background.sh
+. scripts/demo/background.sh
 trap 'exit 0' INT TERM
 
 program=${ISOBAR_BIN:-$target/isobar}
 examples=${EXAMPLES_BIN:-$target}
 [ -n "${EXAMPLES_BIN:-}" ] || cargo build --profile quick --locked --quiet -p example-services
-exporter=$(scripts/peers.sh prometheus-node-exporter prometheus-node-exporter)
-prometheus=${PROM_BIN:-$(scripts/peers.sh prometheus prometheus)}
+exporter=$(scripts/install/peers.sh prometheus-node-exporter prometheus-node-exporter)
+prometheus=${PROM_BIN:-$(scripts/install/peers.sh prometheus prometheus)}
 
 start() { # start NAME COMMAND...: in the background, its output in a file
     local name=$1

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Prints the manual page of a built binary, made of what its --help says.
-# Usage: scripts/manual.sh BINARY | man -l -
+# Usage: scripts/release/manual.sh BINARY | man -l -
 set -euo pipefail
 
-program=${1:?usage: scripts/manual.sh BINARY}
+program=${1:?usage: scripts/release/manual.sh BINARY}
 plain() { sed -E 's/\\/\\e/g; s/^([.'"'"'])/\\\&\1/; s/-/\\-/g'; }
 version=$("$program" version | sed -nE '1s/^isobar ([^ ]+).*/\1/p')
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Installs what a stage needs from Debian's packages, or says what command would, when not root.
-# Usage: scripts/deps.sh build | lint | test | test-slow | demo | dist | kubernetes
+# Usage: scripts/install/deps.sh build | lint | test | test-slow | demo | dist | kubernetes
 set -euo pipefail
 
-stage=${1:?usage: scripts/deps.sh build|lint|test|test-slow|demo|dist|kubernetes}
+stage=${1:?usage: scripts/install/deps.sh build|lint|test|test-slow|demo|dist|kubernetes}
 # Debian's default PATH has these only for root.
 PATH=$PATH:/usr/sbin:/sbin
 missing=()
@@ -31,7 +31,7 @@ if [ "$stage" = dist ]; then
     want binutils command -v strip
     want python3 command -v python3
     # The revision of a clone comes from git, and that of a source archive from a file.
-    [ ! -e "$(dirname "$0")/../.git" ] || want git command -v git
+    [ ! -e "$(dirname "$0")/../../.git" ] || want git command -v git
 fi
 # Cargo and the image need these. Other systems keep them elsewhere.
 if command -v apt-get >/dev/null; then

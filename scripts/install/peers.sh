@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Unpacks Debian packages (not installing them: no service is started) and prints the path of a binary in them.
 # With concurrent callers, one fetches the package and the others wait.
-# Usage: scripts/peers.sh PACKAGE BINARY     e.g. scripts/peers.sh prometheus-node-exporter prometheus-node-exporter
+# Usage: scripts/install/peers.sh PACKAGE BINARY     e.g. scripts/install/peers.sh prometheus-node-exporter prometheus-node-exporter
 set -euo pipefail
 
-package=${1:?usage: scripts/peers.sh PACKAGE BINARY} program=${2:?usage: scripts/peers.sh PACKAGE BINARY}
+package=${1:?usage: scripts/install/peers.sh PACKAGE BINARY} program=${2:?usage: scripts/install/peers.sh PACKAGE BINARY}
 cache=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/peers
 binary=$cache/$package/usr/bin/$program
 if [ ! -x "$binary" ]; then

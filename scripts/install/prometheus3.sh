@@ -2,7 +2,7 @@
 # Prints the path of Prometheus 3 or its promtool. Neither Debian nor conda-forge has version 3, so Go installs both when
 # missing (some minutes, once). These builds have no web UI. `prometheus` has only static, file and HTTP discovery, and
 # `prometheus-all-sd` has every mechanism. With concurrent callers, one installs them and the others wait.
-# Usage: scripts/prometheus3.sh prometheus|promtool|prometheus-all-sd
+# Usage: scripts/install/prometheus3.sh prometheus|promtool|prometheus-all-sd
 set -euo pipefail
 
 name=${1:-}

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Prints the path of a pinned tool, which is installed into the cache on first use: prebuilt from conda-forge if micromamba
 # is present, otherwise from source. With concurrent callers, one installs and the others wait.
-# Usage: scripts/tool.sh actionlint | cargo-deny | cargo-nextest | helm | traefik | weed
+# Usage: scripts/install/tool.sh actionlint | cargo-deny | cargo-nextest | helm | traefik | weed
 set -euo pipefail
 
 tool=${1:-}
@@ -14,7 +14,7 @@ cargo-nextest) version=0.9.132 ;;
 helm) version=3.19.0 package=kubernetes-helm ;;
 traefik) version=3.7.1 ;;
 weed) version=4.18 package=seaweedfs ;;
-*) echo "usage: scripts/tool.sh actionlint|cargo-deny|cargo-nextest|helm|traefik|weed" >&2; exit 2 ;;
+*) echo "usage: scripts/install/tool.sh actionlint|cargo-deny|cargo-nextest|helm|traefik|weed" >&2; exit 2 ;;
 esac
 cache=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}
 prefix=$cache/$tool-$version

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Makes a Debian package of a built binary and prints its path.
-# Usage: scripts/package.sh BINARY DIRECTORY [REVISION]     e.g. scripts/package.sh target/release/isobar target/package
+# Usage: scripts/release/package.sh BINARY DIRECTORY [REVISION]     e.g. scripts/release/package.sh target/release/isobar target/package
 set -euo pipefail
 umask 022
 
-program=$(realpath "${1:?usage: scripts/package.sh BINARY DIRECTORY [REVISION]}")
-out=${2:?usage: scripts/package.sh BINARY DIRECTORY [REVISION]}
-root=$(cd "$(dirname "$0")/.." && pwd)
+program=$(realpath "${1:?usage: scripts/release/package.sh BINARY DIRECTORY [REVISION]}")
+out=${2:?usage: scripts/release/package.sh BINARY DIRECTORY [REVISION]}
+root=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=scripts/release-env.sh
 source "$root/scripts/release-env.sh"
 from=$root/deploy/package
@@ -28,9 +28,9 @@ place 644 "$from/isobar.bash" usr/share/bash-completion/completions/isobar
 place 644 "$root/LICENSE" usr/share/doc/isobar/copyright
 place 644 "$root/NOTICE" usr/share/doc/isobar/NOTICE
 place 644 "$root/CHANGELOG.md" usr/share/doc/isobar/changelog
-"$root/scripts/licences.sh" >"$tree/usr/share/doc/isobar/licences"
+"$root/scripts/release/licences.sh" >"$tree/usr/share/doc/isobar/licences"
 gzip -9n "$tree/usr/share/doc/isobar/"{changelog,licences}
-"$root/scripts/manual.sh" "$program" >"$work/isobar.1"
+"$root/scripts/release/manual.sh" "$program" >"$work/isobar.1"
 gzip -9n "$work/isobar.1"
 place 644 "$work/isobar.1.gz" usr/share/man/man1/isobar.1.gz
 

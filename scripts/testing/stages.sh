@@ -21,6 +21,6 @@ skip() { # skip TIER REASON: marks the current stage as skipped
     echo "skipped: $skip_reason"
 }
 finish() { # finish [JUNIT_REPORT]: prints the summary and exits
-    python3 scripts/summary.py "$work/stages" "$@" || failed=1
+    python3 scripts/testing/summary.py "$work/stages" "$@" || failed=1
     exit "$failed"
 }

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Installs the tools in scripts/lint/package-lock.json into the cache, once, and prints the directory of their executables.
 # With concurrent callers, one installs them and the others wait.
-# Usage: scripts/node-tools.sh
+# Usage: scripts/install/node-tools.sh
 # To change a version: cd scripts/lint && npm install --save-dev --package-lock-only NAME@VERSION
 set -euo pipefail
 
-manifests=("$(dirname "$0")"/lint/{package.json,package-lock.json})
+manifests=("$(dirname "$0")"/../lint/{package.json,package-lock.json})
 cache=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}
 # Other versions get another directory.
 prefix=$cache/node-tools-$(cat "${manifests[@]}" | sha256sum | cut -c1-16)

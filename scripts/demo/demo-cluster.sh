@@ -3,14 +3,14 @@
 # Exits with 1 if a query failed, a sample was lost or doubled, or the load ended too early.
 # DEMO_SECONDS (90, at least 60) is the duration of the load. ISOBAR_BIN and LOAD_BIN select other binaries.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 target=${CARGO_TARGET_DIR:-target}/quick
 isobar=${ISOBAR_BIN:-$target/isobar}
 load=${LOAD_BIN:-$target/cluster-load}
 seconds=${DEMO_SECONDS:-90}
 [ "$seconds" -ge 60 ] || seconds=60
-. scripts/background.sh
+. scripts/demo/background.sh
 trap 'exit 1' INT TERM
 
 [ -n "${LOAD_BIN:-}" ] || cargo build --profile quick --locked --quiet -p benches --bin cluster-load

@@ -3,10 +3,10 @@
 # global alert. eu, which is the home and notifies, is killed (-9): the stored alert keeps paging, and us takes over both jobs.
 # Ends by itself; the exit code is 1 when a step fails.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 isobar=${ISOBAR_BIN:-${CARGO_TARGET_DIR:-target}/quick/isobar}
-. scripts/background.sh
+. scripts/demo/background.sh
 trap 'exit 1' INT TERM
 
 declare -A web=([frontend]=9390 [ap]=9391 [eu]=9392 [us]=9393)

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # A one-node Kubernetes for tests: control plane, kubelet, containerd, kube-proxy, CoreDNS, and a registry as registry.example.org.
 # It has its own namespaces and cgroup subtree, and no route to the outside. Needs root, Debian 12, cgroup v1 and micromamba.
-# Usage: scripts/kubernetes.sh DIRECTORY up               installs the tools once and starts it; FAMILY=6 for IPv6 only
-#        scripts/kubernetes.sh DIRECTORY run COMMAND...   on the node, where kubectl, helm and the names of Services work
-#        scripts/kubernetes.sh DIRECTORY down             stops it; DIRECTORY/logs is kept
+# Usage: scripts/testing/kubernetes.sh DIRECTORY up               installs the tools once and starts it; FAMILY=6 for IPv6 only
+#        scripts/testing/kubernetes.sh DIRECTORY run COMMAND...   on the node, where kubectl, helm and the names of Services work
+#        scripts/testing/kubernetes.sh DIRECTORY down             stops it; DIRECTORY/logs is kept
 set -euo pipefail
 
 [ $# -ge 2 ] || { sed -n '2,6p' "$0" >&2; exit 2; }

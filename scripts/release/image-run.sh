@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Runs the binary of an unpacked image as a container engine does: as the image's user, in a root that is read-only but for the
 # volume, with no more than the image's files and those given. Becomes the binary. Needs root; the mounts end with it.
-# Usage: scripts/image-run.sh unpack ARCHIVE IMAGE
-#        scripts/image-run.sh IMAGE POD
+# Usage: scripts/release/image-run.sh unpack ARCHIVE IMAGE
+#        scripts/release/image-run.sh IMAGE POD
 #   IMAGE  directory for the image's files; its configuration is IMAGE.json
 #   POD    directory with what the engine adds: `files` (a tree), `hosts`, `volume`, and `arguments`, one a line, if they
 #          replace the image's. Optionally `user` (UID:GID), and `mounts` with lines of SOURCE TARGET [ro], where SOURCE is
@@ -27,7 +27,7 @@ print(blob(manifest["config"]), blob(manifest["layers"][0]), sep="\n")' "$layout
     exit
 fi
 
-image=$(realpath "${1:?usage: scripts/image-run.sh IMAGE POD}") pod=$(realpath "${2:?usage: scripts/image-run.sh IMAGE POD}")
+image=$(realpath "${1:?usage: scripts/release/image-run.sh IMAGE POD}") pod=$(realpath "${2:?usage: scripts/release/image-run.sh IMAGE POD}")
 if [ -z "${ISOBAR_OWN_MOUNTS:-}" ]; then
     ISOBAR_OWN_MOUNTS=1 exec unshare --mount "$0" "$image" "$pod"
 fi

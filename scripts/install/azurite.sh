@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Prints the path of `azurite-blob`, the Azure Blob Storage server of the tests. Installs it from
-# scripts/azurite/package-lock.json when missing. With concurrent callers, one installs it and the others wait.
-# To change the version: cd scripts/azurite && npm install --save-dev --package-lock-only azurite@VERSION
+# scripts/install/azurite/package-lock.json when missing. With concurrent callers, one installs it and the others wait.
+# To change the version: cd scripts/install/azurite && npm install --save-dev --package-lock-only azurite@VERSION
 set -euo pipefail
 
 manifests=("$(dirname "$0")"/azurite/{package.json,package-lock.json})
@@ -19,7 +19,7 @@ if [ ! -e "$prefix/complete" ]; then
     cp "${manifests[@]}" "$prefix"
     # Without --include=dev, NODE_ENV=production would install nothing.
     (cd "$prefix" && npm ci --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error) >&2 || {
-        echo "failed to install the packages of scripts/azurite/package-lock.json with npm" >&2
+        echo "failed to install the packages of scripts/install/azurite/package-lock.json with npm" >&2
         exit 1
     }
     touch "$prefix/complete"

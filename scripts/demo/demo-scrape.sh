@@ -4,13 +4,13 @@
 # was stored twice (nothing, or the exit code is 1) and which scrapes are missing.
 # TARGETS=N and INTERVAL=SECONDS make it another size.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 target=${CARGO_TARGET_DIR:-target}/quick
 isobar=${ISOBAR_BIN:-$target/isobar}
 targets=${TARGETS:-500}
 interval=${INTERVAL:-5}
-. scripts/background.sh
+. scripts/demo/background.sh
 trap 'exit 1' INT TERM
 
 if [ -z "${FLEET_BIN:-}" ]; then
