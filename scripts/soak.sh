@@ -48,6 +48,6 @@ if selected churn; then
     OPT_LEVEL=3 scripts/native.sh
     cargo build --release --locked -p isobar --features accelerated --bin isobar-accelerated
     echo "seven days of churn in $ISOBAR_SOAK_MINUTES minutes"
-    cargo run --release --locked -p benches --bin churn-soak -- \
-        "${CARGO_TARGET_DIR:-target}/release/isobar-accelerated" "$ISOBAR_SOAK_MINUTES"
+    cargo run --release --locked -p benches --bin bench -- churn \
+        --accelerated "${CARGO_TARGET_DIR:-target}/release/isobar-accelerated" --minutes "$ISOBAR_SOAK_MINUTES"
 fi

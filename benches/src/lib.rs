@@ -2,12 +2,11 @@
 //!
 //! `generate` builds remote-write bodies from a fixed seed, `send` replays them, and `beside`
 //! replays them under query load. `process` starts servers and reads their CPU time and memory,
-//! `targets` serves mock scrape targets, `options` parses the common command line options, and
-//! `report` prints results beside their limits. Nothing here is part of the product.
+//! `targets` serves mock scrape targets, and `report`
+//! prints results beside their limits. Nothing here is part of the product.
 
 pub mod beside;
 pub mod generate;
-pub mod options;
 pub mod process;
 pub mod queries;
 pub mod report;
