@@ -218,7 +218,7 @@ impl Download<'_, '_> {
                     )));
                 }
                 Err(error) => tracing::warn!(
-                    error,
+                    %error,
                     "failed to record this restore; give any other one of this backup another --restore-id"
                 ),
             }

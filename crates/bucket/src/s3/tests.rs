@@ -111,7 +111,8 @@ async fn s3_credentials_come_from_the_aws_profile_and_the_endpoint_from_the_conf
     let failure = open_s3_store_on_mock_server(&server, S3Config::default(), &variables[..1])
         .delete("a")
         .await
-        .unwrap_err();
+        .unwrap_err()
+        .message;
     assert!(failure.contains("profile \"metrics\""), "{failure}");
     assert!(server.take_requests().is_empty() && other.take_requests().is_empty());
 }
@@ -168,6 +169,7 @@ async fn truncated_s3_listing_is_continued_or_fails() {
                 .list("endless")
                 .await
                 .unwrap_err()
+                .message
                 .contains("truncated")
         );
         assert_eq!(
@@ -225,9 +227,9 @@ async fn an_s3_error_with_status_200_is_retried_unless_it_is_the_content_of_an_o
     let store = open_s3_store_on_mock_server(&server, settings, &[]);
 
     let errors = [
-        store.put("a", Bytes::new()).await.unwrap_err(),
-        store.delete("a").await.unwrap_err(),
-        store.list("").await.unwrap_err(),
+        store.put("a", Bytes::new()).await.unwrap_err().message,
+        store.delete("a").await.unwrap_err().message,
+        store.list("").await.unwrap_err().message,
     ];
     assert_eq!(errors, ["status 500 InternalError"; 3]);
     assert_eq!(server.take_requests().len(), 6);

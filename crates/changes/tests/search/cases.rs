@@ -526,7 +526,7 @@ async fn a_twin_without_the_label_is_never_the_alerts_own() {
 
 #[tokio::test]
 async fn a_fallback_without_labels_does_not_replace_the_signal() {
-    let regex = Matcher::new(MatchOp::Regex, "queue", "a|b").unwrap();
+    let regex = Matcher::new("queue", MatchOp::Regex, "a|b").unwrap();
     for matcher in [Matcher::equal("queue", "a"), regex] {
         let mut data = Data::default();
         data.gauge("waiting,job=w,queue=a", step(1.0, 50.0));
