@@ -19,7 +19,7 @@ use tonic::body::Body;
 use crate::error::PeerError;
 use crate::handshake::{self, HandshakeError, with_connect_timeout};
 use crate::identity::{Identity, Lane, NodeNames, WIRE_VERSION};
-use crate::io::{CountingStream, Stream};
+use crate::io::{PeerStream, Stream};
 use crate::metrics::{Metrics, PeerLane};
 use crate::security::Security;
 use crate::wire::peer_client::PeerClient;
@@ -153,7 +153,7 @@ impl DialOptions<'_> {
             self.timeout,
         )
         .await;
-        let peer = handshake_result.map_err(|error| match error {
+        let (peer, secret) = handshake_result.map_err(|error| match error {
             HandshakeError::Io(error) => self.unreachable_error(&format!("handshake: {error}")),
             HandshakeError::Rejected(reason) => PeerError::Rejected {
                 peer: self.peer_name_and_address(),
@@ -172,8 +172,9 @@ impl DialOptions<'_> {
         }
 
         let labels = PeerLane::new(peer.node, self.lane);
-        let counted = CountingStream {
+        let counted = PeerStream {
             stream,
+            secret: (self.security.secret.clone(), secret),
             sent: self.metrics.sent_bytes.get_or_create_owned(&labels),
             received: self.metrics.received_bytes.get_or_create_owned(&labels),
         };

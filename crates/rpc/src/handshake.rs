@@ -54,8 +54,8 @@ impl From<io::Error> for HandshakeError {
     }
 }
 
-/// Performs the client side of the handshake and returns the server's identity. `version` is
-/// [`WIRE_VERSION`] except in tests.
+/// Performs the client side of the handshake. Returns the server's identity, and the secret that it
+/// knows. `version` is [`WIRE_VERSION`] except in tests.
 pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     local: &Identity,
@@ -63,7 +63,7 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     lane: Lane,
     version: u16,
     response_timeout: Duration,
-) -> Result<Identity, HandshakeError> {
+) -> Result<(Identity, SecretId), HandshakeError> {
     let hello = build_handshake_hello(local, lane, version)?;
     send_handshake_message(stream, &hello).await?;
 
@@ -86,14 +86,12 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
 
     let welcome =
         with_connect_timeout(response_timeout, receive_handshake_response(stream)).await?;
-    if find_secret_that_verifies_handshake_hmac(&keys, b"answerer", &hello, &challenge, &welcome)
-        .is_none()
-    {
-        return Err(handshake_rejection_error(
-            "it does not know the cluster's secret (--cluster.secret-file)",
-        ));
-    }
-    Ok(peer)
+    let key =
+        find_secret_that_verifies_handshake_hmac(&keys, b"answerer", &hello, &challenge, &welcome);
+    let key = key.ok_or_else(|| {
+        handshake_rejection_error("it does not know the cluster's secret (--cluster.secret-file)")
+    })?;
+    Ok((peer, key.id))
 }
 
 /// Runs one step of connecting to a peer, and fails after `timeout`.
@@ -409,7 +407,7 @@ mod tests {
             let result =
                 client_handshake(&mut a, client.0, client.1, Lane::Data, client.2, TIMEOUT).await;
             drop(a);
-            result.map_err(error_text)
+            result.map(|(peer, _)| peer).map_err(error_text)
         };
         let server_side = async {
             let result = server_handshake(&mut b, server.0, server.1).await;
@@ -447,7 +445,7 @@ mod tests {
         let connecting =
             client_handshake(&mut client, &a, &secret, Lane::Data, WIRE_VERSION, TIMEOUT);
         tokio::select! {
-            result = connecting => result,
+            result = connecting => result.map(|(peer, _)| peer),
             _ = other_side => unreachable!("the link stays open"),
         }
     }

@@ -28,11 +28,10 @@ use crate::connect::{
 use crate::grpc_handler::GrpcHandler;
 use crate::handshake::{self, AcceptedPeer, HandshakeError};
 use crate::identity::{Lane, LocalIdentity};
-use crate::io::{CountingStream, Stream};
+use crate::io::{PeerStream, Stream};
 use crate::metrics::{Metrics, PeerLane};
 use crate::peers::Runtimes;
 use crate::rate_limit::RateLimiter;
-use crate::secret::SecretId;
 use crate::security::Security;
 use crate::service::{AdmissionKind, PeerService};
 use crate::wire::peer_server::PeerServer;
@@ -304,13 +303,10 @@ impl ServerState {
         }
     }
 
-    /// Waits until a connection is no longer authorized, and returns the reason.
-    async fn wait_until_peer_loses_authorization(&self, node: NodeId, secret: SecretId) -> String {
+    /// Waits until a peer is no longer a member, and returns the reason.
+    async fn wait_until_peer_loses_authorization(&self, node: NodeId) -> String {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
-            if !self.security.secret.is_secret_id_valid(&secret) {
-                return "the secret that it was opened with is no longer valid".to_owned();
-            }
             if let Err(failure) = self.service.authorize_peer_call(node, AdmissionKind::Raft) {
                 return failure.message;
             }
@@ -330,8 +326,9 @@ impl ServerState {
         };
 
         let labels = PeerLane::new(peer.node, lane);
-        let stream = CountingStream {
+        let stream = PeerStream {
             stream,
+            secret: (self.security.secret.clone(), secret),
             sent: self.metrics.sent_bytes.get_or_create_owned(&labels),
             received: self.metrics.received_bytes.get_or_create_owned(&labels),
         };
@@ -360,7 +357,7 @@ impl ServerState {
                 result = connection => if let Err(error) = result {
                     tracing::debug!(%error, "a peer's connection ended");
                 },
-                reason = self.wait_until_peer_loses_authorization(node, secret) => {
+                reason = self.wait_until_peer_loses_authorization(node) => {
                     tracing::info!(node = self.service.node_name(node), %reason, "closing a peer's connection");
                 }
                 // `wait_for` fails if the server handle was dropped, which also closes the

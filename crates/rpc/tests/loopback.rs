@@ -691,3 +691,31 @@ async fn secret_rotation_keeps_nodes_connected_and_invalidates_the_old_secret() 
         "{rejected:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_keeps_the_old_secret_is_cut_off_in_both_directions() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |n: u64| dir.path().join(n.to_string());
+    let mut nodes = Vec::new();
+    for n in [1, 2] {
+        std::fs::write(file(n), "the old secret, 16+ bytes").unwrap();
+        let secret = rpc::Secret::from_file(file(n)).unwrap();
+        let security = rpc::Security { secret, tls: None };
+        nodes.push(Node::start(n, security, EchoService::default()).await);
+    }
+    let directions = [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])];
+    for (caller, target) in directions {
+        caller.add_peer(target);
+        wait_until_reachable(caller, target.id()).await;
+    }
+
+    std::fs::write(file(1), "the new secret, of 16+ bytes").unwrap();
+    for (caller, target) in directions {
+        let call = || {
+            let body = Bytes::from_static(b"x");
+            (caller.peers).send_raft_message(target.id(), Lane::Data, 1, body, false, TIMEOUT)
+        };
+        eventually_async("the open connection ends", async || call().await.is_err()).await;
+        assert!(call().await.is_err());
+    }
+}
