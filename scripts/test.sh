@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs one tier of tests with nextest, then prints every skip, the slowest tests and the time of each stage.
-# .config/nextest.toml assigns the tests to the tiers, and CONTRIBUTING.md lists the environment variables.
+# .config/nextest.toml assigns the tests to the tiers, and docs/internals/testing.md lists the environment variables.
 # Usage: scripts/test.sh quick|slow|any [NEXTEST_OPTION...]     CRATE=NAME and TESTS="NAME..." select a part of the tier
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit

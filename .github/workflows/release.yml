@@ -1,4 +1,4 @@
-# Publishes a release when a version tag is pushed. CONTRIBUTING.md lists the variable and the secrets that it needs.
+# Publishes a release when a version tag is pushed. docs/internals/building.md lists the variable and the secrets that it needs.
 name: Release
 
 on:

@@ -111,7 +111,7 @@ def run_suite(suite: str) -> str:
     (directory / "target/image").symlink_to(ROOT / "target/image")
     source = os.environ.get(CHECKOUTS.get(suite, ""), "")
     if suite in CHECKOUTS and not source:
-        print(f"{suite}: skipped: tier upstream: set {CHECKOUTS[suite]} as CONTRIBUTING.md describes")
+        print(f"{suite}: skipped: tier upstream: set {CHECKOUTS[suite]} as docs/internals/testing.md describes")
         return "FAILED" if {"upstream", "all"} & set(os.environ.get("REQUIRE_TIERS", "").split(",")) else "SKIPPED"
     if suite == "kube-prometheus":
         shutil.copytree(Path(source, "manifests"), directory / "kube-prometheus/manifests")

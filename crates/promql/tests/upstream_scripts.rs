@@ -48,7 +48,7 @@ fn query_from_eval_line(line: &str) -> Option<&str> {
 #[test]
 fn every_upstream_promql_test_script_parses() {
     let Some(dir) = upstream_promql_test_scripts_dir() else {
-        let missing = "ISOBAR_PROMQLTEST_DIR is not set; see CONTRIBUTING.md";
+        let missing = "ISOBAR_PROMQLTEST_DIR is not set; see docs/internals/testing.md";
         testkit::has_test_prerequisites("upstream", Some(missing.to_owned()));
         return;
     };

@@ -1,7 +1,7 @@
 //! Runs the seeds of a deterministic simulation, each in a process of its own, and summarizes them.
 //!
 //! The test that calls [`Simulation::run_seeds`] starts itself once for each seed. Its binary must
-//! invoke [`replace_getrandom`](crate::replace_getrandom). CONTRIBUTING.md lists the environment
+//! invoke [`replace_getrandom`](crate::replace_getrandom). docs/internals/faults.md lists the environment
 //! variables that select seeds.
 
 mod entropy;

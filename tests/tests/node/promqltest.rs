@@ -111,7 +111,7 @@ fn isobar_promql_test_scripts_dir() -> PathBuf {
 fn upstream_promql_test_scripts_dir() -> Option<PathBuf> {
     let dir = std::env::var_os("ISOBAR_PROMQLTEST_DIR");
     if dir.is_none() {
-        let reason = "ISOBAR_PROMQLTEST_DIR is not set; see CONTRIBUTING.md";
+        let reason = "ISOBAR_PROMQLTEST_DIR is not set; see docs/internals/testing.md";
         testkit::has_test_prerequisites("upstream", Some(reason.to_owned()));
     }
     dir.map(PathBuf::from)

@@ -51,15 +51,16 @@ fn helm_chart_file_path(file: &str) -> PathBuf {
 /// are unavailable.
 fn build_helm_chart_check_command(args: &[&str]) -> Result<Option<Command>> {
     let requirements = helm_chart_file_path("check/requirements.txt");
-    let found = run_command_and_capture_stdout(Command::new(script_path("install/tool.sh")).arg("helm"))
-        .and_then(|helm| {
-            let python = run_command_and_capture_stdout(
-                Command::new(script_path("install/python.sh"))
-                    .arg(requirements)
-                    .arg("helm"),
-            )?;
-            Ok((helm, python))
-        });
+    let found =
+        run_command_and_capture_stdout(Command::new(script_path("install/tool.sh")).arg("helm"))
+            .and_then(|helm| {
+                let python = run_command_and_capture_stdout(
+                    Command::new(script_path("install/python.sh"))
+                        .arg(requirements)
+                        .arg("helm"),
+                )?;
+                Ok((helm, python))
+            });
 
     if !has_test_prerequisites(
         "peers",
