@@ -315,11 +315,9 @@ async fn send_cli_query_to_server(
         QueryKind::Changes { .. } => changes::render_changes(data),
     };
 
-    // promtool shows warnings only for label queries.
-    let raw_warnings = matches!(query, QueryKind::Labels { .. } | QueryKind::Changes { .. })
-        .then(|| response["warnings"].as_array())
-        .flatten();
-    let warnings = raw_warnings
+    // promtool shows warnings only for label queries, but here they may say that a region is missing.
+    let warnings = response["warnings"]
+        .as_array()
         .into_iter()
         .flatten()
         .filter_map(Value::as_str)

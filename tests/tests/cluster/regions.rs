@@ -372,6 +372,11 @@ fn query_over_three_regions_matches_a_single_store_with_all_data() -> Result<()>
             .is_some_and(|text| text.starts_with("region eu is not available")),
         "{body}"
     );
+    let server = format!("--server=http://{}", frontend.address);
+    let mut command = Command::new(testkit::node::binary_path());
+    let output = (command.args(["query", "instant", &server, "count(mem)"])).output()?;
+    let printed = String::from_utf8(output.stderr)?;
+    ensure!(printed.contains("region eu is not available"), "{printed}");
 
     us.kill()?;
     let (status, body) = frontend.http_get(&path("count(mem)", ""))?;
