@@ -291,6 +291,8 @@ impl ComparedServer {
         form.append_form_parameter("start", &format_ms_as_seconds(grid.start + shift));
         form.append_form_parameter("end", &format_ms_as_seconds(grid.end + shift));
         form.append_form_parameter("step", &format_ms_as_seconds(grid.step));
+        // For its cache, VictoriaMetrics would move the timestamps to multiples of the step.
+        form.append_form_parameter("nocache", "1");
 
         let response = self
             .client
