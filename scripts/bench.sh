@@ -8,6 +8,9 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 target=${CARGO_TARGET_DIR:-target}/release
+given_or() { # given_or PATH INSTALLER...
+    if [ -n "$1" ]; then echo "$1"; else "${@:2}"; fi
+}
 value_of() { # value_of FLAG
     local variable=${1^^}
     case $1 in
@@ -15,23 +18,23 @@ value_of() { # value_of FLAG
         [ -n "${ISOBAR_BIN:-}" ] || cargo build --release --locked -p isobar >&2 || return
         echo "${ISOBAR_BIN:-$target/isobar}"
         ;;
-    prometheus) [ -n "${PROM_BIN:-}" ] && echo "$PROM_BIN" || scripts/install/prometheus3.sh prometheus ;;
-    victoria) [ -n "${VM_BIN:-}" ] && echo "$VM_BIN" || scripts/install/peers.sh victoria-metrics victoria-metrics ;;
-    vmagent) [ -n "${VMAGENT_BIN:-}" ] && echo "$VMAGENT_BIN" || scripts/install/peers.sh victoria-metrics vmagent ;;
+    prometheus) given_or "${PROM_BIN:-}" scripts/install/prometheus3.sh prometheus ;;
+    victoria) given_or "${VM_BIN:-}" scripts/install/peers.sh victoria-metrics victoria-metrics ;;
+    vmagent) given_or "${VMAGENT_BIN:-}" scripts/install/peers.sh victoria-metrics vmagent ;;
     baseline) echo "${BASELINE_BIN:-}" ;;
     *-*) ;;
     *) echo "${!variable:-}" ;;
     esac
 }
 run() { # run NAME
-    local flags flag value arguments=()
+    local flags parts flag value arguments=()
     if [ "$1" = small-results ]; then
         for flag in isobar prometheus victoria; do
             value=$(value_of "$flag")
             arguments+=("$value")
         done
-        IFS=, read -ra flags <<<"${PARTS:-}"
-        benches/small_results.py "${arguments[@]}" "${flags[@]}"
+        IFS=, read -ra parts <<<"${PARTS:-}"
+        benches/small_results.py "${arguments[@]}" "${parts[@]}"
         return
     fi
     flags=$("$target/bench" list "$1")
