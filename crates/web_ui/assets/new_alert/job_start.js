@@ -16,7 +16,10 @@ const EARLIER = "[30d:5m]";
 export async function jobStartWithin(presence, range, signal) {
   const history = await loadHistory(presence, ">", range, signal);
   const first = beforeFirstValue(history);
-  if (!history.lines.length || first <= range.start) return range.start;
+  // The history ends at the last full minute.
+  const isPresentAtEnd = async () =>
+    (await api("query", { query: presence, time: range.end / 1000 }, { signal, post: true })).data.result.length > 0;
+  if (first <= range.start || !(history.lines.length || (await isPresentAtEnd()))) return range.start;
 
   // A gap at the start of the range can also be an outage.
   const params = { query: `count_over_time(count(${presence})${EARLIER})`, time: first / 1000 };

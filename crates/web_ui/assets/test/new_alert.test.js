@@ -92,6 +92,18 @@ test("a job is new only if it is known to have no earlier samples", async () => 
   assert.equal(await startWith(() => assert.fail("beyond max_query_length")), 3600e3);
 });
 
+test("a job that began after the last full minute is new", async () => {
+  const startWith = (atEnd) => {
+    mockApi({
+      query: (params) => ({ result: params.get("query") === "up" ? atEnd : [] }),
+      query_range: () => ({ result: [] }),
+    });
+    return jobStartWithin("up", { start: 3600e3, end: 7200e3 });
+  };
+  assert.equal(await startWith([{}]), 7190e3);
+  assert.equal(await startWith([]), 3600e3);
+});
+
 test("series that only another region has are rejected with its name", async () => {
   const problem = (alerts, result, job = "pay") => {
     mockApi({ rules_preview: () => ({ alerts }), query: () => ({ result }), "label/__region__/values": () => ["ap"] });
