@@ -25,7 +25,16 @@ pub(crate) async fn record_request_metrics(
     next: Next,
 ) -> Response {
     let matched = request.extensions().get::<MatchedPath>();
-    let handler: Arc<str> = matched.map_or("unknown", MatchedPath::as_str).into();
+    let route = matched.map_or("unknown", MatchedPath::as_str);
+    // A label for each file of the web UI would add thousands of series.
+    let prefix = &state.settings.route_prefix;
+    let handler: Arc<str> = match route
+        .strip_prefix(prefix)
+        .filter(|it| it.starts_with("/ui/"))
+    {
+        Some(_) => format!("{prefix}/ui/{{name}}").into(),
+        None => route.into(),
+    };
     let started = tokio::time::Instant::now();
     let response = match AssertUnwindSafe(next.run(request)).catch_unwind().await {
         Ok(response) => response,

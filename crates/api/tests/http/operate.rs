@@ -129,8 +129,14 @@ async fn own_metrics_are_served_in_both_exposition_formats() {
     let server = build_test_server_with_defaults();
     server.get("/api/v1/query?query=up").await;
     server.get("/api/v1/label/job/values").await;
+    server.get("/ui/app.js").await;
+    server.get("/ui/v/1/app.css").await;
 
     let text = server.get("/metrics").await;
+    assert!(
+        text.body_text()
+            .contains("{handler=\"/ui/{name}\",code=\"200\"} 2\n")
+    );
     assert_eq!(
         text.header("content-type"),
         "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8"
