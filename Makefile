@@ -22,7 +22,7 @@ build: ## build target/release/isobar, as it is packaged
 	@source scripts/release-env.sh && OPT_LEVEL=3 scripts/native.sh
 	source scripts/release-env.sh && cargo build --release --locked -p isobar
 
-# Compiled for a quick start: see the profile in Cargo.toml.
+# Compiled for a quick start: see the profile in Cargo.toml and .cargo/config.toml.
 quick: deps
 	cargo build --profile quick --locked -p isobar
 
