@@ -134,10 +134,11 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
     for corruption in Corruption::ALL {
         write_samples_until_acknowledged(&mut writer, &nodes[0], 30)?;
         let victim = nodes.remove(1);
-        if corruption.affects_database() {
-            ensure!(victim.stop()?.0.success());
-        } else {
-            victim.kill()?;
+        // A clean stop flushes. Only flushed data proves that a WAL is missing; without it, the
+        // directory is taken for an older copy, which is not counted as corruption.
+        match corruption {
+            Corruption::WalEntry => victim.kill()?,
+            _ => ensure!(victim.stop()?.0.success()),
         }
         corruption
             .corrupt_data_dir(&dir.path().join("b"))
