@@ -920,15 +920,24 @@ async fn create_test_nodes_with_bootstrap_agreement()
     )
 }
 
+/// Leaves the data directory as that of a node that stopped right after it accepted `agreement`.
+fn record_bootstrap_agreement(site: &Site, agreement: &BootstrapAgreement) {
+    let data_dir = DataDir::open(site.dir.path(), None).unwrap();
+    let (files, clock) = (data_dir.wal_files().unwrap(), Arc::new(SystemClock::new()));
+    let config = site.node_config(&[], 3).log;
+    let wal = storage::log::Wal::open(files, config, clock, &mut Registry::default()).unwrap();
+    wal.close().unwrap();
+    data_dir
+        .set_membership_state(MembershipState::Bootstrapping(agreement.clone()))
+        .unwrap();
+}
+
 #[test]
 fn agreed_bootstrap_completes_after_all_nodes_restart() {
     run_async_test(async {
         let (sites, listeners, agreement) = create_test_nodes_with_bootstrap_agreement().await;
         for site in &sites {
-            let data_dir = DataDir::open(site.dir.path(), None).unwrap();
-            data_dir
-                .set_membership_state(MembershipState::Bootstrapping(agreement.clone()))
-                .unwrap();
+            record_bootstrap_agreement(site, &agreement);
         }
 
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
@@ -953,10 +962,7 @@ fn bootstrap_agreement_lost_by_its_initiator_is_abandoned() {
         // Simulate that the node that proposed the bootstrap lost its record of the proposal before
         // all nodes had accepted it, so it never bootstraps that cluster.
         for site in &sites[1..] {
-            let data_dir = DataDir::open(site.dir.path(), None).unwrap();
-            data_dir
-                .set_membership_state(MembershipState::Bootstrapping(agreement.clone()))
-                .unwrap();
+            record_bootstrap_agreement(site, &agreement);
         }
 
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();

@@ -89,8 +89,11 @@ impl ReplicationError {
     pub(crate) fn is_corruption(&self) -> bool {
         matches!(
             self,
-            Self::Log(LogError::Corrupt { .. } | LogError::SegmentMissing { .. })
-                | Self::Storage(StorageError::Corrupt { .. })
+            Self::Log(
+                LogError::Corrupt { .. }
+                    | LogError::SegmentMissing { .. }
+                    | LogError::Missing { .. }
+            ) | Self::Storage(StorageError::Corrupt { .. })
                 | Self::Corrupt { .. }
         )
     }

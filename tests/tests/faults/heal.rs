@@ -54,8 +54,9 @@ enum Corruption {
 
 impl Corruption {
     const ALL: [Self; 5] = [
-        Self::WalEntry,
+        // First, because only the WAL proves what a node acknowledged before its first flush.
         Self::MissingWal,
+        Self::WalEntry,
         Self::Table,
         Self::MissingTable,
         Self::MissingCurrent,
@@ -134,11 +135,10 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
     for corruption in Corruption::ALL {
         write_samples_until_acknowledged(&mut writer, &nodes[0], 30)?;
         let victim = nodes.remove(1);
-        // A clean stop flushes. Only flushed data proves that a WAL is missing; without it, the
-        // directory is taken for an older copy, which is not counted as corruption.
-        match corruption {
-            Corruption::WalEntry => victim.kill()?,
-            _ => ensure!(victim.stop()?.0.success()),
+        if corruption.affects_database() {
+            ensure!(victim.stop()?.0.success());
+        } else {
+            victim.kill()?;
         }
         corruption
             .corrupt_data_dir(&dir.path().join("b"))

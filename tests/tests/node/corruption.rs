@@ -280,6 +280,38 @@ fn salvage_gives_up_corrupt_wal_entries_and_reports_them() -> Result<()> {
 }
 
 #[test]
+fn a_sole_node_without_its_wal_starts_only_after_a_salvage() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut writer = Writer::new(1, 30);
+    let data = create_data_dir_of_killed_node(dir.path(), &mut writer)?;
+    std::fs::remove_dir_all(data.join("log"))?;
+
+    // The first attempt must not leave a new WAL that the second one accepts.
+    for _ in 0..2 {
+        let outcome = start_node_and_verify_samples(&data, &writer)?;
+        assert!(
+            matches!(&outcome, StartOutcome::StartFailed(log) if log.contains("all segments are missing")),
+            "{outcome:?}"
+        );
+    }
+    let (code, output) = run_tsdb_salvage_command(&data)?;
+    ensure!(
+        code == Some(0) && output.contains("all segments are missing"),
+        "{output}"
+    );
+
+    let node = Node::start(&data, NO_CONFIG)?;
+    let lost = format!("{:?}", writer.check_stored_samples(&node).map(drop));
+    assert!(
+        lost.contains("I1 lost") && !lost.contains("I3 phantom"),
+        "{lost}"
+    );
+    let reply = writer.send_next_write(&node.address)?;
+    assert!(reply.status < 300, "{reply:?}");
+    node.kill()
+}
+
+#[test]
 fn salvage_leaves_intact_data_alone_and_creates_no_directory() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);

@@ -11,6 +11,9 @@
 //! contacted, and a database with inconsistent files cannot be read at all.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+
+use storage::log::{DiskFiles, LogError, LogFiles, Wal};
 
 use super::{DataDir, MembershipState};
 use crate::ReplicationError;
@@ -83,6 +86,30 @@ impl DataDir {
         error.is_corruption()
             && matches!(self.identity().membership, MembershipState::Member { .. })
             && self.known_peers().have_all_data
+    }
+
+    /// Returns the files of the WAL, and whether the WAL is lost. A node creates its WAL before it
+    /// enters a cluster, so a new one would have forgotten its votes and acknowledged entries.
+    pub(crate) fn wal_files_and_whether_lost(
+        &self,
+    ) -> Result<(Arc<dyn LogFiles>, bool), ReplicationError> {
+        let dir = self.log_dir();
+        let files = DiskFiles::new(&dir)
+            .map_err(ReplicationError::io(dir.display().to_string(), "open"))?;
+        let is_lost = self.identity().membership != MembershipState::Empty && !Wal::exists(&files)?;
+        Ok((Arc::new(files), is_lost))
+    }
+
+    /// Returns the files of the WAL. Fails if the WAL is lost, unless it is recorded as corrupt,
+    /// which keeps the old replicas from starting.
+    pub(crate) fn wal_files(&self) -> Result<Arc<dyn LogFiles>, ReplicationError> {
+        let (files, is_lost) = self.wal_files_and_whether_lost()?;
+        let records = self.read_corruption_records()?;
+        if is_lost && (records.iter()).all(|(name, ..)| name != DataDirPart::Log.dir_name()) {
+            let place = files.display_name();
+            return Err(LogError::Missing { place }.into());
+        }
+        Ok(files)
     }
 
     /// Records that the WAL or the database is corrupt, so that the next start continues without

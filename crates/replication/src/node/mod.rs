@@ -22,7 +22,7 @@ use model::seam::{Clock, Fence, FragmentRunner};
 use model::{Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, Wal};
+use storage::log::Wal;
 use storage::scheduling::request_short_time_slices;
 use storage::{Store, StoreConfig};
 use tokio::runtime::Runtime;
@@ -207,11 +207,8 @@ impl Replication {
         }
 
         let log = open_or_recreate_corrupt_storage(&data_dir, DataDirPart::Log, || {
-            let dir = data_dir.log_dir();
-            let files = DiskFiles::new(&dir)
-                .map_err(ReplicationError::io(dir.display().to_string(), "create"))?;
             Ok(Wal::open(
-                Arc::new(files),
+                data_dir.wal_files()?,
                 config.log.clone(),
                 Arc::clone(&clock),
                 registry,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use model::seam::SystemClock;
 use model::{LogIndex, NodeId, ReplicaId, ShardId};
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, GroupId, LogId, Vote, Wal};
+use storage::log::{GroupId, LogId, Vote, Wal};
 use storage::{Store, StoreConfig};
 
 use crate::data_dir::{DataDir, Identity, MembershipState, random_nonzero_id};
@@ -48,11 +48,8 @@ impl Replication {
         };
 
         let mut registry = Registry::default();
-        let dir = data_dir.log_dir();
-        let files = DiskFiles::new(&dir)
-            .map_err(ReplicationError::io(dir.display().to_string(), "open"))?;
         let log = Wal::open(
-            Arc::new(files),
+            data_dir.wal_files()?,
             config.log.clone(),
             Arc::new(SystemClock::new()),
             &mut registry,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use model::seam::SystemClock;
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, GroupId, LogFiles, LogId, Wal};
+use storage::log::{GroupId, LogId, Wal};
 use storage::{StorageError, Store};
 
 use super::SalvageLine;
@@ -75,7 +75,7 @@ fn repair_unreadable_database(data_dir: &DataDir) -> Result<Vec<SalvageLine>, Re
         .map(|item| format!("unreadable and discarded: {item}"));
     let corrupt = report.corrupt.iter().map(|record| {
         let outcome = if record.moved {
-            "moved to quarantine"
+            "set aside"
         } else {
             "left in place, and the shard still cannot be opened"
         };
@@ -111,12 +111,16 @@ pub(crate) fn salvage_data_dir(
     }
 
     let data_dir = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
-    let log_dir = data_dir.log_dir();
-    let files = DiskFiles::new(&log_dir)
-        .map_err(ReplicationError::io(log_dir.display().to_string(), "open"))?;
-    let files: Arc<dyn LogFiles> = Arc::new(files);
+    let (files, is_wal_lost) = data_dir.wal_files_and_whether_lost()?;
 
     let mut lines = repair_unreadable_database(&data_dir)?;
+    if is_wal_lost {
+        data_dir.mark_replicas_salvaged([UNLISTED_REPLICAS])?;
+        lines.push(SalvageLine {
+            group: "WAL".to_owned(),
+            text: "all segments are missing; what was not in the database yet is lost".to_owned(),
+        });
+    }
     let mut registry = Registry::default();
     let store = Store::open(
         &data_dir.database_dir(),

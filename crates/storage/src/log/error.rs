@@ -50,6 +50,14 @@ pub enum LogError {
         /// The file name of the missing segment.
         name: String,
     },
+    /// No segment is left of a WAL that existed.
+    #[error(
+        "WAL {place}: all segments are missing; restore them or, if no other replica is left, continue without the newest data with `isobar tsdb salvage`"
+    )]
+    Missing {
+        /// The WAL directory.
+        place: String,
+    },
     /// A segment was written by a newer binary.
     #[error(
         "WAL {place}: {name} has format version {version}, this binary reads up to {known}; use a newer binary"

@@ -258,6 +258,11 @@ impl Wal {
     /// The maximum size of an entry in bytes.
     pub const MAX_ENTRY: usize = record::MAX_BODY_LEN as usize;
 
+    /// Returns whether `files` hold a log. They do from the first [`Wal::open`] on.
+    pub fn exists(files: &dyn LogFiles) -> Result<bool, LogError> {
+        Ok(scan::list_segments(files)?.1 > 0)
+    }
+
     /// Opens or creates the log in `files`: replays all records, truncates a torn tail and fsyncs
     /// the rest. A corrupt group does not prevent opening; its calls fail with
     /// [`LogError::Corrupt`]. Fails on missing segments, newer formats and disk errors.

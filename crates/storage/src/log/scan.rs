@@ -91,12 +91,9 @@ enum SegmentPart {
     },
 }
 
-/// Reads and replays all WAL segments. With `ignore_missing`, missing segment files are not an
-/// error.
-pub(crate) fn replay_wal_segments(
-    files: &dyn LogFiles,
-    ignore_missing: bool,
-) -> Result<ScanResult, LogError> {
+/// Returns the sorted numbers of the segment files, and how many of them belong to the WAL. The WAL
+/// ends with the last file that holds a header or a record; later ones are unused.
+pub(crate) fn list_segments(files: &dyn LogFiles) -> Result<(Vec<u64>, usize), LogError> {
     let dir_name = files.display_name();
     let names = files
         .list_names()
@@ -106,13 +103,7 @@ pub(crate) fn replay_wal_segments(
         .filter_map(|name| parse_segment_number(name))
         .collect();
     numbers.sort_unstable();
-    let mut result = ScanResult {
-        next_lsn: 1,
-        ..ScanResult::default()
-    };
 
-    // The WAL consists of the segment files up to the last one that holds a header or a record;
-    // later ones are unused.
     let mut n_live = numbers.len();
     while let Some(&seq) = n_live.checked_sub(1).and_then(|at| numbers.get(at)) {
         if has_wal_segment_been_written(files, &dir_name, seq)? {
@@ -120,6 +111,21 @@ pub(crate) fn replay_wal_segments(
         }
         n_live -= 1;
     }
+    Ok((numbers, n_live))
+}
+
+/// Reads and replays all WAL segments. With `ignore_missing`, missing segment files are not an
+/// error.
+pub(crate) fn replay_wal_segments(
+    files: &dyn LogFiles,
+    ignore_missing: bool,
+) -> Result<ScanResult, LogError> {
+    let dir_name = files.display_name();
+    let (numbers, n_live) = list_segments(files)?;
+    let mut result = ScanResult {
+        next_lsn: 1,
+        ..ScanResult::default()
+    };
 
     for (position, &seq) in numbers[n_live..].iter().enumerate() {
         let file = open_wal_segment(files, &dir_name, seq)?;
