@@ -177,6 +177,8 @@ impl DialOptions<'_> {
             secret: (self.security.secret.clone(), secret),
             sent: self.metrics.sent_bytes.get_or_create_owned(&labels),
             received: self.metrics.received_bytes.get_or_create_owned(&labels),
+            peer: peer.node,
+            revoked: self.metrics.revoked_connections.clone(),
         };
 
         let executor = RuntimeExecutor(Handle::current());

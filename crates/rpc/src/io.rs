@@ -4,6 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use model::NodeId;
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -24,6 +25,18 @@ pub(crate) struct PeerStream {
     pub(crate) secret: (Secret, SecretId),
     pub(crate) sent: Counter,
     pub(crate) received: Counter,
+    pub(crate) peer: NodeId,
+    /// Counts the stream if it ends with a secret that is no longer valid.
+    pub(crate) revoked: Counter,
+}
+
+impl Drop for PeerStream {
+    fn drop(&mut self) {
+        if let Err(reason) = self.check_secret() {
+            self.revoked.inc();
+            tracing::info!(node = %self.peer, %reason, "closed a connection with a peer");
+        }
+    }
 }
 
 impl PeerStream {

@@ -51,6 +51,7 @@ pub struct Metrics {
     pub(crate) certificate_expiry: Gauge,
     pub(crate) secret_reloads: Counter,
     pub(crate) secret_errors: Counter,
+    pub(crate) revoked_connections: Counter,
 }
 
 impl Metrics {
@@ -140,6 +141,11 @@ impl Metrics {
             "secret_reload_failures",
             "Failed reloads of the cluster secret file; the previous secret stays in use",
             metrics.secret_errors.clone(),
+        );
+        peer_registry.register(
+            "revoked_connections",
+            "Connections that were closed because their secret is no longer valid",
+            metrics.revoked_connections.clone(),
         );
 
         metrics

@@ -331,6 +331,8 @@ impl ServerState {
             secret: (self.security.secret.clone(), secret),
             sent: self.metrics.sent_bytes.get_or_create_owned(&labels),
             received: self.metrics.received_bytes.get_or_create_owned(&labels),
+            peer: peer.node,
+            revoked: self.metrics.revoked_connections.clone(),
         };
 
         let executor = RuntimeExecutor(runtime.clone());

@@ -114,11 +114,30 @@ impl Membership {
                 Ok(other) => {
                     tracing::warn!(%address, ?other, "unexpected response to a hello message")
                 }
-                Err(error @ PeerError::Rejected { .. }) => errors.insert(0, error.to_string()),
+                Err(error @ PeerError::Rejected { .. }) => {
+                    self.log_rejection_of_member_once(address, &error);
+                    errors.insert(0, error.to_string());
+                }
                 Err(error) => errors.push(error.to_string()),
             }
         }
         (rejections, errors)
+    }
+
+    /// A node that is still joining reports rejections as the reason why it waits. A member does not
+    /// wait, so an address of another cluster in `--cluster.join` would go unnoticed.
+    fn log_rejection_of_member_once(&self, address: &str, error: &PeerError) {
+        let membership = self.context.data_dir.identity().membership;
+        if matches!(membership, MembershipState::Member { .. })
+            && self.rejecting_addresses.lock().insert(address.to_owned())
+        {
+            tracing::warn!(
+                %address,
+                %error,
+                "another node rejects this node, which stays in the cluster of its data directory; only a node with an \
+                 empty data directory joins the cluster of --cluster.join"
+            );
+        }
     }
 
     /// Handles a member's report that this node was removed. A stateless node waits for several

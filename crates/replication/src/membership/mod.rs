@@ -79,6 +79,8 @@ pub(crate) struct Membership {
     moved_members: Mutex<HashMap<NodeId, (String, String)>>,
     /// Names in `--cluster.join` whose last lookup failed.
     unresolved_names: Mutex<BTreeSet<String>>,
+    /// Addresses whose rejection of this member has been logged.
+    rejecting_addresses: Mutex<BTreeSet<String>>,
     /// The lock that serializes changes of this node's membership state.
     state_lock: tokio::sync::Mutex<()>,
     state_changed: Notify,
@@ -121,6 +123,7 @@ impl Membership {
             known_addresses: Mutex::default(),
             moved_members: Mutex::default(),
             unresolved_names: Mutex::default(),
+            rejecting_addresses: Mutex::default(),
             state_lock: tokio::sync::Mutex::default(),
             state_changed: Notify::new(),
             announce_now: Notify::new(),

@@ -51,6 +51,13 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
         writer.check_stored_samples(node)?;
     }
 
+    nodes[0].wait_for_some("the closed connections are counted", |node| {
+        let metrics = node.http_get("/metrics")?.1;
+        let count = (metrics.lines())
+            .find_map(|line| line.strip_prefix("isobar_peer_revoked_connections_total "));
+        Ok((count.context("the metric")? != "0").then_some(()))
+    })?;
+
     // A node that has only the old secret can no longer connect.
     nodes.remove(2).kill()?;
     std::fs::write(secret_file(&sites[2]), old_secret)?;
@@ -230,6 +237,22 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
     nodes[0].wait_for_some("b leads a shard again", b_leads_a_shard)?;
     write_until_requests_acknowledged(&mut writer, &nodes[1].address, 5)?;
     writer.check_stored_samples(&nodes[1])?;
+    Ok(())
+}
+
+#[test]
+fn a_member_of_another_cluster_logs_that_it_does_not_join() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let builder =
+        |name: &str| Node::builder(&dir.path().join(name)).flag("--config.file=/dev/null");
+    let (mut a, peers) = builder("a").spawn_member()?;
+    a.wait_until_ready()?;
+    ensure!(builder("b").start()?.stop()?.0.success());
+
+    let join = format!("--cluster.join={peers}");
+    let (mut b, _) = builder("b").flag(join).spawn_member()?;
+    let line = b.wait_for_log("stays in the cluster of its data directory")?;
+    ensure!(line.contains(&peers), "{line}");
     Ok(())
 }
 
