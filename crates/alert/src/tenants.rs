@@ -10,10 +10,6 @@ use model::{LimitTable, TenantId};
 
 use crate::{Alert, Config, Integration, LogKey, NotificationTemplates, Route, Transport};
 
-/// The defaults of `max_alerts` and `max_silences` with multi-tenancy.
-const MAX_ALERTS: u64 = 50_000;
-const MAX_SILENCES: u64 = 10_000;
-
 /// The multi-tenancy settings of alerting.
 #[derive(Clone, Debug, Default)]
 pub struct Tenants {
@@ -42,19 +38,16 @@ impl Tenants {
         self.is_enabled.then(|| self.owning_tenant(alert))
     }
 
-    fn configured_or_default_limit(&self, configured: Option<u64>, default: u64) -> usize {
-        configured
-            .or(self.is_enabled.then_some(default))
-            .filter(|limit| *limit > 0)
-            .map_or(usize::MAX, |limit| limit as usize)
-    }
-
     pub(crate) fn max_alerts(&self, tenant: &str) -> usize {
-        self.configured_or_default_limit(self.limits.for_tenant(tenant).max_alerts, MAX_ALERTS)
+        limit_or_max(self.limits.for_tenant(tenant).alerts_limit(self.is_enabled))
     }
 
     pub(crate) fn max_silences(&self, tenant: &str) -> usize {
-        self.configured_or_default_limit(self.limits.for_tenant(tenant).max_silences, MAX_SILENCES)
+        limit_or_max(
+            self.limits
+                .for_tenant(tenant)
+                .silences_limit(self.is_enabled),
+        )
     }
 
     /// Returns the tenant configuration to which a route ID or group key belongs, or `None` if it
@@ -63,6 +56,10 @@ impl Tenants {
     pub(crate) fn tenant_config_for_route(&self, id: &str) -> Option<&Arc<TenantConfig>> {
         self.configs.get(id.split_once('/')?.0)
     }
+}
+
+fn limit_or_max(limit: Option<u64>) -> usize {
+    (limit.filter(|limit| *limit > 0)).map_or(usize::MAX, |limit| limit as usize)
 }
 
 /// A tenant's own Alertmanager configuration.

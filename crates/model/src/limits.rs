@@ -163,6 +163,16 @@ impl TenantLimits {
         self.configured_or_derived_limit(self.max_metadata, 10)
     }
 
+    /// Returns `max_alerts` or its default. There is none without multi-tenancy.
+    pub fn alerts_limit(&self, is_multi_tenant: bool) -> Option<u64> {
+        self.max_alerts.or(is_multi_tenant.then_some(50_000))
+    }
+
+    /// Returns `max_silences` or its default. There is none without multi-tenancy.
+    pub fn silences_limit(&self, is_multi_tenant: bool) -> Option<u64> {
+        self.max_silences.or(is_multi_tenant.then_some(10_000))
+    }
+
     fn configured_or_derived_limit(&self, configured: u64, divisor: u64) -> u64 {
         let max_series = if self.max_series == 0 {
             ASSUMED_MAX_SERIES

@@ -20,7 +20,10 @@ pub(crate) async fn get_tenant_limits(State(state): SharedState, params: Params)
 
     // A process that belongs to no cluster knows no usage.
     if let Some(source) = &state.cardinality {
-        data["limits"] = limits_to_json(&source.tenant_limits(&tenant));
+        data["limits"] = limits_to_json(
+            &source.tenant_limits(&tenant),
+            state.settings.tenancy_enabled,
+        );
         let (usage, totals) = tokio::join!(
             source.tenant_limit_usage(&tenant),
             source.tenant_totals(&tenant)
@@ -72,7 +75,7 @@ fn relabel_rule_to_json(rule: &Rule) -> Value {
 }
 
 /// Returns a tenant's limits as a JSON object, with the same keys as in the configuration.
-fn limits_to_json(limits: &TenantLimits) -> Value {
+fn limits_to_json(limits: &TenantLimits, is_multi_tenant: bool) -> Value {
     let label_sets = limits.limits_per_label_set.iter().map(|(set, limit)| {
         let set: Map<String, Value> = set
             .iter()
@@ -108,7 +111,7 @@ fn limits_to_json(limits: &TenantLimits) -> Value {
         "max_rule_groups": limits.max_rule_groups,
         "max_rules_per_group": limits.max_rules_per_group,
         "min_rule_interval": format_duration(limits.min_rule_interval),
-        "max_alerts": limits.max_alerts,
-        "max_silences": limits.max_silences,
+        "max_alerts": limits.alerts_limit(is_multi_tenant),
+        "max_silences": limits.silences_limit(is_multi_tenant),
     })
 }

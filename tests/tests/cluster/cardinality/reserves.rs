@@ -80,6 +80,8 @@ fn rule_output_has_its_own_bounded_series_quota_on_every_shard_leader() -> Resul
         ),
         (&json!(0), &json!([]))
     );
+    assert_eq!(other_tenant["limits"]["max_alerts"], 50_000);
+    assert_eq!(other_tenant["limits"]["max_silences"], 10_000);
     Ok(())
 }
 
