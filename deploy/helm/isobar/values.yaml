@@ -179,7 +179,7 @@ persistence:
   size: 50Gi
   # The cluster's default when empty.
   storageClass: ""
-  # Lets added pods start on leftover claims. Safe only if their nodes were never removed from the cluster.
+  # Lets added pods start on leftover claims. A pod cannot join if the node of its claim was removed while it was down.
   reuse: false
 
 # Set limits.memory, here and for the other workloads. Without it, the limits on series, queries and requests follow the memory of

@@ -19,7 +19,7 @@
 {{- range untilStep $running $wanted 1 }}
 {{- $pod := printf "%s-%d" $name . }}
 {{- if and $running (not $root.Values.persistence.reuse) (lookup "v1" "PersistentVolumeClaim" $namespace (print "data-" $pod)) (not (lookup "v1" "Pod" $namespace $pod)) }}
-{{- fail (printf "replicas: the claim data-%s is left from before. A node that was drained and removed cannot start on it again: delete it. If its node is still in `isobar cluster status`, keep it and set persistence.reuse=true" $pod) }}
+{{- fail (printf "replicas: the claim data-%s is left from before. If its node is still in `isobar cluster status`, keep the claim and set persistence.reuse=true. Otherwise delete the claim" $pod) }}
 {{- end }}
 {{- end }}
 
