@@ -67,23 +67,23 @@ impl Dns {
     fn build_target_from_dns_record(&self, name: &str, record: &RData) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_dns_");
         labels.set("name", name);
-        let host = |name: &Name| name.to_ascii().trim_end_matches('.').to_owned();
+        let host = |name: &Name| format_name(name).trim_end_matches('.').to_owned();
 
         let address = match record {
             RData::A(ip) => join_host_port(&ip.to_string(), self.port),
-            RData::AAAA(ip) => join_host_port(&ip.to_string(), self.port),
+            RData::AAAA(ip) => join_host_port(&ip.to_canonical().to_string(), self.port),
             RData::SRV(srv) => {
                 labels
-                    .set("srv_record_target", srv.target.to_ascii())
+                    .set("srv_record_target", format_name(&srv.target))
                     .set("srv_record_port", srv.port.to_string());
                 join_host_port(&host(&srv.target), srv.port)
             }
             RData::MX(mx) => {
-                labels.set("mx_record_target", mx.exchange.to_ascii());
+                labels.set("mx_record_target", format_name(&mx.exchange));
                 join_host_port(&host(&mx.exchange), self.port)
             }
             RData::NS(target) => {
-                labels.set("ns_record_target", target.to_ascii());
+                labels.set("ns_record_target", format_name(target));
                 join_host_port(&host(target), self.port)
             }
             // Skip other DNS record types, such as the CNAME records that precede the addresses
@@ -92,6 +92,18 @@ impl Dns {
         };
         Some(labels.into_target_group(address, name))
     }
+}
+
+/// Returns `name` with a trailing dot. Separators and unprintable bytes inside a label are escaped
+/// as in zone files. `Name::to_ascii` would also escape a leading `-`, which Prometheus does not.
+fn format_name(name: &Name) -> String {
+    let format_byte = |byte: &u8| match byte {
+        b'.' | b'\\' => format!("\\{}", char::from(*byte)),
+        0x21..=0x7e => char::from(*byte).to_string(),
+        _ => format!("\\{byte:03}"),
+    };
+    let labels = (name.iter()).map(|label| String::from_iter(label.iter().map(format_byte)));
+    Vec::from_iter(labels).join(".") + "."
 }
 
 #[cfg(test)]

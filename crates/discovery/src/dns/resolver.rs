@@ -138,7 +138,9 @@ impl Resolver {
         for server in &self.servers {
             let result =
                 tokio::time::timeout(self.timeout, query_server(*server, name, kind)).await;
-            match result.unwrap_or_else(|_| Err(format!("no response within {:?}", self.timeout))) {
+            match result
+                .unwrap_or_else(|_| Err(format!("no valid response within {:?}", self.timeout)))
+            {
                 Ok(reply)
                     if matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain) =>
                 {

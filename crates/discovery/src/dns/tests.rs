@@ -87,6 +87,11 @@ fn mock_dns_response(query: &[u8], is_tcp: bool) -> Vec<u8> {
                 [&[0, 10], encode_dns_name("mx.x.org").as_slice()].concat(),
             )],
         ),
+        b"dash" => encode_dns_response(query, 0, &[srv_record(81, "--1.x.org")]),
+        b"mapped" => {
+            let address = [[0; 10].as_slice(), &[255, 255, 10, 0, 0, 1]].concat();
+            encode_dns_response(query, 0, &[(28, address)])
+        }
         b"zone" => encode_dns_response(query, 0, &[(2, encode_dns_name("ns.x.org"))]),
         b"large" if !is_tcp => encode_dns_response(query, 0x0200, &[]),
         b"large" => encode_dns_response(query, 0, &vec![(1, vec![10, 0, 0, 9]); 2000]),
@@ -159,6 +164,18 @@ async fn dns_records_of_each_type_become_targets() {
         RecordType::Aaaa,
         &["six."],
         "[fd00::1]:9100 dns_name=six.\n",
+    )
+    .await;
+    assert_dns_discovery_targets(
+        RecordType::Aaaa,
+        &["mapped"],
+        "10.0.0.1:9100 dns_name=mapped\n",
+    )
+    .await;
+    assert_dns_discovery_targets(
+        RecordType::Srv,
+        &["dash"],
+        "--1.x.org:81 dns_name=dash dns_srv_record_port=81 dns_srv_record_target=--1.x.org.\n",
     )
     .await;
     assert_dns_discovery_targets(
