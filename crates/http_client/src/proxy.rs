@@ -1,5 +1,8 @@
 //! Opens connections directly or through a proxy. An HTTP proxy gets requests with absolute URLs
 //! for plain HTTP targets, and CONNECT for TLS targets. A SOCKS 5 proxy tunnels both.
+//!
+//! The connectors of `hyper-util` are not used, because they hide the status of a rejected CONNECT,
+//! and offer a SOCKS proxy only one method of authentication.
 
 use std::future::Future;
 use std::io;
