@@ -111,6 +111,21 @@ impl RestoreMode {
             Self::Drill => "drill",
         }
     }
+
+    /// Returns the text for the cluster status and the banner of the web UI. It names no tenants,
+    /// because all tenants see it.
+    pub fn notice(self) -> &'static str {
+        match self {
+            Self::Hold => {
+                "This cluster was restored: each tenant's notifications are held until its samples arrive again \
+                 (isobar_restore_notifications_held). `isobar cluster settings restore-mode=off` releases them all. \
+                 Samples that were deleted after the backup or snapshot are back; repeat those deletions."
+            }
+            Self::Drill => {
+                "This cluster is a restore drill: it sends no notifications, forwards no samples and makes no backups."
+            }
+        }
+    }
 }
 
 /// The limit on the size of the data that a node keeps.

@@ -143,6 +143,7 @@ impl ClusterView for Replication {
             .chain(self.parts.context.describe_nodes_with_failed_storage())
             .chain(self.describe_failing_work())
             .chain(component_notes)
+            .chain(self.restore_mode().map(|mode| mode.notice().to_owned()))
             .chain(membership::collect_cluster_status_messages(
                 &self.parts.membership,
             ))

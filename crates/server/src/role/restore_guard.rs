@@ -34,12 +34,6 @@ use super::records::ReplicatedRecords;
 use super::rules::coordination::PREFIX;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const DRILL_BANNER: &str = "This cluster is a restore drill: it sends no notifications, forwards no samples and makes no backups.";
-/// The web UI banner shown while notifications are held after a restore. It names no tenants,
-/// because all tenants see it.
-const HOLD_BANNER: &str = "This cluster was restored: each tenant's notifications are held until its samples arrive again \
-                    (isobar_restore_notifications_held). `isobar cluster settings restore-mode=off` releases them all. \
-                    Samples that were deleted after the backup or snapshot are back; repeat those deletions.";
 
 /// Enforces the restrictions of a restored cluster on one node. In other clusters it restricts
 /// nothing.
@@ -224,16 +218,11 @@ impl RestoreGuard {
         banners: &Notifications,
         evaluates_rules: bool,
     ) -> ! {
+        let mut logged_mode = None;
         loop {
             let mode = self.restore_mode();
-            let note = mode.map(|mode| {
-                if mode == RestoreMode::Drill {
-                    DRILL_BANNER
-                } else {
-                    HOLD_BANNER
-                }
-            });
-            if replication.set_cluster_status_message("restore", note) {
+            let note = mode.map(RestoreMode::notice);
+            if std::mem::replace(&mut logged_mode, mode) != mode {
                 tracing::warn!(
                     "{}",
                     note.unwrap_or("notifications are no longer held after the restore")
