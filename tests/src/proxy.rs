@@ -595,6 +595,7 @@ async fn forward_tcp_stream_with_faults<R: AsyncRead + Unpin, W: AsyncWrite + Un
     let (sender, mut chunks) = mpsc::channel::<(Delivery, Vec<u8>)>(MAX_QUEUED_CHUNKS);
     let read = async move {
         let mut bytes = initial_bytes;
+        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             if !bytes.is_empty() {
                 let delivery = shared.schedule_delivery_under_network_faults(
@@ -611,9 +612,8 @@ async fn forward_tcp_stream_with_faults<R: AsyncRead + Unpin, W: AsyncWrite + Un
                 }
             }
 
-            bytes.resize(CHUNK_BYTES, 0);
-            let len = reader.read(&mut bytes).await?;
-            bytes.truncate(len);
+            let len = reader.read(&mut buffer).await?;
+            bytes.extend_from_slice(&buffer[..len]);
             if len == 0 {
                 return Ok(());
             }
