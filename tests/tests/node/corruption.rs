@@ -97,8 +97,8 @@ fn start_node_and_verify_samples(data: &Path, writer: &Writer) -> Result<StartOu
     let mut node = Node::spawn(data, NO_CONFIG)?;
     let served = node.wait_for_log("ready to serve");
     let Ok(served) = served else {
-        let (status, _) = node.wait_for_exit()?;
-        let log = node.log.join("\n");
+        let (status, log) = node.wait_for_exit()?;
+        let log = log.join("\n");
         ensure!(
             !status.success(),
             "the node exited successfully without serving: {log}"
@@ -309,6 +309,23 @@ fn a_sole_node_without_its_wal_starts_only_after_a_salvage() -> Result<()> {
     let reply = writer.send_next_write(&node.address)?;
     assert!(reply.status < 300, "{reply:?}");
     node.kill()
+}
+
+#[test]
+fn salvage_fails_if_the_lost_wal_held_everything() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
+    Node::start(&data, NO_CONFIG)?.kill()?;
+    // A node that has not flushed yet has nothing in its database.
+    std::fs::remove_dir_all(data.join("db"))?;
+    std::fs::remove_dir_all(data.join("log"))?;
+
+    let (code, output) = run_tsdb_salvage_command(&data)?;
+    ensure!(
+        code == Some(1) && output.contains("start the node with an empty directory"),
+        "{code:?} {output}"
+    );
+    Ok(())
 }
 
 #[test]

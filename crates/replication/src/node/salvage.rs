@@ -114,13 +114,6 @@ pub(crate) fn salvage_data_dir(
     let (files, is_wal_lost) = data_dir.wal_files_and_whether_lost()?;
 
     let mut lines = repair_unreadable_database(&data_dir)?;
-    if is_wal_lost {
-        data_dir.mark_replicas_salvaged([UNLISTED_REPLICAS])?;
-        lines.push(SalvageLine {
-            group: "WAL".to_owned(),
-            text: "all segments are missing; what was not in the database yet is lost".to_owned(),
-        });
-    }
     let mut registry = Registry::default();
     let store = Store::open(
         &data_dir.database_dir(),
@@ -132,6 +125,19 @@ pub(crate) fn salvage_data_dir(
     let meta_replica = identity.meta_group_replica_id();
     let names = raft_group_names_by_replica_id(cluster.as_ref(), identity.node, meta_replica);
 
+    if is_wal_lost {
+        if cluster.is_none() && data_dir.known_peers().addresses.is_empty() {
+            return Err(data_dir.data_dir_rejected_error(
+                "its WAL is lost and its database has no cluster state yet, so nothing can be salvaged; start the node with an \
+                 empty directory",
+            ));
+        }
+        data_dir.mark_replicas_salvaged(names.keys().copied())?;
+        lines.push(SalvageLine {
+            group: "WAL".to_owned(),
+            text: "all segments are missing; what was not in the database yet is lost".to_owned(),
+        });
+    }
     if data_dir.salvaged_replicas()?.contains(&UNLISTED_REPLICAS) {
         data_dir.mark_replicas_salvaged(names.keys().copied())?;
         data_dir.retain_salvaged(|id| id != UNLISTED_REPLICAS)?;
