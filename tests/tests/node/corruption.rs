@@ -308,7 +308,9 @@ fn a_sole_node_without_its_wal_starts_only_after_a_salvage() -> Result<()> {
     );
     let reply = writer.send_next_write(&node.address)?;
     assert!(reply.status < 300, "{reply:?}");
-    node.kill()
+    let log = node.kill_and_take_log()?.join("\n");
+    ensure!(!log.contains("panicked"), "a panic: {log}");
+    Ok(())
 }
 
 #[test]

@@ -524,16 +524,36 @@ fn wal_salvage_keeps_the_entries_before_the_corruption() {
     let log = open_test_wal(&files);
     assert_wal_state_per_raft_group(
         &log,
-        "1: vote - purged - committed - last 1.24 first 0 entries 25
+        "1: vote 1:1 purged - committed - last 1.24 first 0 entries 25
                  2: vote - purged - committed - last 1.39 first 0 entries 40",
     );
     append_entries(&log, G1, 25..60, 3000);
     drop(log);
     assert_wal_state_per_raft_group(
         &open_test_wal(&files),
-        "1: vote - purged - committed - last 1.59 first 0 entries 60
+        "1: vote 1:1 purged - committed - last 1.59 first 0 entries 60
                           2: vote - purged - committed - last 1.39 first 0 entries 40",
     );
+}
+
+#[test]
+fn wal_salvage_continues_after_the_stored_state_if_no_entry_is_left() {
+    for has_segments in [false, true] {
+        let files = FaultyFiles::new();
+        if has_segments {
+            open_test_wal(&files).close().expect("closes");
+        }
+        assert_eq!(Wal::exists(&files).expect("lists"), has_segments);
+
+        let shared: Arc<dyn LogFiles> = Arc::new(files.clone());
+        let stored = [(G1, LogId { term: 3, index: 9 })];
+        let report = Wal::salvage(&shared, small_wal_config(), &stored, &|_| Ok(()));
+        assert_eq!(report.expect("salvages")[0].lost_from, Some(10));
+        assert_wal_state_per_raft_group(
+            &open_test_wal(&files),
+            "1: vote 3:1 purged 3.9 committed - last 3.9 first - entries 0",
+        );
+    }
 }
 
 #[test]

@@ -12,7 +12,9 @@ use prometheus_client::registry::Registry;
 use super::record::Kind;
 use super::shared::PendingRecord;
 use super::state::{EntrySlot, EntryStatus};
-use super::{GroupId, LogConfig, LogError, LogFiles, LogId, scan, wal_segment_file_name, writer};
+use super::{
+    GroupId, LogConfig, LogError, LogFiles, LogId, Vote, scan, wal_segment_file_name, writer,
+};
 
 /// The result of salvaging the corrupt log of one Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +59,7 @@ pub(crate) fn salvage_wal(
             report.push(SalvagedGroup {
                 group: id,
                 reason,
-                lost_from: None,
+                lost_from: Some(durable.index + 1),
                 known_last: kept_last,
                 kept_last,
             });
@@ -81,6 +83,20 @@ pub(crate) fn salvage_wal(
         });
     }
 
+    // The newest vote may be among the losses, and Raft rejects a vote that is older than the log.
+    for salvaged in &report {
+        if let Some(group) = scanned.groups.get_mut(&salvaged.group)
+            && let Some(last) = group.last_log_id()
+            && group.vote.is_none_or(|vote| vote.term < last.term)
+        {
+            group.vote = Some(Vote {
+                term: last.term,
+                voted_for: salvaged.group.0,
+                committed: false,
+            });
+        }
+    }
+
     report.sort_by_key(|group| group.group);
     if report.is_empty() {
         return Ok(report);
@@ -94,9 +110,7 @@ pub(crate) fn salvage_wal(
     }
 
     // Write all kept data into a new segment: first the group table, then the entries.
-    let Some(last_seq) = old_segments.last().copied() else {
-        return Ok(report);
-    };
+    let first_seq = old_segments.last().map_or(1, |last| last + 2);
     scanned.tail = None;
     let spare = scanned.spare.take().map(|(seq, _)| seq);
     scanned.unused_segments.extend(spare);
@@ -108,7 +122,7 @@ pub(crate) fn salvage_wal(
         clock,
         &mut registry,
         scanned,
-        last_seq + 2,
+        first_seq,
     )?;
 
     let groups: Vec<(GroupId, u64, u64)> = {
@@ -166,7 +180,9 @@ pub(crate) fn salvage_wal(
         }
     }
 
-    for seq in old_segments {
+    // The writer has already removed the segments from which nothing was kept.
+    let remaining = Vec::from_iter(shared.state.lock().segments.keys().copied());
+    for seq in remaining.into_iter().filter(|seq| *seq < first_seq) {
         files
             .remove(&wal_segment_file_name(seq))
             .map_err(LogError::map_io_error(&dir_name, "remove salvaged segment"))?;
