@@ -28,7 +28,9 @@ const MEMORY_FLAGS: [&str; 7] = [
     "--query.memory-budget=2457MiB",
     "--query.cache-size=192MiB",
 ];
-const FLAGS: [&str; 7] = [
+const FLAGS: [&str; 8] = [
+    // Rules would otherwise wait for senders for longer than a restore takes.
+    "--rules.catch-up-timeout=0s",
     "--cluster.shards=1",
     "--storage.tsdb.retention.time=10y",
     "--storage.seal-delay=20s",
