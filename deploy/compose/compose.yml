@@ -16,6 +16,8 @@ services:
       - --config.auto-reload
       - --storage.tsdb.path=/var/lib/isobar
       - --node.name=isobar
+      # Only this machine and Grafana reach the port, but not over the container's loopback.
+      - --web.anonymous-roles=admin
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./isobar:/etc/isobar:ro

@@ -146,6 +146,7 @@ impl PacketNetwork {
         let secret = self.dir.path().join("secret");
         vec![
             "--cluster.insecure".to_owned(),
+            "--web.anonymous-roles=admin".to_owned(),
             format!("--cluster.secret-file={}", secret.display()),
         ]
     }

@@ -76,7 +76,7 @@ impl Security {
         let web = json!({
             "tls_server_config": {"cert_file": "node.pem", "key_file": "node.key"},
             "basic_auth_users": {"operator": hash, "shop": hash, "trial": hash},
-            "isobar": {"user_tenants": {"shop": ["shop"], "trial": ["trial"]}, "trusted_proxy": proxy},
+            "isobar": {"user_tenants": {"operator": "all", "shop": ["shop"], "trial": ["trial"]}, "trusted_proxy": proxy},
         });
         let directory = tempfile::tempdir()?;
         for (name, content) in [

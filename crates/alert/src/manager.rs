@@ -359,6 +359,16 @@ impl Alerting {
             .await
     }
 
+    /// Returns the owners of the firing alerts that clients have posted, except those with `names`.
+    pub async fn owners_of_posted_alerts(
+        &self,
+        names: &'static [&'static str],
+    ) -> std::collections::BTreeSet<Option<String>> {
+        self.shared
+            .with_locked_alerting_state(move |_, core, _| core.state.owners_of_posted_alerts(names))
+            .await
+    }
+
     /// Returns the root of the routing tree.
     pub fn root_route(&self) -> crate::Route {
         self.with_tenant_visible_config(|config| config.route.clone())

@@ -2,6 +2,7 @@
 //! Prometheus.
 
 pub(crate) mod alertmanager;
+pub(crate) mod grpc;
 
 use std::time::Duration;
 

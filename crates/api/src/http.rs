@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod admission;
 mod alertmanager_conventions;
+pub(crate) mod anonymous;
 pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod connection_shares;

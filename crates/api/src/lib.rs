@@ -47,7 +47,8 @@ mod router;
 mod state;
 mod write_protocol;
 
-pub use self::http::listen::{ClientAddress, ListenLimits, serve_listeners};
+pub use self::http::anonymous::{AnonymousRoles, is_local_host};
+pub use self::http::listen::{ClientAddress, ListenAddress, ListenLimits, serve_listeners};
 pub use self::http::operator_token::OperatorToken;
 pub use self::http::work_bounds::WorkBound;
 pub use self::http::{listen, web};
@@ -70,6 +71,7 @@ pub use probes::build_probe_router;
 pub use read_permits::ReadPermits;
 pub use recent_queries::RecentQueries;
 pub use rejections::Rejections;
+pub use rejections::unauthorized::{UNAUTHORIZED_FOR_MS, UnauthorizedSender};
 pub use restrictions::RestrictionPolicy;
 pub use router::forwarded::ForwardedRequestHandler;
 pub use router::{all_http_endpoints, build_router};

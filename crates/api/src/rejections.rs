@@ -6,6 +6,7 @@
 //! lists of all nodes.
 
 pub(crate) mod sender;
+pub(crate) mod unauthorized;
 
 use std::collections::HashMap;
 use std::sync::Arc;

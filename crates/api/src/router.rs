@@ -31,6 +31,7 @@ use crate::http::audit::AccessLog;
 use crate::http::raw_urls::query_string;
 use crate::http::work_bounds::{RequestMemory, WorkBound};
 use crate::http::{admission, layers};
+use crate::rejections::unauthorized;
 use crate::state::{ApiState, Settings};
 use crate::write_protocol::OTLP_GRPC_PATH;
 use alerting::{add_alerting_routes, add_alertmanager_routes};
@@ -51,6 +52,7 @@ pub fn build_router(state: ApiState) -> Router {
     };
     guard.init_web_config_reload_reporting();
     tokio::spawn(admission::run_jwt_key_refresh_loop(Arc::downgrade(&state)));
+    tokio::spawn(unauthorized::run_notice_loop(Arc::downgrade(&state)));
     tokio::spawn(region::silence_repair::run_silence_repair_loop(
         Arc::downgrade(&state),
     ));
@@ -725,7 +727,7 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
             ResponseMedia::Json,
             WorkBound::Operation,
             "Creates a snapshot of the whole cluster, which can start as a single node, under snapshots/ in this node's data \
-             directory (--web.enable-admin-api)",
+             directory (--web.enable-admin-api or the operator token)",
             route_post_or_put(admin::create_snapshot),
         )
 }

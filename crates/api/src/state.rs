@@ -203,6 +203,15 @@ pub struct Settings {
     pub lifecycle_enabled: bool,
     /// Whether the admin API is enabled.
     pub admin_enabled: bool,
+    /// Whether clients without credentials may send remote write.
+    pub remote_write_receiver_enabled: bool,
+    /// Whether clients without credentials may send OTLP.
+    pub otlp_receiver_enabled: bool,
+    /// The further roles of clients without credentials.
+    pub anonymous_roles: Vec<crate::AnonymousRoles>,
+    /// Whether the external URL names a host that is not local, so that a request over loopback may
+    /// come from a proxy.
+    pub is_published: bool,
     /// The token that allows cluster operations without the admin API.
     pub operator_token: Option<crate::OperatorToken>,
     /// Whether the header `X-Scope-OrgID` selects the tenant.
@@ -243,6 +252,10 @@ impl Default for Settings {
             cors_origin: None,
             lifecycle_enabled: false,
             admin_enabled: false,
+            remote_write_receiver_enabled: false,
+            otlp_receiver_enabled: false,
+            anonymous_roles: Vec::new(),
+            is_published: false,
             operator_token: None,
             tenancy_enabled: false,
             default_tenant: TenantId::anonymous(),
@@ -326,6 +339,7 @@ pub struct Readiness(
     ArcSwap<TenancyConflict>,
     AtomicBool,
     ArcSwap<String>,
+    AtomicBool,
 );
 
 /// The requests that a node rejects because its tenancy settings differ from its cluster's, each
@@ -363,6 +377,15 @@ impl Readiness {
 
     pub(crate) fn tenancy_conflict(&self) -> arc_swap::Guard<Arc<TenancyConflict>> {
         self.1.load()
+    }
+
+    /// Sets whether the storage nodes of this node's cluster require credentials.
+    pub fn set_cluster_requires_credentials(&self, are_required: bool) {
+        self.4.store(are_required, Ordering::Relaxed);
+    }
+
+    pub(crate) fn cluster_requires_credentials(&self) -> bool {
+        self.4.load(Ordering::Relaxed)
     }
 
     /// Sets whether the cluster fails to scrape or store samples, for the rules of other regions.

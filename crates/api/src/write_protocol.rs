@@ -9,11 +9,12 @@ pub(crate) const OTLP_GRPC_PATH: &str =
 pub(crate) enum Protocol {
     RemoteWrite,
     Otlp,
+    /// Alertmanager's API for posting alerts.
+    Alerts,
 }
 
 impl Protocol {
-    /// Returns the write protocol that `path` serves under any route prefix, or `None` if it is not
-    /// a write endpoint.
+    /// Returns the protocol by which `path` receives samples under any route prefix, if it does.
     pub(crate) fn from_path(path: &str) -> Option<Self> {
         let is_remote_write = [
             "/api/v1/write",
@@ -34,6 +35,7 @@ impl Protocol {
         match self {
             Self::RemoteWrite => "remote_write",
             Self::Otlp => "otlp",
+            Self::Alerts => "alerts",
         }
     }
 }

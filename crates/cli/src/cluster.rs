@@ -479,11 +479,9 @@ async fn request_api_json(
     form: &str,
 ) -> Result<Value, String> {
     let mut headers = flags.headers.clone();
-    let token_file = crate::connection::token_file_for(&flags.server, flags.token_file.as_deref());
-    if let Some(file) = token_file.filter(|_| method == Method::POST) {
-        let token = std::fs::read_to_string(&file)
-            .map_err(|error| format!("{}: {error}", file.display()))?;
-        headers.push(format!("X-Isobar-Operator-Token={}", token.trim()));
+    if method == Method::POST {
+        let file = flags.token_file.as_deref();
+        headers.extend(crate::connection::token_header(&flags.server, file)?);
     }
     let server = Server {
         server: flags.server.clone(),
@@ -503,7 +501,9 @@ async fn request_api_json(
         .map_err(|_| format!("{url}: {status}: {}", String::from_utf8_lossy(&body).trim()))?;
     if status != StatusCode::OK {
         return Err(match response["error"].as_str() {
-            Some(error @ "admin APIs disabled") => {
+            Some(error)
+                if error == "admin APIs disabled" || error.contains("lacks the role admin") =>
+            {
                 format!(
                     "{error}; pass --token-file with operator.token from the node's data directory"
                 )

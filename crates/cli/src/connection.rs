@@ -26,9 +26,17 @@ pub(crate) fn http_config_file_for(server: &str, from_flag: Option<&Path>) -> Op
     credentials_file_for(server, from_flag, HTTP_CONFIG_VARIABLE)
 }
 
-/// Returns the file with the operator token for `server`.
-pub(crate) fn token_file_for(server: &str, from_flag: Option<&Path>) -> Option<PathBuf> {
-    credentials_file_for(server, from_flag, TOKEN_FILE_VARIABLE)
+/// Returns the header with the operator token for `server`, as `NAME=VALUE`, if it has a token file.
+pub(crate) fn token_header(
+    server: &str,
+    from_flag: Option<&Path>,
+) -> Result<Option<String>, String> {
+    let Some(file) = credentials_file_for(server, from_flag, TOKEN_FILE_VARIABLE) else {
+        return Ok(None);
+    };
+    let token =
+        std::fs::read_to_string(&file).map_err(|error| format!("{}: {error}", file.display()))?;
+    Ok(Some(format!("X-Isobar-Operator-Token={}", token.trim())))
 }
 
 /// Returns the file from the command line, or else the one from the environment. The latter applies

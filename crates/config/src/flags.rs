@@ -10,6 +10,8 @@ use std::path::PathBuf;
 
 use clap::Parser;
 
+use crate::web::ROLE_NAMES;
+
 pub use cluster::{ClusterFlags, ReplicationFactorFlag, ShardsFlag};
 pub(crate) use from_file::validate_command_line_flag_value;
 pub use from_file::{check_config_file_flags, merge_flags_from_config_file};
@@ -111,6 +113,17 @@ pub struct ServeFlags {
     /// Additional address that serves only /-/healthy and /-/ready, without TLS or authentication.
     #[arg(long = "web.probe-address", value_name = "ADDR", value_parser = parse_listen_address)]
     pub probe_address: Option<SocketAddr>,
+    /// Roles that clients without credentials have in addition to `read`: any of write, silence,
+    /// rules, dashboards and admin. With ADDR= in front, they apply only to that listen address, and
+    /// replace what other flags grant there. May be repeated.
+    #[arg(long = "web.anonymous-roles", value_name = "[ADDR=]ROLES", value_parser = parse_anonymous_roles)]
+    pub anonymous_roles: Vec<api::AnonymousRoles>,
+    /// Accept remote write from clients without credentials on other machines.
+    #[arg(long = "web.enable-remote-write-receiver")]
+    pub enable_remote_write_receiver: bool,
+    /// Accept OTLP from clients without credentials on other machines.
+    #[arg(long = "web.enable-otlp-receiver")]
+    pub enable_otlp_receiver: bool,
     /// Enable POST /-/reload and /-/quit.
     #[arg(long = "web.enable-lifecycle")]
     pub enable_lifecycle: bool,
@@ -290,6 +303,20 @@ fn parse_positive_number(text: &str) -> Result<usize, String> {
         .ok_or_else(|| format!("{text:?} is not a positive number"))
 }
 
+/// Parses `write,silence` or `:9091=write`.
+fn parse_anonymous_roles(text: &str) -> Result<api::AnonymousRoles, String> {
+    let (address, names) = match text.rsplit_once('=') {
+        Some((address, names)) => (Some(parse_listen_address(address)?), names),
+        None => (None, text),
+    };
+    let parse_role = |name: &str| {
+        api::web::Role::from_name(name.trim())
+            .ok_or_else(|| format!("{name:?} is not one of the roles {ROLE_NAMES}"))
+    };
+    let roles = names.split(',').map(parse_role).collect::<Result<_, _>>()?;
+    Ok(api::AnonymousRoles { address, roles })
+}
+
 /// Parses `0.0.0.0:9090`, `:9090`, `localhost:9090` or `[::1]:9090`, and resolves other host names.
 fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     let host_port = if text.starts_with(':') {
@@ -406,6 +433,20 @@ mod tests {
                 .contains("between 1KiB and 1GiB")
         );
         assert!(parse_serve_flags(&["--no.such.flag"]).is_err());
+    }
+
+    #[test]
+    fn anonymous_roles_are_for_one_address_or_for_all() {
+        let parse = |value: &str| {
+            let flags = parse_serve_flags(&[&format!("--web.anonymous-roles={value}")])?;
+            Ok::<_, String>(flags.anonymous_roles[0].to_string())
+        };
+        assert_eq!(parse("write, silence").unwrap(), "write,silence");
+        assert_eq!(parse(":9091=read").unwrap(), "0.0.0.0:9091=read");
+        assert_eq!(parse("[::1]:9091=admin").unwrap(), "[::1]:9091=admin");
+        for bad in ["", "root", ":9091=", "write=:9091", "9091=write"] {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
     }
 
     #[test]

@@ -27,7 +27,7 @@ const CLIENT_AUTH_TYPES: [&str; 6] = [
     "RequireAndVerifyClientCert",
 ];
 
-const ROLE_NAMES: &str = "read, write, silence, rules, dashboards and admin";
+pub(crate) const ROLE_NAMES: &str = "read, write, silence, rules, dashboards and admin";
 
 const TLS_VERSIONS: [&str; 4] = ["TLS10", "TLS11", "TLS12", "TLS13"];
 
@@ -255,8 +255,7 @@ fn read_bearer_tokens(isobar_block: &mut Section<'_>, settings: &mut WebSettings
 
 /// Parses the names of roles. Returns none if any name is unknown.
 fn parse_roles(names: &[String]) -> Vec<Role> {
-    let parse_role = |name: &String| Role::ALL.into_iter().find(|role| role.as_str() == name);
-    let roles: Option<Vec<Role>> = names.iter().map(parse_role).collect();
+    let roles: Option<Vec<Role>> = names.iter().map(|name| Role::from_name(name)).collect();
     roles.unwrap_or_default()
 }
 
@@ -287,13 +286,18 @@ fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings)
         return;
     };
     for user in section.keys_matching(|_| true) {
-        let names = section.read_text_list(user);
         if !settings.has_user(user) {
             section.report_validation_error(
                 user,
                 format!("isobar.user_tenants: basic_auth_users has no user {user:?}"),
             );
         }
+        let node = section.consume_non_null_yaml_value(user);
+        if node.and_then(|node| node.scalar_text()) == Some("all") {
+            settings.user_tenants.insert(user.to_owned(), None);
+            continue;
+        }
+        let names = section.read_text_list(user);
         if names.is_empty() {
             section.report_validation_error(
                 user,
@@ -303,7 +307,11 @@ fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings)
 
         let mut tenants = Vec::new();
         for name in &names {
-            match TenantId::new(name) {
+            let tenant = match name.as_str() {
+                "*" => Err("for all tenants, write all instead of the list".to_owned()),
+                name => TenantId::new(name),
+            };
+            match tenant {
                 Ok(tenant) => tenants.push(tenant),
                 Err(error) => section.report_validation_error(
                     user,
@@ -311,7 +319,7 @@ fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings)
                 ),
             }
         }
-        settings.user_tenants.insert(user.to_owned(), tenants);
+        settings.user_tenants.insert(user.to_owned(), Some(tenants));
     }
     section.into_effective_config();
 }
@@ -410,6 +418,7 @@ mod tests {
         assert_eq!(settings.users["alice"], HASH);
         let tenants: Vec<&str> = settings.user_tenants["alice"]
             .iter()
+            .flatten()
             .map(TenantId::as_str)
             .collect();
         assert_eq!(tenants, ["team-a", "team-b"]);
@@ -467,6 +476,7 @@ mod tests {
                 "isobar: {user_tenants: {bob: [a/b]}}",
                 "tenant \"a/b\" of user \"bob\"",
             ),
+            ("isobar: {user_tenants: {bob: ['*']}}", "write all instead"),
             ("isobar: {tenants: {}}", "field tenants not found"),
         ] {
             let error = parse_test_web_settings(text).unwrap_err();
@@ -481,6 +491,29 @@ mod tests {
         assert!(
             rejection.contains("no certificate in PEM") && !rejection.contains("hunter2"),
             "{rejection}"
+        );
+    }
+
+    #[test]
+    fn a_list_of_roles_or_tenants_must_name_every_user() {
+        let load = |lists: &str| {
+            let token = "ab".repeat(32);
+            let text = format!(
+                "basic_auth_users: {{root: '{HASH}', intern: '{HASH}'}}\n\
+                 isobar: {{bearer_tokens: {{agent: 'sha256:{token}'}}, {lists}}}"
+            );
+            Web::new(parse_test_web_settings(&text).unwrap()).map(drop)
+        };
+        load("").unwrap();
+        load("user_roles: {root: [admin], intern: [read], agent: [write]}").unwrap();
+        load("user_tenants: {root: all, intern: [all], agent: [shop]}").unwrap();
+
+        let error = load("user_roles: {root: [admin]}, user_tenants: {root: all, agent: [shop]}");
+        let error = error.unwrap_err();
+        assert!(
+            error.contains(r#"user_roles lacks "intern", "agent":"#)
+                && error.contains(r#"user_tenants lacks "intern":"#),
+            "{error}"
         );
     }
 

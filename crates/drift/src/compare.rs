@@ -29,6 +29,10 @@ pub(super) struct NodeSettings {
     pub(super) default_tenant: String,
     /// The time since which the node has had this default tenant, in ms.
     pub(super) default_tenant_since: i64,
+    /// Whether the node's HTTP clients need credentials; `None` until it has said so.
+    pub(super) requires_credentials: Option<bool>,
+    /// Whether a flag admits clients without credentials, whatever the other nodes require.
+    pub(super) has_anonymous_roles: bool,
     /// The node's roles, limited to `scrape`, `rule` and `alert` ([`WORK_ROLES`]).
     pub(super) roles: BTreeSet<String>,
     /// The roles among [`WORK_ROLES`] for which the node has something configured, such as scrape
@@ -101,6 +105,8 @@ pub(super) struct ComparisonResult {
     /// The requests that this node must reject because its tenancy settings differ from the
     /// cluster's.
     pub(super) conflict: TenancyConflict,
+    /// Whether at least half of the storage nodes require credentials.
+    pub(super) requires_credentials: bool,
     /// The roles that have configured work but no running node to do it.
     pub(super) unassigned: Vec<&'static str>,
     /// Whether a role is unassigned because none of its nodes has the Prometheus Operator objects.
@@ -220,6 +226,7 @@ pub(super) fn compare_node_settings_for_drift(
 
     check_operator_objects(me, members, &mut verdict);
     check_regions(members, &mut verdict);
+    check_credentials(members, &mut verdict);
 
     let local = &me.settings;
     verdict.conflict = TenancyConflict {
@@ -277,6 +284,35 @@ fn check_operator_objects(me: &Member, members: &[Member], verdict: &mut Compari
             verdict.unassigned.push(role);
         }
     }
+}
+
+/// Reports the nodes that require no credentials in a cluster that does. Every node reaches all
+/// data, so such a node serves only local clients. The first node that gets passwords does not
+/// decide that for the others.
+fn check_credentials(members: &[Member], verdict: &mut ComparisonResult) {
+    let storage = members.iter().filter(|it| it.is_storage_node);
+    let (with, without): (Vec<bool>, Vec<bool>) =
+        (storage.filter_map(|it| it.settings.requires_credentials)).partition(|it| *it);
+    verdict.requires_credentials = !with.is_empty() && with.len() >= without.len();
+
+    let is_open = |it: &&Member| {
+        it.is_up
+            && it.settings.requires_credentials == Some(false)
+            && !it.settings.has_anonymous_roles
+    };
+    let open = Vec::from_iter(members.iter().filter(is_open));
+    if open.is_empty() || !verdict.requires_credentials {
+        return;
+    }
+    for member in &open {
+        let drift = ["credentials", "not required", "required"].map(str::to_owned);
+        let findings = verdict.findings.drift.entry(member.node).or_default();
+        findings.push(drift.into());
+    }
+    verdict.banners.insert(format!(
+        "Configuration drift: the storage nodes require credentials, so only local clients can use {} until that is configured there too.",
+        format_node_names(open.iter().map(|it| &*it.name).collect())
+    ));
 }
 
 /// Reports the regions whose shared settings differ from this cluster's, as drift of the nodes that
@@ -418,6 +454,33 @@ mod tests {
             assert_eq!(verdicts[1].is_last_resort, is_reported);
             assert_eq!(verdicts[1].awaits_operator_objects, states[0] != Known);
             assert_eq!(verdicts[0].unassigned.len(), 3 * usize::from(is_reported));
+        }
+    }
+
+    #[test]
+    fn credentials_are_required_once_half_of_the_storage_nodes_say_so() {
+        let (on, off) = (Some(true), Some(false));
+        for (values, is_required, reported) in [
+            ([off, off, off, on], false, 0),
+            ([on, off, off, off], false, 0),
+            ([on, on, off, off], true, 2),
+            ([on, None, None, off], true, 1),
+            ([on, on, on, on], true, 0),
+        ] {
+            let mut members = test_cluster_members(4);
+            members[3].is_storage_node = false;
+            for (member, value) in members.iter_mut().zip(values) {
+                member.settings.requires_credentials = value;
+            }
+            let verdict = compare_settings_with_all_members(&members[3], &members);
+            let found = (verdict.requires_credentials, verdict.findings.drift.len());
+            assert_eq!(found, (is_required, reported), "{values:?}");
+
+            members
+                .iter_mut()
+                .for_each(|it| it.settings.has_anonymous_roles = true);
+            let verdict = compare_settings_with_all_members(&members[3], &members);
+            assert!(verdict.banners.is_empty(), "{values:?}");
         }
     }
 

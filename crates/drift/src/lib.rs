@@ -206,6 +206,7 @@ impl ConfigComparison {
             tenancy: settings.tenancy_enabled,
             default_tenant: settings.default_tenant.to_string(),
             default_tenant_since: clock.now_ms(),
+            has_anonymous_roles: !settings.anonymous_roles.is_empty(),
             roles: selected_role_names([roles.scrape, roles.rule, roles.alert]),
             ..NodeSettings::default()
         };
@@ -266,6 +267,7 @@ impl ConfigComparison {
             // before the restart, so that the other nodes see no change.
             let mut local = self.local_settings.lock();
             (local.work, local.values) = (previous.work, previous.values);
+            local.requires_credentials = previous.requires_credentials;
             local.remembered_work = previous.remembered_work;
             local.shared_with_regions = previous.shared_with_regions;
             if local.default_tenant == previous.default_tenant {
@@ -314,6 +316,11 @@ impl ConfigComparison {
             }
         });
         join_all(acknowledgements).await;
+    }
+
+    /// Sets whether this node's HTTP clients need credentials.
+    pub fn set_requires_credentials(&self, are_required: bool) {
+        self.local_settings.lock().requires_credentials = Some(are_required);
     }
 
     /// Updates this node's settings from the active configuration. `reports` has the name of each
@@ -635,6 +642,8 @@ impl ConfigComparison {
             .set_tenancy_conflict(verdict.conflict.clone());
         self.readiness
             .set_shared_settings(verdict.report_to_regions.clone());
+        self.readiness
+            .set_cluster_requires_credentials(verdict.requires_credentials);
         replication.set_config_mismatches(verdict.findings.clone());
 
         for (sender, value) in [

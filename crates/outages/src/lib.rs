@@ -9,6 +9,7 @@
 //! | `periods`, `scraping` | the periods in which it stored and scraped |
 //! | `history` | learns of the periods that this node has not seen |
 //! | `senders` | observes which tenants have senders, and their backlogs |
+//! | `unauthorized` | shares which senders are rejected for lack of a role |
 //! | `waits` | computes the wait after each outage from all that |
 //! | `records` | what nodes share through the coordination store |
 //! | `regions` | probes other regions |
@@ -26,6 +27,7 @@ mod regions;
 mod scraping;
 mod senders;
 mod tracker;
+mod unauthorized;
 mod waits;
 
 pub use built_in_alerts::{AlertDestinations, AlertingRole, start_built_in_alerts};

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use api::{Notifications, Readiness};
+use api::{Notifications, Readiness, Rejections};
 use drift::RoleStatus;
 use model::seam::{Clock, KeyValueStore};
 use model::{LogLimit, TenantId};
@@ -58,6 +58,8 @@ pub struct Dependencies {
     pub readiness: Arc<Readiness>,
     /// Where a lost quorum is shown.
     pub notifications: Arc<Notifications>,
+    /// The writes that this node has rejected.
+    pub rejections: Arc<Rejections>,
 }
 
 /// The periods in which the cluster stored and scraped samples, and what senders did afterwards.
@@ -85,6 +87,7 @@ pub struct Tracker {
     /// Whether a backlog may be arriving. Otherwise the timestamps of writes are not inspected.
     pub(crate) is_recovering: AtomicBool,
     pub(crate) senders: Senders,
+    pub(crate) rejections: Arc<Rejections>,
 }
 
 impl Tracker {
@@ -114,6 +117,7 @@ impl Tracker {
             recorded_since: OnceLock::new(),
             is_recovering: AtomicBool::new(true),
             senders: Senders::default(),
+            rejections: dependencies.rejections,
         });
         registry.register(
             "isobar_outage_history_failures",
@@ -194,6 +198,7 @@ impl Tracker {
                     self.record_scraping_outages().await;
                 }
                 self.record_senders().await;
+                self.record_unauthorized_senders().await;
             }
             tokio::time::sleep(OBSERVE_INTERVAL).await;
         }

@@ -16,8 +16,9 @@ const CLOCK_WRONG: &str = "IsobarClockWrong";
 const SENDERS_MISSING: &str = "IsobarSendersMissing";
 const NODE_STALLED: &str = "IsobarNodeStalled";
 const NO_PROGRESS: &str = "IsobarNoProgress";
+const SENDERS_REJECTED: &str = "IsobarSendersRejected";
 /// The names of all built-in alerts.
-pub const NAMES: [&str; 7] = [
+pub const NAMES: [&str; 8] = [
     QUORUM_LOST,
     CANNOT_STORE,
     NO_NODE_FOR_ROLE,
@@ -25,6 +26,7 @@ pub const NAMES: [&str; 7] = [
     SENDERS_MISSING,
     NODE_STALLED,
     NO_PROGRESS,
+    SENDERS_REJECTED,
 ];
 
 /// The number of senders that an alert names.
@@ -233,6 +235,18 @@ impl Problem {
         let description = "Rules no longer wait for their samples, so alerts on them may resolve although the incident lasts. \
                            Check these senders and their queues.";
         Self::new(SENDERS_MISSING, summary, description)
+    }
+
+    /// Senders lack the role `write`. `rejections` has a sentence for each tenant.
+    pub fn senders_rejected(rejections: &[String], is_ongoing: bool) -> Self {
+        let shown = &rejections[..rejections.len().min(NAMED_SENDERS)];
+        let summary = format!("Isobar rejects samples or alerts: {}.", shown.join("; "));
+        let description = "Rules do not see these samples, and these alerts page nobody. Senders retry for a limited time. \
+                           Set the flag that the summary names, or stop the sender if it is not yours.";
+        Self {
+            is_recovering: !is_ongoing,
+            ..Self::new(SENDERS_REJECTED, summary, description)
+        }
     }
 
     /// Returns the name of the alert.

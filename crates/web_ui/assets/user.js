@@ -8,6 +8,7 @@ import { tenant } from "./tenant.js";
  * @property {string} name
  * @property {Record<string, string[] | null> | null} roles The tenants of each role, or null for all tenants. It is
  *   itself null while unknown; the server then decides.
+ * @property {string} [anonymous] Why a client without credentials is no administrator.
  * @property {{default: string, named: string | null}} [tenancy] `named` is the tenant that a proxy puts on all requests.
  */
 
@@ -48,6 +49,9 @@ export function hasRole(role) {
  */
 export function missingRole(role) {
   const tenants = user.roles?.[role];
+  if (user.anonymous) {
+    return `Requires the role ${role}: ${user.anonymous}. The operator can grant it with --web.anonymous-roles`;
+  }
   return `Requires the role ${role}${tenants ? `, which you have after selecting the tenant ${tenants.join(" or ")}` : ""}`;
 }
 

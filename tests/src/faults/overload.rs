@@ -244,7 +244,7 @@ pub(super) fn run_slow_clients(s: &mut Scenario) -> Result<u64> {
     slow.extend(open_tcp_connections_to_all_nodes(
         s,
         SLOW_CONNECTIONS,
-        "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n",
+        "POST /api/v1/write HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100000\r\n\r\n",
     )?);
     // Open only a few connections that never read, because each costs as much as a reading client
     // until the socket buffers are full.

@@ -520,6 +520,7 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     let flags = [
         config.as_str(),
         "--web.external-url=isobar.example",
+        "--web.anonymous-roles=admin",
         "--cluster.shards=2",
     ];
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;

@@ -2,6 +2,7 @@
 
 mod agent;
 mod alerting_nodes;
+mod anonymous;
 mod bootstrap;
 mod cardinality;
 mod cluster;

@@ -284,6 +284,7 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
     let flags = [
         "--config.file=prometheus.yml",
         "--web.external-url=http://isobar.example",
+        "--web.enable-remote-write-receiver",
     ];
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
 

@@ -17,6 +17,7 @@ isobar:
       - {match: {user: guest}, roles: [read, silence], tenants: [team]}
       - {match: {user: owner}, roles: [admin], tenants: [team]}
       - {match: {user: frontend}, roles: [admin], all_tenants: true}
+      - {match: {user: region}, roles: [silence], all_tenants: true}
 ";
 
 const RULE_GROUP: &str = "name: payments\nrules: [{alert: Down, expr: up == 0}]\n";
@@ -99,6 +100,12 @@ fn changes_are_attributed_to_their_user() -> Result<()> {
     // A multi-region frontend passes on the name that it has authenticated.
     let relayed = create_silence("frontend", "?new_id=00000000-0000-4000-8000-000000000000")?;
     ensure!(relayed["createdBy"] == "somebody", "{relayed}");
+    // The role `silence` is enough to pass a silence on, but not to vouch for a name.
+    let relayed = create_silence("region", "?new_id=00000000-0000-4000-8000-000000000001")?;
+    ensure!(
+        relayed["createdBy"] == "region" && relayed["annotations"]["on_behalf_of"] == "somebody",
+        "{relayed}"
+    );
 
     expect_status(
         &node,

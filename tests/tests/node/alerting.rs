@@ -31,6 +31,7 @@ fn start_node_with_alerting_config(dir: &Path, rules: &str, alertmanager: &str) 
     let flags = [
         format!("--config.file={}", dir.join("prometheus.yml").display()),
         "--web.external-url=http://isobar.example:9090/".to_owned(),
+        "--web.anonymous-roles=admin".to_owned(),
     ];
     Node::start(&dir.join("data"), &flags.each_ref().map(String::as_str))
 }

@@ -246,7 +246,7 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
     std::fs::write(
         &web,
         format!(
-            "basic_auth_users: {{alice: \"{}\", root: \"{}\"}}\nisobar: {{user_tenants: {{alice: [blue]}}}}\n",
+            "basic_auth_users: {{alice: \"{}\", root: \"{}\"}}\nisobar: {{user_tenants: {{alice: [blue], root: all}}}}\n",
             hash("a")?,
             hash("r")?
         ),

@@ -302,6 +302,17 @@ impl State {
         let is_held = |alert: &&crate::Alert| alert.expiry == crate::Expiry::Held;
         self.alerts.values().filter(is_held).cloned().collect()
     }
+
+    pub(crate) fn owners_of_posted_alerts(&self, except: &[&str]) -> BTreeSet<Option<String>> {
+        let is_posted = |alert: &&crate::Alert| {
+            matches!(
+                alert.expiry,
+                crate::Expiry::Open(_) | crate::Expiry::Renewed
+            ) && !except.contains(&alert.labels.get("alertname").unwrap_or_default())
+        };
+        let posted = self.alerts.values().filter(is_posted);
+        posted.map(|alert| alert.owner.clone()).collect()
+    }
 }
 
 /// Returns the firing alerts of rules among the persisted `records`.

@@ -1,4 +1,5 @@
-//! The admin API of the storage (`admin/tsdb/…`), behind `--web.enable-admin-api`.
+//! The admin API of the storage (`admin/tsdb/…`), behind `--web.enable-admin-api`. The operator
+//! token also allows a snapshot.
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
@@ -10,11 +11,12 @@ use query::{LocalRegion, REGION_LABEL};
 use crate::encode::push_json_string;
 use crate::error::ApiError;
 use crate::http::body::success_response;
+use crate::http::operator_token::ClusterAccess;
 use crate::options::parse_selectors;
 use crate::params::{Params, parse_go_bool};
 use crate::state::{ApiState, SharedState};
 
-pub(super) fn require_admin_api(state: &ApiState) -> Result<(), ApiError> {
+fn require_admin_api(state: &ApiState) -> Result<(), ApiError> {
     if state.settings.admin_enabled {
         Ok(())
     } else {
@@ -124,9 +126,9 @@ pub(crate) async fn get_erasure_status(State(state): SharedState) -> Result<Resp
 /// is accepted but has no effect: the newest samples are part of the database like all others.
 pub(crate) async fn create_snapshot(
     State(state): SharedState,
+    _: ClusterAccess,
     params: Params,
 ) -> Result<Response, ApiError> {
-    require_admin_api(&state)?;
     let text = params.get("skip_head");
     if !text.is_empty() && parse_go_bool(text).is_none() {
         let shown = truncate_for_message(text);

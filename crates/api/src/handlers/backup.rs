@@ -1,5 +1,5 @@
-//! The endpoints that `isobar tsdb backup` uses, behind `--web.enable-admin-api`. They export the
-//! data of all tenants.
+//! The endpoints that `isobar tsdb backup` uses, behind the operator token or
+//! `--web.enable-admin-api`. They export the data of all tenants.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use crate::endpoints::{POST, Parameter, ResponseMedia, RouteTable, required_quer
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
 use crate::http::body::{read_body_limited, success_response};
+use crate::http::operator_token::ClusterAccess;
 use crate::http::work_bounds::WorkBound;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
@@ -33,7 +34,7 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
             &[],
             ResponseMedia::Json,
             WorkBound::Operation,
-            "The Raft groups that a backup exports (--web.enable-admin-api)",
+            "The Raft groups that a backup exports (--web.enable-admin-api or the operator token)",
             post(serve_raft_groups_to_back_up),
         )
         .add_route(
@@ -42,7 +43,7 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
             GROUP,
             ResponseMedia::Bytes,
             WorkBound::Operation,
-            "Exports a Raft group for a backup (--web.enable-admin-api)",
+            "Exports a Raft group for a backup (--web.enable-admin-api or the operator token)",
             post(export_raft_group),
         )
         .add_route_with_status(
@@ -52,21 +53,23 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
             &[],
             ResponseMedia::Empty,
             WorkBound::Operation,
-            "Records that a backup is complete (--web.enable-admin-api)",
+            "Records that a backup is complete (--web.enable-admin-api or the operator token)",
             post(record_backup_completion),
         )
 }
 
-fn authorize_and_get_backup_exporter(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
-    super::admin::require_admin_api(state)?;
+fn backup_exporter(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
     state
         .storage
         .backup_source()
         .ok_or_else(|| ApiError::bad_data("this node belongs to no cluster"))
 }
 
-async fn serve_raft_groups_to_back_up(State(state): SharedState) -> Result<Response, ApiError> {
-    let plan = authorize_and_get_backup_exporter(&state)?
+async fn serve_raft_groups_to_back_up(
+    State(state): SharedState,
+    _: ClusterAccess,
+) -> Result<Response, ApiError> {
+    let plan = backup_exporter(&state)?
         .fetch_cluster_identity_and_raft_groups()
         .await?;
     Ok(success_response(|out| {
@@ -86,10 +89,11 @@ async fn serve_raft_groups_to_back_up(State(state): SharedState) -> Result<Respo
 /// little-endian.
 async fn export_raft_group(
     State(state): SharedState,
+    _: ClusterAccess,
     url: http::Uri,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let source = authorize_and_get_backup_exporter(&state)?;
+    let source = backup_exporter(&state)?;
     let group = Params::from_url(&url)?
         .get("group")
         .parse()
@@ -131,9 +135,10 @@ async fn export_raft_group(
         .into_response())
 }
 
-async fn record_backup_completion(State(state): SharedState) -> Result<Response, ApiError> {
-    authorize_and_get_backup_exporter(&state)?
-        .record_manual_backup()
-        .await?;
+async fn record_backup_completion(
+    State(state): SharedState,
+    _: ClusterAccess,
+) -> Result<Response, ApiError> {
+    backup_exporter(&state)?.record_manual_backup().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -10,9 +10,7 @@ pub(crate) mod grpc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use formats::otlp::response::{
-    StatusCode as RpcCode, encode_otlp_error_response, encode_otlp_partial_success_response,
-};
+use formats::otlp::response::{encode_otlp_error_response, encode_otlp_partial_success_response};
 use formats::otlp::{
     Context, OtlpEncoding, Settings, TranslatedRequest, otlp_encoding_from_content_type,
     translate_otlp_request,
@@ -77,8 +75,7 @@ pub(crate) async fn receive_otlp_metrics(State(state): SharedState, request: Req
         Ok(body) => (StatusCode::OK.into_response(), body),
         Err(error) => {
             record_otlp_failure(&sender, &error);
-            let body =
-                encode_otlp_error_response(encoding, grpc_code_for_error(&error), &error.message);
+            let body = encode_otlp_error_response(encoding, error.grpc_code(), &error.message);
             (error.into_text_response(), body)
         }
     };
@@ -90,17 +87,6 @@ pub(crate) async fn receive_otlp_metrics(State(state): SharedState, request: Req
         HeaderValue::from_static(encoding.media_type()),
     );
     Response::from_parts(parts, body.into())
-}
-
-fn grpc_code_for_error(error: &ApiError) -> RpcCode {
-    match error.http_status() {
-        StatusCode::SERVICE_UNAVAILABLE => RpcCode::Unavailable,
-        StatusCode::PAYLOAD_TOO_LARGE => RpcCode::ResourceExhausted,
-        StatusCode::FORBIDDEN => RpcCode::PermissionDenied,
-        StatusCode::UNSUPPORTED_MEDIA_TYPE => RpcCode::Unimplemented,
-        status if status.is_server_error() => RpcCode::Internal,
-        _ => RpcCode::InvalidArgument,
-    }
 }
 
 fn record_otlp_failure(sender: &Sender<'_>, error: &ApiError) {

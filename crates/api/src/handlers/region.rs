@@ -6,6 +6,7 @@ mod alerting_call;
 mod exemption;
 mod handshake;
 pub(crate) mod lists;
+mod roles;
 pub(crate) mod silence_repair;
 mod sources;
 pub(crate) mod stored_silences;
@@ -230,10 +231,15 @@ pub(crate) async fn get_region_status(State(state): SharedState, params: Params)
     let inspections = regions.iter().map(|region| async {
         // Inspect the store's configuration before probing its status, because the inspection can
         // reveal that its endpoints are not replicas of each other.
-        let warnings = region
+        let mut warnings = region
             .find_third_party_config_differences(&tenant, lookback_ms)
             .await;
-        (region.link.probe_region_endpoints(&tenant).await, warnings)
+        let (link, missing_roles) = futures::join!(
+            region.link.probe_region_endpoints(&tenant),
+            roles::describe_missing_roles(&state, region, &tenant)
+        );
+        warnings.extend(missing_roles);
+        (link, warnings)
     });
     let links = futures::future::join_all(inspections.collect::<Vec<_>>()).await;
 

@@ -11,8 +11,8 @@ use crate::http::web::Role;
 use crate::params::tenant_from_headers;
 use crate::state::SharedState;
 
-/// Returns the authenticated name, and for each role of the user its tenants, or null for all. With
-/// multi-tenancy, it also returns the default tenant and the one in the request's header.
+/// Returns the authenticated name, and for each role of the user its tenants, or null for all.
+/// `anonymous` says why a client without credentials is no administrator. With multi-tenancy, it also returns the default tenant and the one in the request's header.
 pub(crate) async fn get_user(State(state): SharedState, request: Request) -> Response {
     let caller = request.extensions().get::<Caller>();
     let mut roles = Map::new();
@@ -29,6 +29,9 @@ pub(crate) async fn get_user(State(state): SharedState, request: Request) -> Res
         .filter(|caller| caller.is_authenticated)
         .map_or("", |caller| &*caller.name);
     let mut data = json!({"name": name, "roles": roles});
+    if let Some(guest) = caller.and_then(|caller| caller.guest.as_ref()) {
+        data["anonymous"] = guest.describe().into();
+    }
     if state.settings.tenancy_enabled {
         let named = tenant_from_headers(request.headers()).ok().flatten();
         data["tenancy"] = json!({

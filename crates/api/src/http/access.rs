@@ -17,6 +17,7 @@ use model::TenantId;
 use model::regex::Regex;
 
 use super::alertmanager_conventions::is_proxied_silence_change;
+use super::anonymous::Guest;
 use super::audit::{
     AccessLog, AuditedParams, AuditedRequest, PendingChange, truncate_with_ellipsis,
 };
@@ -25,8 +26,9 @@ use super::web::Role;
 use super::web::grants::{Grant, union_of_tenants};
 use crate::error::{ApiError, ErrorKind};
 use crate::params::{names_tenant, resolve_request_tenant, tenant_from_headers};
-use crate::rejections::sender::record_write_failed_before_handler;
+use crate::rejections::sender::{record_unauthorized_sender, record_write_failed_before_handler};
 use crate::state::ApiState;
+use crate::write_protocol::{OTLP_GRPC_PATH, Protocol};
 
 /// The kind of access that an endpoint gives. It determines the authorization checks that follow
 /// authentication.
@@ -55,8 +57,8 @@ pub(crate) struct NodeWide;
 /// A request extension with the identity and origin of the client.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
-    /// The authenticated user, or else the name in the client certificate. Empty if authentication
-    /// is not required.
+    /// The authenticated user, or else the name in the verified client certificate. Empty for a
+    /// client without credentials.
     pub(crate) name: Arc<str>,
     /// Whether `name` was established by a password, a token or a trusted proxy.
     pub(crate) is_authenticated: bool,
@@ -65,6 +67,8 @@ pub(crate) struct Caller {
     pub(crate) tenants: Option<Arc<[TenantId]>>,
     /// The roles of the user, each with its tenants.
     pub(crate) grants: Arc<[Grant]>,
+    /// Set for a client without credentials that is not local.
+    pub(crate) guest: Option<Guest>,
     /// The client's address and port, and the `X-Forwarded-For` header if there is one.
     pub(crate) client: Arc<str>,
     /// The origin of a cross-site browser request.
@@ -83,11 +87,14 @@ impl Caller {
         let has_role = |grant: &&Grant| roles.iter().any(|role| grant.includes_role(*role));
         let grants: Vec<&Grant> = self.grants.iter().filter(has_role).collect();
         if grants.is_empty() {
-            let name = &self.name;
-            let role = roles.first().map_or("", |role| role.as_str());
-            return Err(http_forbidden_error(format!(
-                "user {name:?} lacks the role {role} (isobar.user_roles or mappings of the web configuration)"
-            )));
+            let (name, role) = (&self.name, roles.first().copied().unwrap_or(Role::Admin));
+            return Err(match &self.guest {
+                Some(guest) => guest.reject(role, None),
+                None => http_forbidden_error(format!(
+                    "user {name:?} lacks the role {} (isobar.user_roles or mappings of the web configuration)",
+                    role.as_str()
+                )),
+            });
         }
         Ok(Self {
             tenants: union_of_tenants(&grants),
@@ -240,6 +247,7 @@ fn accepted_roles(scope: AccessScope, request: &Parts) -> Option<&'static [Role]
         {
             return None;
         }
+        (AccessScope::Node, false) if has_operator_token(request) => &[Role::Read, Role::Admin],
         _ if path.starts_with("/api/v1/admin/") => &[Role::Admin],
         // Tools read what they are about to change.
         (AccessScope::Silences, true) => &[Role::Read, Role::Silence],
@@ -250,7 +258,6 @@ fn accepted_roles(scope: AccessScope, request: &Parts) -> Option<&'static [Role]
         (AccessScope::Silences, false) => &[Role::Silence],
         (AccessScope::Rules, false) => &[Role::Rules],
         (AccessScope::Dashboards, false) => &[Role::Dashboards],
-        (AccessScope::Node, false) if has_operator_token(request) => &[Role::Read, Role::Admin],
         (AccessScope::TenantAdmin | AccessScope::Node, false) => &[Role::Admin],
     })
 }
@@ -318,7 +325,12 @@ pub(crate) async fn authorize_request(
     next: Next,
 ) -> Response {
     let (mut parts, body) = request.into_parts();
-    let mut change = match check_access(scope, &mut parts) {
+    let roles = accepted_roles(scope, &parts);
+    if let Some(rejection) = roles.and_then(|roles| admit_or_reject_guest(scope, roles, &mut parts))
+    {
+        return rejection;
+    }
+    let mut change = match check_access(scope, roles, &mut parts) {
         Ok(change) => change,
         Err(error) => {
             if scope == AccessScope::TenantWrite {
@@ -349,6 +361,42 @@ pub(crate) async fn authorize_request(
     response
 }
 
+/// Returns the protocol of a request by which a sender delivers samples or alerts.
+fn protocol_of_sender(scope: AccessScope, request: &Parts) -> Option<Protocol> {
+    let path = request.uri.path();
+    let protocol = Protocol::from_path(path)
+        .or_else(|| path.ends_with("/api/v2/alerts").then_some(Protocol::Alerts));
+    protocol.filter(|_| scope == AccessScope::TenantWrite && request.method == Method::POST)
+}
+
+/// Handles a guest that has none of `roles`: lends it those if a flag opens this route, and returns
+/// the response if it is a sender. The check of roles rejects any other.
+fn admit_or_reject_guest(
+    scope: AccessScope,
+    roles: &[Role],
+    request: &mut Parts,
+) -> Option<Response> {
+    let protocol = protocol_of_sender(scope, request);
+    let caller = request.extensions.get_mut::<Caller>()?;
+    let guest = caller.guest.as_ref()?;
+    let has_role = |grant: &Grant| roles.iter().any(|role| grant.includes_role(*role));
+    if caller.grants.iter().any(has_role) {
+        return None;
+    }
+    if guest.is_admitted_without_role(request.uri.path(), protocol) {
+        let (roles, tenants) = (roles.to_vec(), None);
+        caller.grants = [Grant { roles, tenants }].into();
+        return None;
+    }
+    let protocol = protocol?;
+    let error = guest.reject(Role::Write, Some(protocol));
+    record_unauthorized_sender(request, protocol, &error);
+    Some(match request.uri.path() {
+        OTLP_GRPC_PATH => error.into_grpc_response(),
+        _ => error.into_text_response(),
+    })
+}
+
 /// Describes a request for the audit log if it names a tenant that its user may not use.
 fn describe_foreign_tenant(request: &Parts) -> Option<(Arc<AccessLog>, AuditedRequest)> {
     let caller = request.extensions.get::<Caller>()?;
@@ -365,12 +413,13 @@ fn describe_foreign_tenant(request: &Parts) -> Option<(Arc<AccessLog>, AuditedRe
 /// Checks that the request is allowed. Returns its line for the audit log if it is a change.
 fn check_access(
     scope: AccessScope,
+    roles: Option<&[Role]>,
     request: &mut Parts,
 ) -> Result<Option<PendingChange>, ApiError> {
     if scope == AccessScope::Node {
         request.extensions.insert(NodeWide);
     }
-    if let Some(roles) = accepted_roles(scope, request) {
+    if let Some(roles) = roles {
         require_one_of_roles(request, roles)?;
     }
     let is_change = scope != AccessScope::TenantRead && !is_read_only_method(&request.method);

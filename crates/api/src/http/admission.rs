@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use http::{StatusCode, header};
 
 use super::access::{Caller, detect_cross_site_origin, is_read_only_method};
+use super::anonymous;
 use super::audit::AccessLog;
 use super::listen::{ClientAddress, ClientCertificate};
 use super::web::failure::{AuthFailure, FailureReason};
@@ -162,7 +163,14 @@ async fn rate_limit_and_authenticate_request(
 
     let client: Arc<str> = format_client_address(request).into();
     let is_authenticated = web.settings().requires_credentials();
-    let (name, grants): (Arc<str>, _) = if is_authenticated {
+    let certificate = request.extensions().get::<ClientCertificate>();
+    let for_all_tenants = |roles| {
+        vec![Grant {
+            roles,
+            tenants: None,
+        }]
+    };
+    let (name, grants, guest): (Arc<str>, _, _) = if is_authenticated {
         let peer = request.extensions().get::<ClientAddress>();
         let peer = peer.map(|peer| peer.0.ip());
         let fetch_failures = &guard.state.metrics.jwt_key_fetch_failures;
@@ -171,15 +179,12 @@ async fn rate_limit_and_authenticate_request(
             .await;
         let (user, grants) = outcome
             .map_err(|failure| guard.reject_unauthenticated_request(web, request, &failure))?;
-        (user.into(), grants)
+        (user.into(), grants, None)
+    } else if let Some(ClientCertificate(name)) = certificate {
+        (Arc::clone(name), for_all_tenants(vec![Role::Admin]), None)
     } else {
-        let certificate = request.extensions().get::<ClientCertificate>();
-        let name = certificate.map_or("".into(), |certificate| Arc::clone(&certificate.0));
-        let everything = Grant {
-            roles: vec![Role::Admin],
-            tenants: None,
-        };
-        (name, vec![everything])
+        let (roles, guest) = anonymous::admit(&guard.state, request);
+        ("".into(), for_all_tenants(roles), guest)
     };
 
     let authority = request.uri().authority().map(http::uri::Authority::as_str);
@@ -202,6 +207,7 @@ async fn rate_limit_and_authenticate_request(
         is_authenticated,
         tenants: union_of_tenants(&Vec::from_iter(&grants)),
         grants: grants.into(),
+        guest,
         client,
         cross_site_origin,
         access_log,

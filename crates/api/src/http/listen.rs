@@ -35,15 +35,30 @@ use crate::metrics::{ApiMetrics, ReasonLabel};
 
 /// Returns the TLS configuration. It is called for each handshake, so that new certificates take
 /// effect immediately.
-pub type TlsSource = Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
+pub type TlsSource = Arc<dyn Fn() -> ServerTls + Send + Sync>;
+
+/// The TLS configuration of a handshake.
+#[derive(Clone)]
+pub struct ServerTls {
+    pub(crate) config: Arc<ServerConfig>,
+    /// Whether a client certificate that the handshake accepts has been verified.
+    pub(crate) verifies_clients: bool,
+}
 
 /// A request extension with the peer address of the connection.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAddress(pub SocketAddr);
 
-/// A request extension with the name in the client's certificate.
+/// A request extension with the address of the listener that accepted the connection.
+#[derive(Clone, Copy, Debug)]
+pub struct ListenAddress(pub SocketAddr);
+
+/// A request extension with the name in the client's verified certificate.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientCertificate(pub(crate) Arc<str>);
+
+/// The client and the listener of a connection.
+type Ends = (SocketAddr, ListenAddress);
 
 /// The maximum number of headers in a request.
 const MAX_HEADERS: usize = 500;
@@ -188,6 +203,7 @@ async fn accept_http_connections_until_shutdown(
     shared: Arc<Shared>,
     listener: TcpListener,
 ) -> io::Result<()> {
+    let listen_address = ListenAddress(listener.local_addr()?);
     loop {
         let accepted = tokio::select! {
             () = shared.shutdown.cancelled() => return Ok(()),
@@ -204,7 +220,7 @@ async fn accept_http_connections_until_shutdown(
                 let task = serve_connection_until_closed_or_evicted(
                     Arc::clone(&shared),
                     stream,
-                    client,
+                    (client, listen_address),
                     permit,
                 );
                 shared.tasks.spawn(task);
@@ -254,7 +270,7 @@ fn is_connection_error(error: &io::Error) -> bool {
 async fn serve_connection_until_closed_or_evicted(
     shared: Arc<Shared>,
     stream: TcpStream,
-    client: SocketAddr,
+    ends: Ends,
     _permit: OwnedSemaphorePermit,
 ) {
     struct ConnectionGaugeGuard<'a>(&'a ApiMetrics);
@@ -272,7 +288,7 @@ async fn serve_connection_until_closed_or_evicted(
 
     let connection = Arc::new(shared.connections.register_connection());
     let reason = tokio::select! {
-        () = serve_http_after_optional_tls_handshake(&shared, stream, client, &connection) => return,
+        () = serve_http_after_optional_tls_handshake(&shared, stream, ends, &connection) => return,
         () = connection.wait_for_eviction() => "idle",
         () = connection.wait_for_read_timeout(shared.limits.response_timeout) => "unread",
     };
@@ -286,14 +302,15 @@ async fn serve_connection_until_closed_or_evicted(
 async fn serve_http_after_optional_tls_handshake(
     shared: &Shared,
     stream: TcpStream,
-    client: SocketAddr,
+    ends @ (client, _): Ends,
     connection: &Arc<Connection>,
 ) {
     let Some(tls) = &shared.tls else {
-        return serve_http(shared, stream, client, None, connection).await;
+        return serve_http(shared, stream, ends, None, connection).await;
     };
     let timeout = shared.limits.head_timeout.min(Duration::from_secs(10));
-    match tokio::time::timeout(timeout, TlsAcceptor::from(tls()).accept(stream)).await {
+    let tls = tls();
+    match tokio::time::timeout(timeout, TlsAcceptor::from(tls.config).accept(stream)).await {
         Ok(Ok(stream)) => {
             let peer_certificate = stream
                 .get_ref()
@@ -301,8 +318,9 @@ async fn serve_http_after_optional_tls_handshake(
                 .peer_certificates()
                 .and_then(<[_]>::first);
             let certificate = peer_certificate
+                .filter(|_| tls.verifies_clients)
                 .map(|der| ClientCertificate(certs::certificate_display_name(der).into()));
-            serve_http(shared, stream, client, certificate, connection).await;
+            serve_http(shared, stream, ends, certificate, connection).await;
         }
         Ok(Err(error)) => {
             // A rustls error means a rejected certificate or version. Otherwise the client
@@ -337,7 +355,7 @@ async fn serve_http_after_optional_tls_handshake(
 async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     shared: &Shared,
     stream: S,
-    client: SocketAddr,
+    (client, listen_address): Ends,
     certificate: Option<ClientCertificate>,
     tracked: &Arc<Connection>,
 ) {
@@ -365,6 +383,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     };
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(ClientAddress(client));
+        request.extensions_mut().insert(listen_address);
         request.extensions_mut().insert(Arc::clone(&shares));
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());

@@ -1,5 +1,6 @@
 //! The operator token: a random file in the data directory. Whoever can read it can also read and
-//! delete the node's data, so it allows cluster operations without `--web.enable-admin-api`.
+//! delete the node's data, so it allows cluster operations, backups and snapshots without
+//! `--web.enable-admin-api`.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -16,6 +17,12 @@ use crate::error::{ApiError, ErrorKind};
 use crate::state::ApiState;
 
 const HEADER: &str = "x-isobar-operator-token";
+/// The beginnings of the paths on which the token counts.
+const PATHS: [&str; 3] = [
+    "/api/v1/cluster/",
+    "/api/v1/admin/tsdb/backup/",
+    "/api/v1/admin/tsdb/snapshot",
+];
 const RANDOM_BYTES: usize = 32;
 
 /// The operator token of this node.
@@ -53,11 +60,11 @@ impl OperatorToken {
     }
 }
 
-/// Whether `request` is for a cluster operation, and has this node's token.
+/// Whether `request` is for an operation that the token allows, and has this node's token.
 pub(super) fn has_operator_token(request: &Parts) -> bool {
     let state = request.extensions.get::<Arc<ApiState>>();
     let expected = state.and_then(|state| state.settings.operator_token.as_ref());
-    request.uri.path().starts_with("/api/v1/cluster/")
+    PATHS.iter().any(|it| request.uri.path().starts_with(it))
         && expected
             .zip(request.headers.get(HEADER))
             .is_some_and(|(expected, sent)| {
@@ -66,7 +73,7 @@ pub(super) fn has_operator_token(request: &Parts) -> bool {
             })
 }
 
-/// The permission to change the cluster, through the admin API or the operator token.
+/// The permission to change or back up the cluster, through the admin API or the operator token.
 pub(crate) struct ClusterAccess {
     is_admin: bool,
 }

@@ -26,6 +26,7 @@ use model::TenantId;
 use prometheus_client::metrics::counter::Counter;
 use tokio_rustls::rustls::ServerConfig;
 
+use super::listen::ServerTls;
 use super::token_bucket::TokenBucket;
 use failure::{AuthFailure, FailureReason};
 use grants::Grant;
@@ -64,11 +65,11 @@ pub struct WebSettings {
     /// The SHA-256 hashes of bearer tokens in lowercase hexadecimal, by the user name that each
     /// token authenticates.
     pub tokens: BTreeMap<String, String>,
-    /// The roles of each user. A user that is not listed has all roles.
+    /// The roles of each user. If this is empty, all users have all roles.
     pub user_roles: BTreeMap<String, Vec<Role>>,
-    /// The allowed tenants of each tenant-restricted user; no list may be empty. Users that are not
-    /// listed may use all tenants.
-    pub user_tenants: BTreeMap<String, Vec<TenantId>>,
+    /// The tenants of each user, or `None` for all; no list may be empty. If this is empty, all
+    /// users may use all tenants.
+    pub user_tenants: BTreeMap<String, Option<Vec<TenantId>>>,
     /// The issuers whose JWTs are accepted as bearer tokens.
     pub jwt_issuers: Vec<JwtIssuer>,
     /// The proxy whose identity headers are accepted.
@@ -106,6 +107,11 @@ impl Role {
         Self::Admin,
     ];
 
+    /// Returns the role with this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|role| role.as_str() == name)
+    }
+
     /// Returns the name of the role in the web configuration file.
     pub fn as_str(self) -> &'static str {
         ["read", "write", "silence", "rules", "dashboards", "admin"][self as usize]
@@ -119,6 +125,33 @@ impl WebSettings {
             || !self.tokens.is_empty()
             || !self.jwt_issuers.is_empty()
             || self.trusted_proxy.is_some()
+    }
+
+    /// Whether every client needs credentials or a verified certificate.
+    pub fn rejects_anonymous_clients(&self) -> bool {
+        self.requires_credentials()
+            || (self.tls.as_ref())
+                .is_some_and(|tls| tls.client_auth == ClientAuth::RequireAndVerifyClientCert)
+    }
+
+    /// Fails if a list of roles or tenants lacks a user, who would otherwise get everything.
+    fn check_all_users_are_listed(&self) -> Result<(), String> {
+        fn unlisted<T>(settings: &WebSettings, list: &BTreeMap<String, T>) -> Option<String> {
+            let users = settings.users.keys().chain(settings.tokens.keys());
+            let missing = users.filter(|user| !list.is_empty() && !list.contains_key(*user));
+            let names = Vec::from_iter(missing.map(|user| format!("{user:?}")));
+            (!names.is_empty()).then(|| names.join(", "))
+        }
+        let of_roles = unlisted(self, &self.user_roles).map(|names| {
+            format!("isobar.user_roles lacks {names}: list the roles of every user and token, such as [read] or [admin]")
+        });
+        let of_tenants = unlisted(self, &self.user_tenants).map(|names| {
+            format!("isobar.user_tenants lacks {names}: list the tenants of every user and token, or write all")
+        });
+        match Vec::from_iter(of_roles.into_iter().chain(of_tenants)) {
+            problems if problems.is_empty() => Ok(()),
+            problems => Err(problems.join("; ")),
+        }
     }
 
     /// Whether the user `name` has a password or a bearer token.
@@ -211,20 +244,18 @@ impl Web {
             .filter(|(interval, _)| !interval.is_zero());
         let rate = rate.map(|(interval, burst)| TokenBucket::new(interval, burst));
 
-        if let Some((user, _)) = settings
-            .user_tenants
-            .iter()
-            .find(|(user, user_tenants)| user_tenants.is_empty() || !settings.has_user(user))
-        {
+        if let Some((user, _)) = settings.user_tenants.iter().find(|(user, tenants)| {
+            tenants.as_ref().is_some_and(Vec::is_empty) || !settings.has_user(user)
+        }) {
             return Err(format!(
                 "user {user:?} is listed with tenants, but has no password or an empty tenant list"
             ));
         }
 
-        let tenants = settings
-            .user_tenants
-            .iter()
-            .map(|(user, user_tenants)| (user.clone(), user_tenants.as_slice().into()));
+        settings.check_all_users_are_listed()?;
+
+        let tenants = (settings.user_tenants.iter())
+            .filter_map(|(user, tenants)| Some((user.clone(), tenants.as_deref()?.into())));
         let tenants = tenants.collect();
         let names_by_token = settings
             .tokens
@@ -332,8 +363,16 @@ impl Web {
     }
 
     /// Returns the TLS configuration for the next handshake, if TLS is enabled.
-    pub fn tls_config(&self) -> Option<Arc<ServerConfig>> {
-        self.tls.clone()
+    pub fn tls_config(&self) -> Option<ServerTls> {
+        let (config, settings) = self.tls.clone().zip(self.settings.tls.as_ref())?;
+        let verifies_clients = matches!(
+            settings.client_auth,
+            ClientAuth::VerifyClientCertIfGiven | ClientAuth::RequireAndVerifyClientCert
+        );
+        Some(ServerTls {
+            config,
+            verifies_clients,
+        })
     }
 }
 

@@ -10,10 +10,11 @@ use model::seam::{RejectReason, WriteReport};
 use model::text::first_chars;
 
 use super::RejectionKey;
+use super::unauthorized::NO_ROLE;
 use crate::error::ApiError;
 use crate::http::access::Caller;
 use crate::http::listen::ClientAddress;
-use crate::metrics::ProtocolLabel;
+use crate::metrics::{ProtocolLabel, ReasonLabel};
 use crate::params::{TENANT_HEADERS, resolve_request_tenant};
 use crate::state::ApiState;
 use crate::write_protocol::Protocol;
@@ -70,6 +71,22 @@ pub(crate) fn record_write_failed_before_handler(request: &Parts, error: &ApiErr
             protocol,
         };
         sender.record_failed_write_request(error);
+    }
+}
+
+/// Records that the samples or alerts of a client without credentials are rejected with `error`.
+pub(crate) fn record_unauthorized_sender(request: &Parts, protocol: Protocol, error: &ApiError) {
+    if let Some(state) = request.extensions.get::<Arc<ApiState>>() {
+        let failures = &state.metrics.authentication_failures;
+        failures
+            .get_or_create(&ReasonLabel { reason: NO_ROLE })
+            .inc();
+        let sender = Sender {
+            state,
+            request,
+            protocol,
+        };
+        sender.record_and_log_rejection(NO_ROLE, 0, &error.message, false);
     }
 }
 

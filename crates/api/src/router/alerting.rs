@@ -238,6 +238,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             "Internal endpoint for regions that evaluate the same global rules",
             serve_on_lease_holder(MethodFilter::GET, get(region::get_alerting_state)),
         )
+        .with_access_scope(AccessScope::Silences)
         .add_route(
             "/api/v1/region/silences",
             GET_OR_POST,
@@ -245,12 +246,13 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             ResponseMedia::Json,
             WorkBound::List,
             "Internal endpoint by which a frontend delivers the changes of silences that a region has missed",
-            serve_on_lease_holder(
-                MethodFilter::GET.or(MethodFilter::POST),
+            attribute_changes(GET_OR_POST_FILTER, serve_on_lease_holder(
+                GET_OR_POST_FILTER,
                 get(region::stored_silences::list_region_silences)
                     .post(region::stored_silences::store_silence_updates_missed_by_region),
-            ),
+            )),
         )
+        .with_access_scope(AccessScope::TenantAdmin)
 }
 
 /// Returns the routes that the holder of the alerting lease serves.

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic like tests")]
 
 mod alertmanager;
+mod anonymous;
 mod connections;
 mod endpoints;
 mod operate;

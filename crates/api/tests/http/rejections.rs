@@ -191,7 +191,11 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
     let users = ["alice", "admin"]
         .map(|name| (name.to_owned(), bcrypt::hash("secret", 4).unwrap()))
         .into();
-    let user_tenants = [("alice".to_owned(), vec![TenantId::new("a").unwrap()])].into();
+    let user_tenants = [
+        ("alice".to_owned(), Some(vec![TenantId::new("a").unwrap()])),
+        ("admin".to_owned(), None),
+    ]
+    .into();
     server.web.store(Arc::new(
         Web::new(WebSettings {
             users,

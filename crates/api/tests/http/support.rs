@@ -603,7 +603,23 @@ pub(crate) fn build_test_server_with_defaults() -> Server {
     build_test_server_with_settings(Settings::default(), query::Config::default())
 }
 
+/// Builds a server on which every client without credentials is an administrator.
 pub(crate) fn build_test_server_with_settings(settings: Settings, config: query::Config) -> Server {
+    let anonymous_roles = vec![api::AnonymousRoles {
+        address: None,
+        roles: vec![api::web::Role::Admin],
+    }];
+    let settings = Settings {
+        anonymous_roles,
+        ..settings
+    };
+    build_test_server_with_exact_settings(settings, config)
+}
+
+pub(crate) fn build_test_server_with_exact_settings(
+    settings: Settings,
+    config: query::Config,
+) -> Server {
     let mut registry = Registry::default();
     let reader = Arc::new(Reader {
         shards: build_test_shards(),

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion, version};
 use tokio_util::sync::CancellationToken;
 
-use crate::support::build_test_server_with_defaults;
+use crate::support::build_test_server_with_exact_settings;
 
 /// A certificate authority and its certificate in PEM.
 struct Authority(Issuer<'static, KeyPair>, String);
@@ -70,7 +70,7 @@ fn web_config_with_tls(tls: TlsServerSettings) -> Web {
 }
 
 async fn listen_with_tls(tls: TlsServerSettings) -> ListeningServer {
-    let inner = build_test_server_with_defaults();
+    let inner = build_test_server_with_exact_settings(Default::default(), Default::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let source: WebSource = Arc::new(ArcSwap::from_pointee(web_config_with_tls(tls)));
@@ -97,6 +97,16 @@ async fn listen_with_tls(tls: TlsServerSettings) -> ListeningServer {
 /// Sends a request over TLS. Returns the status line and the negotiated ALPN protocol, or the error
 /// if there is no response.
 async fn send_https_request(
+    server: &ListeningServer,
+    ca: &Authority,
+    client: Option<&CertifiedKey>,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Result<(String, Option<Vec<u8>>), String> {
+    get_over_tls("/-/healthy", server, ca, client, versions).await
+}
+
+async fn get_over_tls(
+    path: &str,
     server: &ListeningServer,
     ca: &Authority,
     client: Option<&CertifiedKey>,
@@ -131,7 +141,9 @@ async fn send_https_request(
         .map_err(fail)?;
 
     stream
-        .write_all(b"GET /-/healthy HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
+        .write_all(
+            format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes(),
+        )
         .await
         .map_err(fail)?;
     let mut response = String::new();
@@ -249,6 +261,19 @@ async fn client_certificates_are_checked_against_the_ca_and_allowed_names() {
             assert_eq!(
                 result.is_ok_and(|(head, _)| head == "HTTP/1.1 200 OK"),
                 expected,
+                "{client_auth:?}"
+            );
+
+            // Only a verified certificate is a credential.
+            let verifies = matches!(
+                client_auth,
+                ClientAuth::RequireAndVerifyClientCert | ClientAuth::VerifyClientCertIfGiven
+            );
+            let path = "/api/v1/status/reload";
+            let result = get_over_tls(path, &listening, &ca, *client, BOTH_VERSIONS).await;
+            assert_eq!(
+                result.is_ok_and(|(head, _)| head == "HTTP/1.1 200 OK"),
+                expected && verifies && client.is_some(),
                 "{client_auth:?}"
             );
         }

@@ -284,7 +284,7 @@ async fn users_are_restricted_to_their_tenants() {
     };
     let server = build_test_server_with_settings(settings.clone(), Default::default());
     let restricted_to = |names: &[&str]| WebSettings {
-        user_tenants: [("alice".to_owned(), tenant_ids(names))].into(),
+        user_tenants: [("alice".to_owned(), Some(tenant_ids(names)))].into(),
         ..web_settings_with_test_user()
     };
     let delete = "/api/v1/admin/tsdb/delete_series?match[]=up";
@@ -543,6 +543,10 @@ async fn the_operator_token_allows_cluster_operations_but_no_deletion() {
                 403,
             ),
             ("cluster/release_snapshot?name=2026", VALID_AUTH, token, 403),
+            ("admin/tsdb/snapshot", VALID_AUTH, token, 200),
+            ("admin/tsdb/snapshot", VALID_AUTH, "", 403),
+            ("admin/tsdb/backup/plan", VALID_AUTH, "", 403),
+            ("admin/tsdb/clean_tombstones", VALID_AUTH, token, 403),
             (
                 "admin/tsdb/delete_series?match[]=up",
                 VALID_AUTH,

@@ -45,7 +45,7 @@ struct LocationArgs {
     disable_version_flag = true
 )]
 struct BackupCommand {
-    /// A node of the cluster that runs with --web.enable-admin-api.
+    /// A node of the cluster.
     #[arg(long, value_name = "URL", default_value_t = crate::connection::default_server())]
     server: String,
     /// HTTP client configuration file for the server (TLS, credentials, headers), in the format of
@@ -55,6 +55,10 @@ struct BackupCommand {
     /// Header to send to the server; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
+    /// The file operator.token in the data directory of that node. It is not needed if the node
+    /// runs with --web.enable-admin-api and the client has the role admin.
+    #[arg(long = "token-file", value_name = "FILE")]
+    token_file: Option<PathBuf>,
     /// Read back all backups, and upload corrupt objects again. Fails if an older backup cannot be
     /// repaired.
     #[arg(long)]
@@ -153,11 +157,11 @@ pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
     };
 
     run_with_backup_location(&command.destination, async |destination| {
-        let server = client::BackupClient::new(
-            &command.server,
-            command.http_config.as_deref(),
-            &command.headers,
-        )?;
+        let token = crate::connection::token_header(&command.server, command.token_file.as_deref());
+        let mut headers = command.headers.clone();
+        headers.extend(token.map_err(Failure::invalid)?);
+        let server =
+            client::BackupClient::new(&command.server, command.http_config.as_deref(), &headers)?;
         let repository = Repository::open_or_create(destination)?;
         let verify_fraction = if command.verify { 1.0 } else { 0.0 };
         let now_ms = SystemClock::new().now_ms();

@@ -46,11 +46,6 @@ const IGNORED_FLAGS: &[(&str, &str)] = &[
     ),
     ("web.console.", "consoles are not supported"),
     ("web.user-assets", "the web UI has no user assets"),
-    (
-        "web.enable-remote-write-receiver",
-        "the receiver is always enabled",
-    ),
-    ("web.enable-otlp-receiver", "the receiver is always enabled"),
     ("web.remote-write-receiver.", "accepted messages are fixed"),
     ("web.page-title", "the title is fixed"),
     (
@@ -66,11 +61,7 @@ const IGNORED_FLAGS: &[(&str, &str)] = &[
 ];
 
 /// Ignored flags that ask for what Isobar always does. Only their `--no-` forms cause a warning.
-const ALWAYS_ON_FLAGS: &[&str] = &[
-    "alertmanager.drain-notification-queue-on-shutdown",
-    "web.enable-otlp-receiver",
-    "web.enable-remote-write-receiver",
-];
+const ALWAYS_ON_FLAGS: &[&str] = &["alertmanager.drain-notification-queue-on-shutdown"];
 
 /// Integer flags for which Prometheus also accepts floating-point notation, such as `5e7`.
 const INTEGER_FLAGS: &[&str] = &[

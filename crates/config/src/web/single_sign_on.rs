@@ -16,6 +16,9 @@ use crate::http::read_http_client_config;
 use crate::read_text_file;
 use crate::section::Section;
 
+/// Google's issuer, which its tokens name with or without the scheme.
+const GOOGLE: &str = "accounts.google.com";
+
 pub(super) fn read_jwt_issuers(isobar_block: &mut Section<'_>) -> Vec<JwtIssuer> {
     let mut issuers: Vec<JwtIssuer> = Vec::new();
     isobar_block.read_subsections("jwt", "isobar.jwt: empty entry", |mut section| {
@@ -46,14 +49,26 @@ fn read_jwt_issuer(section: &mut Section<'_>) -> JwtIssuer {
     let mut http = read_http_client_config(section, true);
     // A redirect could lead to plain HTTP, so following one must be requested.
     http.follow_redirects &= section.has_value("follow_redirects");
+    let mappings = read_mappings(section, "isobar.jwt", None);
+    if issuer.trim_start_matches("https://") == GOOGLE && !mappings.iter().all(names_accounts) {
+        let message = "isobar.jwt: anyone with a Google account can get a token, so every mapping \
+                       of this issuer must match values of hd, email or sub";
+        section.report_validation_error("mappings", message);
+    }
     JwtIssuer {
         keys: read_key_source(section, &issuer),
         user_claim: section.read_text("user_claim").unwrap_or("sub".into()),
-        mappings: read_mappings(section, "isobar.jwt", None),
+        mappings,
         issuer,
         audiences,
         http,
     }
+}
+
+/// Whether `mapping` is limited to a domain or to some accounts.
+fn names_accounts(mapping: &Mapping) -> bool {
+    let values = ["hd", "email", "sub"].map(|claim| mapping.conditions.get(claim));
+    (values.into_iter().flatten()).any(|values| values.iter().all(|value| value != "*"))
 }
 
 fn read_key_source(section: &mut Section<'_>, issuer: &str) -> KeySource {
@@ -262,6 +277,22 @@ mod tests {
         assert_eq!(mapping.tenants, MappedTenants::FromClaim("org".into()));
         let proxy = settings.trusted_proxy.unwrap();
         assert_eq!(proxy.mappings[0].tenants, MappedTenants::All);
+    }
+
+    #[test]
+    fn a_mapping_for_google_must_name_a_domain_or_accounts() {
+        for (condition, is_accepted) in [
+            ("hd: example.com", true),
+            ("email: [a@example.com], email_verified: true", true),
+            ("email: '*'", false),
+            ("email_verified: true", false),
+        ] {
+            let outcome = parse_isobar_block(&format!(
+                "jwt: [{{issuer: 'https://accounts.google.com', audiences: [a], mappings: \
+                 [{{match: {{{condition}}}, roles: [read], all_tenants: true}}]}}]"
+            ));
+            assert_eq!(outcome.is_ok(), is_accepted, "{condition}: {outcome:?}");
+        }
     }
 
     #[test]

@@ -668,7 +668,8 @@ impl RegionLink for Link {
             // polled, even in regions that do not serve them.
             is_uncounted: ["silences", "catalog", "definitions"]
                 .iter()
-                .any(|name| path.starts_with(&format!("{REGION_API_PATH}/{name}"))),
+                .any(|name| path.starts_with(&format!("{REGION_API_PATH}/{name}")))
+                || path == "/api/v1/status/user",
             method,
             path,
             headers: vec![(

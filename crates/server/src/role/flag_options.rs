@@ -42,6 +42,10 @@ pub(super) fn api_settings(
         cors_origin,
         lifecycle_enabled: flags.enable_lifecycle,
         admin_enabled: flags.enable_admin_api,
+        remote_write_receiver_enabled: flags.enable_remote_write_receiver,
+        otlp_receiver_enabled: flags.enable_otlp_receiver,
+        anonymous_roles: flags.anonymous_roles.clone(),
+        is_published: is_published(&flags.external_url),
         tenancy_enabled: tenancy,
         default_tenant: default_tenant.unwrap_or_else(TenantId::anonymous),
         // Percent-encoding at most triples the length of a query.
@@ -60,6 +64,13 @@ pub(super) fn api_settings(
         memory_bytes: sizes.memory,
         ..Settings::default()
     })
+}
+
+/// Whether an external URL names a host that is not local. One that is only a path names none.
+fn is_published(url: &str) -> bool {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let authority = rest.split('/').next().unwrap_or(rest);
+    !authority.is_empty() && !api::is_local_host(authority)
 }
 
 /// Returns the memory request that the Helm chart passes. It is not a flag, so that the chart also
@@ -317,6 +328,18 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
             "storage.remote.read-max-bytes-in-frame",
             flags.read_frame_bytes.to_string(),
         ),
+        (
+            "web.anonymous-roles",
+            Vec::from_iter(flags.anonymous_roles.iter().map(ToString::to_string)).join(" "),
+        ),
+        (
+            "web.enable-remote-write-receiver",
+            flags.enable_remote_write_receiver.to_string(),
+        ),
+        (
+            "web.enable-otlp-receiver",
+            flags.enable_otlp_receiver.to_string(),
+        ),
         ("web.enable-lifecycle", flags.enable_lifecycle.to_string()),
         ("web.enable-admin-api", flags.enable_admin_api.to_string()),
         ("web.cors.origin", flags.cors_origin.clone()),
@@ -371,6 +394,20 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_external_url_with_another_host_publishes_the_node() {
+        for url in ["", "/prom", "http://localhost:8080/prom", "https://[::1]"] {
+            assert!(!is_published(url), "{url}");
+        }
+        for url in [
+            "https://example.org/localhost",
+            "example.org",
+            "http://10.0.0.1:1",
+        ] {
+            assert!(is_published(url), "{url}");
+        }
+    }
 
     #[test]
     fn url_paths_have_a_leading_but_no_trailing_slash() {

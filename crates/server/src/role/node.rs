@@ -86,6 +86,7 @@ struct RunningNode {
     restore_guard: Arc<RestoreGuard>,
     reload_state: Arc<ReloadState>,
     notifications: Arc<Notifications>,
+    rejections: Arc<api::Rejections>,
     web: WebSource,
     clock: Arc<dyn Clock>,
     /// The fingerprint of the configuration file when it was first read, if auto-reload is enabled.

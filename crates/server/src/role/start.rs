@@ -92,11 +92,21 @@ pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Start
         api: flags.listen.iter().map(bind).collect::<Result<_>>()?,
         probes: flags.probe_address.as_ref().map(bind).transpose()?,
     };
-    flags.listen = listeners
-        .api
-        .iter()
-        .filter_map(|listener| listener.local_addr().ok())
-        .collect();
+    let bound = listeners.api.iter().map(TcpListener::local_addr);
+    let bound = bound.collect::<std::io::Result<Vec<_>>>()?;
+    for value in &mut flags.anonymous_roles {
+        if let Some(address) = value.address {
+            let index = flags.listen.iter().position(|it| *it == address);
+            let index = index.with_context(|| {
+                format!("--web.anonymous-roles={value}: {address} is no --web.listen-address")
+            })?;
+            value.address = Some(bound[index]);
+        }
+    }
+    flags.listen = bound;
+    if !flags.anonymous_roles.is_empty() && web.load().settings().rejects_anonymous_clients() {
+        tracing::warn!("--web.anonymous-roles has no effect, because clients need credentials");
+    }
     log_startup_summary(flags, &web);
 
     flags.auto_reload |= enabled.auto_reload;
@@ -198,11 +208,7 @@ pub(super) fn spawn_http_server(
     };
     let tls: Option<TlsSource> = web.load().tls_config().map(|first| -> TlsSource {
         let web = Arc::clone(web);
-        Arc::new(move || {
-            web.load()
-                .tls_config()
-                .unwrap_or_else(|| Arc::clone(&first))
-        })
+        Arc::new(move || web.load().tls_config().unwrap_or_else(|| first.clone()))
     });
 
     if let Some(file) = flags.web_config.clone() {

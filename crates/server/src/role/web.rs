@@ -26,7 +26,7 @@ pub(super) fn load_initial_web_config(file: Option<&Path>) -> Result<WebSource> 
         && !web.settings().requires_credentials()
         && web.tls_config().is_none()
     {
-        tracing::warn!(file = %file.display(), "the web configuration has neither users nor TLS: access is unrestricted");
+        tracing::warn!(file = %file.display(), "the web configuration has neither users nor TLS: anyone can read");
     }
     Ok(Arc::new(ArcSwap::from_pointee(web)))
 }

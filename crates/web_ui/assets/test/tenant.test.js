@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { afterEach, test } from "node:test";
 
 import { tenant, withTenant } from "../tenant.js";
-import { hasRole, tenantToShow, user } from "../user.js";
+import { hasRole, missingRole, tenantToShow, user } from "../user.js";
 
 afterEach(() => Object.assign(tenant, { name: "" }));
 const logIn = (roles, named = null) => Object.assign(user, { roles, tenancy: { default: "house", named } });
@@ -30,6 +30,14 @@ test("a page shows the tenant of its address, or else the one that the server wo
   assert.equal(tenantToShow(null), "");
   logIn({ read: null }, "shop");
   assert.equal(tenantToShow("pay"), "");
+});
+
+test("a client without credentials learns why it lacks a role", () => {
+  logIn({ read: null });
+  user.anonymous = "the request has no credentials";
+  assert.equal(hasRole("silence"), false);
+  assert.match(missingRole("silence"), /role silence: the request has no credentials.*--web\.anonymous-roles/);
+  delete user.anonymous;
 });
 
 test("a role counts only for the tenant that the page shows", () => {

@@ -24,7 +24,8 @@ pub(super) const CANNOT_STORE: &str = "IsobarCannotStore";
 pub(super) const NO_NODE_FOR_ROLE: &str = "IsobarNoNodeForRole";
 pub(super) const CLOCK_WRONG: &str = "IsobarClockWrong";
 const SENDERS_MISSING: &str = "IsobarSendersMissing";
-const BUILT_IN: [&str; 7] = [
+const BUILT_IN: [&str; 8] = [
+    "IsobarSendersRejected",
     "IsobarNodeStalled",
     "IsobarNoProgress",
     QUORUM_LOST,

@@ -63,7 +63,6 @@ fn reload_with_new_rule(it: &mut Installation) -> Result<()> {
 }
 
 fn run_command(it: &Installation, arguments: &[&str]) -> Result<()> {
-    // This node lacks the admin API.
     let token = it.hosts.path(RULE_NODE, "data/operator.token");
     let token = format!("--token-file={}", token.display());
     run_cluster_command(it.hosts.node(RULE_NODE)?, &[arguments, &[&token]].concat()).map(drop)
@@ -115,9 +114,12 @@ fn grow_and_shrink(it: &mut Installation) -> Result<()> {
 
 fn back_up(it: &Installation) -> Result<()> {
     let destination = tempfile::tempdir()?;
+    let name = it.hosts.storage[0];
+    let token = it.hosts.path(name, "data/operator.token");
     let output = Command::new(binary_path())
         .args(["tsdb", "backup", "--verify"])
-        .arg(format!("--server=http://{}", it.api().address))
+        .arg(format!("--server=http://{}", it.hosts.api(name).address))
+        .arg(format!("--token-file={}", token.display()))
         .arg(format!("file://{}", destination.path().display()))
         .output()?;
     ensure!(

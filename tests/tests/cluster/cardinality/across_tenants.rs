@@ -168,7 +168,7 @@ fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<(
     let hash = bcrypt::hash("test", 4)?;
     let web = json!({
         "basic_auth_users": {"shop": hash, "operator": hash},
-        "isobar": {"user_tenants": {"shop": ["platform", "a", "b"]}},
+        "isobar": {"user_tenants": {"operator": "all", "shop": ["platform", "a", "b"]}},
     });
     std::fs::write(&web_file, web.to_string())?;
     let web_flag = format!("--web.config.file={}", web_file.display());

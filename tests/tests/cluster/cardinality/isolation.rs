@@ -425,8 +425,8 @@ fn each_role_permits_only_the_matching_requests() -> Result<()> {
         reader: sha256:454349e422f05297191ead13e21d3db520e5abef52055e4964b82fb213f593a1
         sender: sha256:50e721e49c013f00c62cf59f2163542a9d8df02464efeb615d31051b0fddc326
         owner: sha256:ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb
-      user_roles: {reader: [read], sender: [write]}
-      user_tenants: {sender: [a]}";
+      user_roles: {reader: [read], sender: [write], owner: [admin]}
+      user_tenants: {sender: [a], reader: all, owner: all}";
     std::fs::write(dir.path().join("web.yml"), web)?;
     let file = format!("--web.config.file={}", dir.path().join("web.yml").display());
     let node = start_node(

@@ -47,7 +47,7 @@ impl Fleet {
         let web = json!({
             "basic_auth_users": {"operator": hash, "author": hash, "other": hash},
             "isobar": {
-                "user_tenants": {"author": ["shop"], "other": ["bank"]},
+                "user_tenants": {"operator": "all", "author": ["shop"], "other": ["bank"]},
                 "user_roles": {"operator": ["admin"], "author": ["read", "rules"], "other": ["admin"]},
             },
         });

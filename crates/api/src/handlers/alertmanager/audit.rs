@@ -23,12 +23,12 @@ use super::post_alerts::summarize_posted_alerts;
 use super::silences::{decode_silence, silence_to_json};
 use super::{RequestRejection, format_date_time};
 use crate::error::{ApiError, ErrorKind};
-use crate::http::access::{Caller, require_role};
+use crate::http::access::Caller;
 use crate::http::audit::AuditedParams;
 use crate::http::body::read_body_limited;
 use crate::http::offload::run_on_query_thread;
 use crate::http::web::Role;
-use crate::params::{Params, alerting_tenant};
+use crate::params::{Params, alerting_tenant, tenant_from_headers};
 use crate::state::ApiState;
 
 /// The annotation of a silence that keeps a `createdBy` other than the authenticated name, such as
@@ -53,6 +53,9 @@ pub(crate) async fn attribute_change_to_user(
     let outcome = match parts.method {
         Method::POST if parts.uri.path().ends_with("/alerts") => {
             post_alerts(&state, caller, parts, body, handler).await
+        }
+        Method::POST if parts.uri.path().ends_with("/region/silences") => {
+            post_missed_silences(&state, &caller, parts, body, handler).await
         }
         Method::POST => post_silence(&state, &caller, parts, body, handler).await,
         Method::DELETE => Ok(expire_silence(parts, body, handler).await),
@@ -102,18 +105,16 @@ async fn post_silence(
     handler: MethodRouter,
 ) -> Result<Response, ApiError> {
     // A multi-region frontend passes `new_id`, and the name of the user that it has authenticated.
-    // It chooses the ID, regions and creator of a silence, which the role `silence` must not.
     let is_from_frontend =
         Params::from_url(&parts.uri).is_ok_and(|params| !params.get("new_id").is_empty());
-    if is_from_frontend {
-        require_role(&mut parts, Role::Admin)?;
-    }
+    let keeps_creator =
+        !caller.is_authenticated || is_from_frontend && may_name_creators(state, caller, &parts);
 
     let audited = AuditedParams::of_request(&parts.extensions);
     let mut body = read_request_body(state, body).await?;
     // The handler reports an invalid silence, in the words of Alertmanager.
     if let Ok(mut silence) = decode_silence(&body) {
-        if caller.is_authenticated && !is_from_frontend && silence.created_by != *caller.name {
+        if !keeps_creator && silence.created_by != *caller.name {
             set_creator(&mut silence, &caller.name);
             body = silence_to_json(&silence).into();
             parts.headers.remove(header::CONTENT_LENGTH);
@@ -140,6 +141,42 @@ async fn post_silence(
         audited.record("id", id);
     }
     Ok(Response::from_parts(head, body.into()))
+}
+
+/// Whether `caller` administers the tenant of `request`, and so can vouch for another user's name.
+fn may_name_creators(state: &ApiState, caller: &Caller, request: &Parts) -> bool {
+    let default = &state.settings.default_tenant;
+    let tenant = tenant_from_headers(&request.headers).and_then(|named| {
+        let tenant = caller.resolve_tenant(named, default)?;
+        let administrator = caller.restrict_to_roles(&[Role::Admin])?;
+        administrator.resolve_tenant(Some(tenant), default)
+    });
+    tenant.is_ok()
+}
+
+async fn post_missed_silences(
+    state: &ApiState,
+    caller: &Caller,
+    mut parts: Parts,
+    body: Body,
+    handler: MethodRouter,
+) -> Result<Response, ApiError> {
+    let mut body = read_request_body(state, body).await?;
+    // The handler reports an invalid list.
+    if let Ok(mut silences) = serde_json::from_slice::<Vec<Silence>>(&body) {
+        let ids = Vec::from_iter(silences.iter().map(|it| it.id.as_str()));
+        AuditedParams::of_request(&parts.extensions).record("ids", ids.join(","));
+        if caller.is_authenticated && !may_name_creators(state, caller, &parts) {
+            for silence in &mut silences {
+                if silence.created_by != *caller.name {
+                    set_creator(silence, &caller.name);
+                }
+            }
+            body = serde_json::json!(silences).to_string().into();
+            parts.headers.remove(header::CONTENT_LENGTH);
+        }
+    }
+    Ok(call_handler(handler, Request::from_parts(parts, body.into())).await)
 }
 
 fn set_creator(silence: &mut Silence, user: &str) {

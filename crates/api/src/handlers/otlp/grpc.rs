@@ -13,30 +13,22 @@ use formats::otlp::OtlpEncoding;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use model::percent::{AsciiSet, CONTROLS, percent_encode_set};
-use model::text::{first_chars, truncate_for_message};
+use model::text::truncate_for_message;
 
 use super::{
-    OtlpMessage, grpc_code_for_error, header_value_as_str, is_gzip_encoded, record_otlp_failure,
-    store_otlp_message, unsupported_media_error,
+    OtlpMessage, header_value_as_str, is_gzip_encoded, record_otlp_failure, store_otlp_message,
+    unsupported_media_error,
 };
 use crate::error::ApiError;
+use crate::error::grpc::{HEADERS, STATUS};
 use crate::http::body::{Uncompressed, read_write_request};
 use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
 use crate::state::SharedState;
 use crate::write_protocol::Protocol;
 
-const HEADERS: [(&str, &str); 2] = [
-    ("content-type", "application/grpc"),
-    ("grpc-accept-encoding", "gzip"),
-];
-const STATUS: &str = "grpc-status";
 /// The size of a gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
-/// The maximum length of a gRPC error message in characters. Clients reject more than 8 KiB of
-/// headers, and percent-encoding expands a character to up to 12 bytes.
-const MAX_MESSAGE_CHARS: usize = 600;
 
 pub(crate) async fn receive_otlp_grpc_metrics(
     State(state): SharedState,
@@ -82,11 +74,7 @@ pub(crate) async fn receive_otlp_grpc_metrics(
         }
         Err(error) => {
             record_otlp_failure(&sender, &error);
-            let status = [
-                (STATUS, (grpc_code_for_error(&error) as u8).to_string()),
-                ("grpc-message", percent_encode_message(&error.message)),
-            ];
-            (HEADERS, status, Body::empty()).into_response()
+            error.into_grpc_response()
         }
     }
 }
@@ -112,9 +100,4 @@ fn decode_grpc_frame(body: &Bytes, may_be_gzip: bool) -> Result<OtlpMessage, Api
         is_gzip: *flag == 1,
         encoding: OtlpEncoding::Protobuf,
     })
-}
-
-fn percent_encode_message(message: &str) -> String {
-    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
-    percent_encode_set(first_chars(message, MAX_MESSAGE_CHARS).trim(), ESCAPED)
 }

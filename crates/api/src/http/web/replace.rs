@@ -125,7 +125,8 @@ fn find_weakened_web_access_control(before: &WebSettings, after: &WebSettings) -
     }
     let unrestricted = before
         .user_tenants
-        .keys()
+        .iter()
+        .filter_map(|(user, tenants)| tenants.as_ref().and(Some(user)))
         .find(|user| after.has_user(user) && !after.user_tenants.contains_key(*user));
     if let Some(user) = unrestricted {
         return Some(format!(
@@ -234,7 +235,7 @@ mod tests {
                 .collect(),
             user_tenants: restricted
                 .iter()
-                .map(|user| ((*user).to_owned(), Vec::new()))
+                .map(|user| ((*user).to_owned(), Some(Vec::new())))
                 .collect(),
             tls,
             ..WebSettings::default()

@@ -95,8 +95,8 @@ impl BackupClient {
         let text = json["error"]
             .as_str()
             .map_or_else(|| String::from_utf8_lossy(&body), Into::into);
-        let hint = if text == "admin APIs disabled" {
-            "; start the node with --web.enable-admin-api"
+        let hint = if text == "admin APIs disabled" || text.contains("lacks the role admin") {
+            "; pass --token-file with operator.token from the node's data directory"
         } else {
             ""
         };

@@ -182,7 +182,7 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         notifications: Arc::clone(&node.notifications),
         read_permits: crate::role::start::remote_read_permits(flags),
         write_permits: WritePermits::default(),
-        rejections: super::peer_lists::serve_rejected_writes_to_peers(&replication),
+        rejections: Arc::clone(&node.rejections),
         ha: Some(super::peer_lists::serve_ha_pair_statuses_to_peers(
             &replication,
             &node.ingest,

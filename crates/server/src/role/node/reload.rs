@@ -251,6 +251,8 @@ impl RunningNode {
         let own = federation.find_local_region().map(|it| it.name);
         let others = (federation.regions().into_iter()).filter(|it| Some(&it.name) != own.as_ref());
         let reports = others.filter_map(|it| Some((it.name, it.link.shared_settings()?)));
+        self.config_comparison
+            .set_requires_credentials(self.web.load().settings().rejects_anonymous_clients());
         self.config_comparison.update_local_settings(
             loaded,
             self.rules.config_summary(),

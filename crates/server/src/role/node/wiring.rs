@@ -170,7 +170,9 @@ impl PreparedNode {
             &mut registry,
         );
         let guard = Arc::clone(&restore_guard);
+        let rejections = super::peer_lists::serve_rejected_writes_to_peers(&replication);
         let dependencies = outages::Dependencies {
+            rejections: Arc::clone(&rejections),
             roles: config_comparison.watch_role_status(),
             local_clock,
             records: Box::new(ReplicatedRecords::new(
@@ -322,6 +324,7 @@ impl PreparedNode {
             restore_guard,
             reload_state: Arc::default(),
             notifications,
+            rejections,
             web: Arc::clone(&web),
             clock: Arc::clone(&clock),
             initial_fingerprint,

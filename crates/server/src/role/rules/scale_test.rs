@@ -157,6 +157,7 @@ async fn start_roles(
         timeout: flags.rules_catch_up_timeout.0,
         readiness: Arc::default(),
         notifications: Arc::default(),
+        rejections: Arc::default(),
     };
     let outages = outages::Tracker::start(&replication, dependencies, registry);
     let coordination = Arc::new(RuleCoordination::new(replication.coordinator(), outages).unwrap());
