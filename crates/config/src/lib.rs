@@ -199,6 +199,9 @@ impl LoadedConfig {
             .keys()
             .filter(|name| self.job_yaml.contains_key(*name));
         errors.extend(duplicates.map(|name| format!("another job is already named {name:?}")));
+        if errors.is_empty() {
+            errors.extend(jobs.iter().flat_map(find_scrape_job_http_client_errors));
+        }
         if !errors.is_empty() {
             return Err(errors.join("; "));
         }
@@ -265,6 +268,9 @@ pub fn load_config_using_cached_files(
     patterns
         .iter()
         .try_for_each(|pattern| load_scrape_config_files(pattern, &file, &mut loaded, env))?;
+    loaded
+        .keep_service_account_token_from_targets()
+        .map_err(|message| ConfigError::without_line_position(&file, message))?;
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
@@ -284,6 +290,8 @@ pub fn load_config_from_str(
     for pattern in patterns {
         load_scrape_config_files(&pattern, file, &mut loaded.0, env)?;
     }
+    (loaded.0.keep_service_account_token_from_targets())
+        .map_err(|message| ConfigError::without_line_position(file, message))?;
     Ok(loaded.0)
 }
 

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use crate::config::TargetGroup;
 use crate::context::Context;
 use crate::{Sender, SourceHealth};
-pub use access::Access;
+pub use access::{Access, SERVICE_ACCOUNT_DIR};
 pub(crate) use cache::Clusters;
 use cache::{AnyWatch, Cluster, ListState, WatchedObjects};
 use client::Resource;

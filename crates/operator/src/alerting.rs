@@ -311,8 +311,10 @@ fn apply_prometheus_operator_receiver_conversions(
         {
             map.insert(key.into(), "".into());
         }
-        if original["threading"].is_object() {
-            map.entry("threading").or_insert_with(|| json!({}))["enabled"] = true.into();
+        if original["threading"].is_object()
+            && let Value::Object(threading) = map.entry("threading").or_insert_with(|| json!({}))
+        {
+            threading.insert("enabled".into(), true.into());
         }
     }
 

@@ -48,8 +48,6 @@ const LOWER_CASE_KEYS: [&str; 6] = [
 pub(crate) struct Converter<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) secrets: &'a Secrets,
-    /// Whether the Kubernetes object may refer to files on this node.
-    pub(crate) allow_files: bool,
 }
 
 impl Converter<'_> {
@@ -83,14 +81,6 @@ impl Converter<'_> {
             .iter()
             .find(|(from, _)| *from == name)
             .map_or(name, |(_, to)| (*to).into());
-        if !self.allow_files
-            && (name.ends_with("_file") || name == "files")
-            && !is_null_or_empty_json(value)
-        {
-            return Err(format!(
-                "{key} refers to a file on the node, which allow_files: false forbids"
-            ));
-        }
 
         let value = match value {
             Value::String(text) if name == "native_histogram_min_bucket_factor" => {
@@ -176,6 +166,11 @@ impl Converter<'_> {
         if name.is_empty() {
             return Ok(Some(Value::Null));
         }
+        // The API server responds to some invalid names with an error that leaves it unknown
+        // whether the Secret exists, and a new node would wait for it with all objects.
+        if !is_object_name(name) {
+            return Err(format!("{name:?} is not the name of a Secret or ConfigMap"));
+        }
 
         let found = self
             .secrets
@@ -189,6 +184,13 @@ impl Converter<'_> {
             )),
         }
     }
+}
+
+/// Whether `name` is a DNS subdomain, as the names of Secrets and ConfigMaps are.
+fn is_object_name(name: &str) -> bool {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    let is_label = |label: &str| !label.is_empty() && label.bytes().all(is_allowed);
+    name.len() <= 253 && name.split('.').all(is_label)
 }
 
 /// Returns whether a value is null or empty. The operator omits such values, so that the default

@@ -1,9 +1,9 @@
 //! Converts Prometheus Operator objects to configuration: scrape jobs, rule groups and routes, as
 //! the operator generates them for Prometheus and Alertmanager.
 //!
-//! The conversion is pure: the input is objects and the contents of their secrets, and the output
-//! is text. The behaviour follows the operator's `pkg/prometheus/promcfg.go` and
-//! `pkg/alertmanager/amcfg.go`.
+//! The input is objects and the contents of their secrets, and the output is text. `node_access`
+//! limits the files and credentials of the node that this text can name. The behaviour follows
+//! the operator's `pkg/prometheus/promcfg.go` and `pkg/alertmanager/amcfg.go`.
 //!
 //! `watcher` watches the objects, reads their secrets, keeps both on disk, and reports rejected
 //! objects as Kubernetes events. Validating the resulting configuration is left to the caller.
@@ -13,6 +13,7 @@ mod convert;
 mod jobs;
 mod kubelet;
 mod migration;
+mod node_access;
 mod relabel;
 mod secrets;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use serde_json::{Value, json};
 
 use convert::Converter;
 pub use migration::{Migration, MigrationOptions};
+pub use node_access::{NodeAccess, is_service_account_token};
 pub use secrets::{SecretKind, SecretRef, Secrets};
 pub use watcher::{
     KindSelection, MergedObjects, ObjectsVersion, Operator, OperatorConfig, SCRAPE_KINDS,
@@ -77,8 +79,8 @@ pub enum MatcherStrategy {
 /// `Prometheus` and `Alertmanager` objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConversionSettings {
-    /// Whether objects may refer to files on the node that reads them.
-    pub allow_files: bool,
+    /// What objects may use of the node that reads them.
+    pub node_access: NodeAccess,
     /// The namespace and name of the Service through which ServiceMonitors select the kubelets. It
     /// need not exist.
     pub kubelet_service: Option<(String, String)>,
@@ -166,28 +168,32 @@ impl Object {
         let converter = Converter {
             namespace: &self.namespace,
             secrets,
-            allow_files: settings.allow_files,
         };
-        let jobs =
-            |jobs: Vec<Value>| ConvertedObject::Jobs(json!({ "scrape_configs": jobs }).to_string());
+        let confine = |mut config: Value| {
+            settings.node_access.confine(&mut config, &self.namespace)?;
+            Ok::<_, String>(config.to_string())
+        };
+        let jobs = |jobs: Vec<Value>| {
+            confine(json!({ "scrape_configs": jobs })).map(ConvertedObject::Jobs)
+        };
         Ok(match self.kind {
             Kind::ServiceMonitor => jobs(jobs::convert_service_monitor(
                 self,
                 &converter,
                 settings.kubelet_service.as_ref(),
-            )?),
-            Kind::PodMonitor => jobs(jobs::convert_pod_monitor(self, &converter)?),
-            Kind::Probe => jobs(vec![jobs::convert_probe(self, &converter)?]),
-            Kind::ScrapeConfig => jobs(vec![jobs::convert_scrape_config(self, &converter)?]),
+            )?)?,
+            Kind::PodMonitor => jobs(jobs::convert_pod_monitor(self, &converter)?)?,
+            Kind::Probe => jobs(vec![jobs::convert_probe(self, &converter)?])?,
+            Kind::ScrapeConfig => jobs(vec![jobs::convert_scrape_config(self, &converter)?])?,
             Kind::PrometheusRule => {
                 ConvertedObject::Rules(convert_rule_groups(&self.spec).to_string())
             }
             Kind::PrometheusServiceLevel => ConvertedObject::Slos(
                 json!({"kind": self.kind.as_str(), "spec": self.spec}).to_string(),
             ),
-            Kind::AlertmanagerConfig => ConvertedObject::Alerting(
-                alerting::convert_alertmanager_config(self, &converter, settings)?.to_string(),
-            ),
+            Kind::AlertmanagerConfig => ConvertedObject::Alerting(confine(
+                alerting::convert_alertmanager_config(self, &converter, settings)?,
+            )?),
         })
     }
 }
@@ -200,7 +206,8 @@ fn convert_rule_groups(spec: &Value) -> Value {
         if let Some(group) = group.as_object_mut() {
             group.remove("partial_response_strategy");
         }
-        for rule in group["rules"].as_array_mut().into_iter().flatten() {
+        let rules = group.get_mut("rules").and_then(Value::as_array_mut);
+        for rule in rules.into_iter().flatten() {
             if let Some(Value::Number(number)) = rule.get("expr") {
                 rule["expr"] = number.to_string().into();
             }

@@ -208,7 +208,7 @@ impl Migration {
             }
             Some(mut source) => {
                 migration.convert_alertmanager(&mut source)?;
-                migration.take_over_services(&source, 9093);
+                migration.take_over_services(&source, 9093, "alertmanager");
                 migration.report_remaining_fields(&source);
             }
             None => {
@@ -216,7 +216,7 @@ impl Migration {
                     json!({"enabled": false})
             }
         }
-        migration.take_over_services(&prometheus, 9090);
+        migration.take_over_services(&prometheus, 9090, "external");
         migration.keep_ingresses(&prometheus);
         migration.remove_replaced_alertmanagers(&mut prometheus);
         migration.report_remaining_fields(&prometheus);
@@ -254,8 +254,9 @@ impl Migration {
         Ok(())
     }
 
-    /// Adds an alias for each Service that leads to `port` of the pods of `source`.
-    fn take_over_services(&mut self, source: &Source<'_>, port: u16) {
+    /// Adds an alias for each Service that leads to `port` of the pods of `source`. Whatever leads to
+    /// such a Service, such as an Ingress, then gets `access`, which is what the old server allowed.
+    fn take_over_services(&mut self, source: &Source<'_>, port: u16, access: &str) {
         let app = source.kind.to_lowercase();
         let port_name = source.spec.get("portName").map_or("web", text);
         for service in source.neighbours_of_kind("Service") {
@@ -273,7 +274,9 @@ impl Migration {
             let Some(port) = ports.into_iter().next() else {
                 continue;
             };
-            let mut alias = json!({"name": name, "port": port["port"], "portName": port["name"].as_str().unwrap_or("http")});
+            let mut alias = json!({
+                "name": name, "port": port["port"], "portName": port["name"].as_str().unwrap_or("http"), "access": access,
+            });
             if let Some(kind @ ("NodePort" | "LoadBalancer")) = service["spec"]["type"].as_str() {
                 alias["type"] = kind.into();
                 // These decide who can reach a load balancer.

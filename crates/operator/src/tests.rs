@@ -33,18 +33,11 @@ fn build_test_kubernetes_secrets() -> Secrets {
     secrets
 }
 
-fn settings_with_files(allow_files: bool) -> ConversionSettings {
-    ConversionSettings {
-        allow_files,
-        ..ConversionSettings::default()
-    }
-}
-
 fn convert_operator_object_to_config_json(kind: Kind, spec: Value) -> Value {
     let text = match build_test_kubernetes_object(kind, spec)
         .convert_to_prometheus_or_alertmanager_config(
             &build_test_kubernetes_secrets(),
-            &settings_with_files(true),
+            &ConversionSettings::default(),
         )
         .unwrap()
     {
@@ -235,7 +228,7 @@ fn probe_scrapes_the_prober_for_each_target() {
     let error = build_test_kubernetes_object(Kind::Probe, json!({"prober": {"url": "x"}}))
         .convert_to_prometheus_or_alertmanager_config(
             &build_test_kubernetes_secrets(),
-            &settings_with_files(true),
+            &ConversionSettings::default(),
         )
         .unwrap_err();
     assert!(
@@ -352,7 +345,7 @@ fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
 
     let mut secrets = Secrets::default();
     monitor("k")
-        .convert_to_prometheus_or_alertmanager_config(&secrets, &settings_with_files(true))
+        .convert_to_prometheus_or_alertmanager_config(&secrets, &ConversionSettings::default())
         .unwrap();
     let reference = (SecretKind::Secret, "shop".to_owned(), "later".to_owned());
     assert_eq!(
@@ -369,12 +362,12 @@ fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
     );
     assert!(
         monitor("k")
-            .convert_to_prometheus_or_alertmanager_config(&secrets, &settings_with_files(true))
+            .convert_to_prometheus_or_alertmanager_config(&secrets, &ConversionSettings::default())
             .is_ok()
             && secrets.take_missing_secret_refs().is_empty()
     );
     let error = monitor("other")
-        .convert_to_prometheus_or_alertmanager_config(&secrets, &settings_with_files(true))
+        .convert_to_prometheus_or_alertmanager_config(&secrets, &ConversionSettings::default())
         .unwrap_err();
     assert_eq!(
         error,
@@ -384,36 +377,18 @@ fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
     secrets.insert(reference, Err("forbidden".into()));
     assert_eq!(
         monitor("k")
-            .convert_to_prometheus_or_alertmanager_config(&secrets, &settings_with_files(true))
+            .convert_to_prometheus_or_alertmanager_config(&secrets, &ConversionSettings::default())
             .unwrap_err(),
         "forbidden"
     );
 }
 
 #[test]
-fn service_monitor_file_references_are_rejected_unless_allow_files_is_set() {
-    let spec = json!({"endpoints": [{"bearerTokenFile": "/var/run/token", "tlsConfig": {"caFile": "/ca"}}]});
-    let monitor = build_test_kubernetes_object(Kind::ServiceMonitor, spec);
-    assert!(
-        monitor
-            .convert_to_prometheus_or_alertmanager_config(
-                &build_test_kubernetes_secrets(),
-                &settings_with_files(true)
-            )
-            .is_ok()
-    );
-    let error = monitor
-        .convert_to_prometheus_or_alertmanager_config(
-            &build_test_kubernetes_secrets(),
-            &settings_with_files(false),
-        )
-        .unwrap_err();
-    assert!(error.contains("allow_files"), "{error}");
-
+fn a_scrape_class_is_rejected() {
     let error = build_test_kubernetes_object(Kind::ScrapeConfig, json!({"scrapeClass": "x"}))
         .convert_to_prometheus_or_alertmanager_config(
             &build_test_kubernetes_secrets(),
-            &settings_with_files(true),
+            &ConversionSettings::default(),
         )
         .unwrap_err();
     assert!(error.contains("scrapeClass"), "{error}");
@@ -476,7 +451,7 @@ fn alertmanager_child_routes_are_decoded_as_by_the_prometheus_operator() {
         build_test_kubernetes_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}})))
             .convert_to_prometheus_or_alertmanager_config(
                 &build_test_kubernetes_secrets(),
-                &settings_with_files(true),
+                &ConversionSettings::default(),
             );
     assert_eq!(error.unwrap_err(), "unknown field \"match\" in a route");
 }
@@ -535,7 +510,7 @@ fn scrape_config_crd_quantities_enums_and_empty_values_are_normalized() {
         error
             .convert_to_prometheus_or_alertmanager_config(
                 &build_test_kubernetes_secrets(),
-                &settings_with_files(true)
+                &ConversionSettings::default()
             )
             .unwrap_err()
             .contains("is not a quantity")

@@ -19,6 +19,7 @@ mod inactive_settings;
 mod last_good_config;
 mod mixins;
 mod operator;
+mod operator_isolation;
 mod operator_restarts;
 mod otlp;
 mod outages;

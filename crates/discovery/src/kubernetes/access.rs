@@ -13,7 +13,7 @@ use serde::Deserialize;
 use crate::meta_labels::join_host_port;
 
 /// The directory in which a pod finds the credentials of its service account.
-const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+pub const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// How to locate the API server and authenticate to it.
 #[derive(Clone, Debug, PartialEq)]

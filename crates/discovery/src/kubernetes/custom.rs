@@ -35,6 +35,8 @@ pub struct CustomObject {
     pub name: String,
     /// The UID that Kubernetes assigned to the object.
     pub uid: String,
+    /// When the object was created, in RFC 3339 and UTC, so that the texts sort by time.
+    pub created_at: String,
     /// The `spec` field of the Kubernetes object, as JSON.
     pub spec: Value,
 }
@@ -43,6 +45,7 @@ pub struct CustomObject {
 #[derive(Debug, PartialEq)]
 struct CachedObject {
     metadata: Metadata,
+    created_at: String,
     spec: Value,
 }
 
@@ -56,27 +59,47 @@ impl<'de> Deserialize<'de> for CachedObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         struct RawObject {
-            metadata: Metadata,
+            metadata: RawMetadata,
             #[serde(default)]
             spec: Value,
         }
+        #[derive(Default, Deserialize)]
+        #[serde(default, rename_all = "camelCase")]
+        struct RawMetadata {
+            name: Box<str>,
+            namespace: Box<str>,
+            uid: Box<str>,
+            creation_timestamp: Option<String>,
+        }
         let RawObject { metadata, spec } = RawObject::deserialize(deserializer)?;
+        let created_at = metadata.creation_timestamp.unwrap_or_default();
         let metadata = Metadata {
             name: metadata.name,
             namespace: metadata.namespace,
             uid: metadata.uid,
             ..Metadata::default()
         };
-        Ok(Self { metadata, spec })
+        Ok(Self {
+            metadata,
+            created_at,
+            spec,
+        })
     }
 }
 
 impl From<&CachedObject> for CustomObject {
-    fn from(CachedObject { metadata, spec }: &CachedObject) -> Self {
+    fn from(
+        CachedObject {
+            metadata,
+            created_at,
+            spec,
+        }: &CachedObject,
+    ) -> Self {
         Self {
             namespace: metadata.namespace.to_string(),
             name: metadata.name.to_string(),
             uid: metadata.uid.to_string(),
+            created_at: created_at.clone(),
             spec: spec.clone(),
         }
     }

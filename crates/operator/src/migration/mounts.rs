@@ -83,15 +83,18 @@ impl Migration {
         directory
     }
 
-    pub(super) fn convert_mounts(&mut self, source: &mut Source<'_>) {
+    /// Mounts the Secrets and ConfigMaps that `source` lists, and returns their directories.
+    pub(super) fn convert_mounts(&mut self, source: &mut Source<'_>) -> Vec<String> {
+        let mut directories = Vec::new();
         for (key, kind) in [
             ("secrets", SecretKind::Secret),
             ("configMaps", SecretKind::ConfigMap),
         ] {
             for name in items(&source.take(key)) {
-                self.mount_like_operator(source, kind, text(name));
+                directories.push(self.mount_like_operator(source, kind, text(name)));
             }
         }
+        directories
     }
 
     /// Converts `value` to the form of a configuration file, in which its secrets are files.
@@ -106,7 +109,6 @@ impl Migration {
             let converter = Converter {
                 namespace: source.namespace,
                 secrets: &secrets,
-                allow_files: true,
             };
             let converted = converter.convert_kubernetes_value_to_config(value)?;
             let missing = secrets.take_missing_secret_refs();

@@ -46,8 +46,12 @@ impl Migration {
         // Sloth generates a PrometheusRule for each of these.
         self.operator_setting("kinds")[Kind::PrometheusServiceLevel.as_str()] =
             json!({"enabled": false});
+        // Monitors could name the mounts of Prometheus, but not those of Alertmanager.
+        let mounts = self.convert_mounts(source);
         if source.take("arbitraryFSAccessThroughSMs")["deny"] == true {
             *self.operator_setting("allow_files") = false.into();
+        } else if !mounts.is_empty() {
+            *self.operator_setting("allowed_paths") = mounts.into();
         }
         if let Some(kubelets) = find_kubelet_service(objects) {
             self.values["operatorObjects"]["kubeletService"] = kubelets.into();
@@ -55,22 +59,41 @@ impl Migration {
         if let Some(retention) = source.take("retention").as_str() {
             self.values["retention"]["time"] = retention.into();
         }
-        // Isobar always receives both.
-        source.take("enableRemoteWriteReceiver");
-        source.take("enableOTLPReceiver");
+        self.convert_access(source);
+
+        self.convert_global_section(source)?;
+        self.convert_additional_configs(source, service)?;
+        self.convert_remote_write(source, service);
+        self.keep_additional_monitors(source);
+        Ok(())
+    }
+
+    /// Converts the fields that let the clients of Prometheus do more than read.
+    fn convert_access(&mut self, source: &mut Source<'_>) {
+        let receivers =
+            ["enableRemoteWriteReceiver", "enableOTLPReceiver"].map(|it| source.take(it));
+        let is_receiver = |feature: &Value| {
+            matches!(
+                text(feature),
+                "remote-write-receiver" | "otlp-write-receiver"
+            )
+        };
+        let features = source.spec.get("enableFeatures");
+        if receivers.contains(&Value::Bool(true))
+            || !source.spec.get("otlp").is_none_or(Value::is_null)
+            || features.is_some_and(|it| items(it).any(is_receiver))
+        {
+            self.values["web"]["externalRoles"] = json!(["write"]);
+        }
         if source.take("enableAdminAPI") == true {
             push(
                 &mut self.values["extraArgs"],
                 "--web.enable-admin-api".into(),
             );
+            self.lost_fields.push(source.describe(
+                "enableAdminAPI: the admin API is served by Isobar's own Service, and not under the old names",
+            ));
         }
-
-        self.convert_global_section(source)?;
-        self.convert_mounts(source);
-        self.convert_additional_configs(source, service)?;
-        self.convert_remote_write(source, service);
-        self.keep_additional_monitors(source);
-        Ok(())
     }
 
     fn convert_global_section(&mut self, source: &mut Source<'_>) -> Result<(), String> {

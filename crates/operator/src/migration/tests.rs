@@ -152,7 +152,7 @@ fn an_alertmanager_keeps_its_global_configuration_and_its_service() {
     );
     assert_eq!(
         migration.takeover_values["service"]["aliases"],
-        json!([{"name": "alerts", "port": 80, "portName": "web"}])
+        json!([{"name": "alerts", "port": 80, "portName": "web", "access": "alertmanager"}])
     );
     assert_eq!(
         migration.kept_objects,
@@ -166,6 +166,45 @@ fn an_alertmanager_keeps_its_global_configuration_and_its_service() {
     assert_eq!(
         migration.lost_fields,
         ["Alertmanager monitoring/main: spec.alertmanagerConfiguration.global.jira"]
+    );
+}
+
+#[test]
+fn the_services_of_prometheus_take_samples_only_if_it_did() {
+    let service = json!({"selector": {"app.kubernetes.io/name": "prometheus"}, "ports": [{"port": 9090, "targetPort": "web"}]});
+    for (spec, roles) in [
+        (json!({}), Value::Null),
+        (json!({"enableRemoteWriteReceiver": false}), Value::Null),
+        (json!({"enableRemoteWriteReceiver": true}), json!(["write"])),
+        (json!({"enableOTLPReceiver": true}), json!(["write"])),
+        (
+            json!({"enableFeatures": ["remote-write-receiver"]}),
+            json!(["write"]),
+        ),
+    ] {
+        let objects = [
+            object("Prometheus", "main", &spec),
+            object("Service", "old", &service),
+        ];
+        let migration = migrate(&objects).unwrap();
+        assert_eq!(migration.values["web"]["externalRoles"], roles, "{spec}");
+        let alias = &migration.takeover_values["service"]["aliases"][0];
+        assert_eq!(alias["access"], "external");
+    }
+}
+
+#[test]
+fn objects_may_name_only_the_mounts_that_prometheus_lists() {
+    let password = json!({"password": {"name": "cloud", "key": "k"}});
+    let spec = json!({"secrets": ["etcd"], "remoteWrite": [{"url": "https://cloud", "basicAuth": password}]});
+    let migration = migrate(&[
+        object("Prometheus", "main", &spec),
+        object("Alertmanager", "main", &json!({"secrets": ["pager"]})),
+    ])
+    .unwrap();
+    assert_eq!(
+        migration.values["config"]["isobar"]["prometheus_operator"]["allowed_paths"],
+        json!(["/etc/prometheus/secrets/etcd"])
     );
 }
 

@@ -18,7 +18,7 @@ pub(super) type SecretData = Result<BTreeMap<String, String>, String>;
 pub(super) struct KnownObjects {
     /// Whether the API server has at some time answered for all kinds, namespaces and Secrets.
     pub(super) is_complete: bool,
-    /// The `spec` of each object, sorted.
+    /// The `spec` of each object, in the order in which they are added to the configuration.
     pub(super) objects: Vec<(ObjectRef, Value)>,
     /// The Secrets and ConfigMaps that the objects refer to.
     pub(super) secrets: Vec<(SecretRef, SecretData)>,
@@ -85,7 +85,9 @@ impl KnownObjects {
     pub(super) fn digest(&self) -> u64 {
         let secrets =
             (self.secrets.iter()).map(|(reference, data)| (reference, data.as_ref().ok()));
-        digest(&json!([self.objects, Vec::from_iter(secrets)]).to_string())
+        let mut objects = Vec::from_iter(&self.objects);
+        objects.sort_by_key(|(reference, _)| reference);
+        digest(&json!([objects, Vec::from_iter(secrets)]).to_string())
     }
 
     pub(super) fn secret(&self, wanted: &SecretRef) -> Option<&SecretData> {

@@ -163,21 +163,27 @@ impl Reader {
                                 name: it.name,
                                 uid: it.uid,
                             };
-                            (reference, it.spec)
+                            (reference, it.spec, (it.created_at, 0))
                         }))
                     }
-                    _ => (known.objects.iter())
-                        .filter(|(object, _)| namespace.is_none_or(|it| it == object.namespace))
-                        .cloned()
+                    _ => (known.objects.iter().enumerate())
+                        .filter(|(_, it)| namespace.is_none_or(|name| name == it.0.namespace))
+                        .map(|(index, it)| (it.0.clone(), it.1.clone(), (String::new(), index)))
                         .collect(),
                 };
-                for (object, spec) in found.into_iter().filter(|(object, _)| selects(object)) {
+                for (object, spec, age) in found.into_iter().filter(|it| selects(&it.0)) {
                     let key = (object.kind, object.namespace.clone(), object.name.clone());
-                    objects.entry(key).or_insert((object, spec));
+                    objects.entry(key).or_insert((object, spec, age));
                 }
             }
         }
-        (objects.into_values().collect(), is_complete)
+        // Of two objects that define the same SLO, the second is rejected. That must be the newer.
+        let mut objects = Vec::from_iter(objects.into_values());
+        objects.sort_by_cached_key(|(object, _, age)| {
+            (object.kind == Kind::PrometheusServiceLevel).then(|| age.clone())
+        });
+        let objects = objects.into_iter().map(|(object, spec, _)| (object, spec));
+        (objects.collect(), is_complete)
     }
 
     /// Reads the Secrets and ConfigMaps that `objects` refer to. One that cannot be read keeps its
