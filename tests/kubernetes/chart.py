@@ -10,6 +10,7 @@ from pathlib import Path
 from kube import (
     INSTALL,
     ROOT,
+    SERVICE,
     TEMPLATE,
     UPGRADE,
     api,
@@ -23,14 +24,17 @@ from kube import (
     push_image,
     query,
     rejected,
+    request,
     restarted,
     sh,
     wait_for_log,
     wait_healthy,
 )
 from web import SECRETS
+from writer import Writer
 
 ALL = ["isobar-0", "isobar-1", "isobar-2"]
+OUTSIDE = "outside.monitoring"
 REGISTRY = "--set image.repository=registry.example.org/isobar"
 TYPO = "--set config.global.scrape_intervall=15s"
 
@@ -54,20 +58,48 @@ def install() -> None:
     sh(guide("Kubernetes", "get-started/install.md"))
 
 
-def install_released_chart() -> None:
+def install_earlier_chart(commit: str, values: str) -> None:
+    """The flag gives the pods the access that the image of that chart gave them."""
     push_image()
-    sh(f"mkdir released && git -C {ROOT} archive 26dc860b deploy/helm/isobar | tar --extract --directory released")
-    workloads = "frontends.enabled=true,scrapers.enabled=true,service.aliases={prometheus},resources.requests.cpu=100m"
-    sh(f"cd released && {INSTALL} {REGISTRY} --set '{workloads}' --wait")
+    sh(f"mkdir released && git -C {ROOT} archive {commit} deploy/helm/isobar | tar --extract --directory released")
+    common = "frontends.enabled=true,resources.requests.cpu=100m,extraArgs={--web.anonymous-roles=admin}"
+    sh(f"cd released && {INSTALL} {REGISTRY} --set '{common},{values}' --wait")
+
+
+def upgrade_from_earlier_chart(flags: str = "") -> None:
+    """`--reuse-values` leaves out the defaults of all newer values."""
+    before = processes()
+    upgrade = "helm upgrade isobar deploy/helm/isobar --namespace monitoring --reuse-values --wait --timeout 10m"
+    sh(f"{upgrade} --set-json 'extraArgs=[]' {flags}")
+    wait_healthy(3)
+    assert restarted(before) == ALL
+
+
+def install_released_chart() -> None:
+    install_earlier_chart("26dc860b", "scrapers.enabled=true,service.aliases={prometheus}")
 
 
 def upgrade_from_released_chart() -> None:
-    """`--reuse-values` leaves out the defaults of all newer values."""
-    before = processes()
-    sh("helm upgrade isobar deploy/helm/isobar --namespace monitoring --reuse-values --wait --timeout 10m")
-    wait_healthy(3)
-    assert restarted(before) == ALL
+    upgrade_from_earlier_chart()
     assert query("vector(1)", "prometheus.monitoring")
+
+
+def install_chart_with_one_port() -> None:
+    install_earlier_chart("d66c025c", "service.aliases[0].name=outside,service.aliases[0].type=NodePort")
+
+
+def upgrade_with_a_sender_outside() -> None:
+    """Its Service must lead to the old pods until there are new ones."""
+    writer = Writer([], OUTSIDE, "from_outside")
+    eventually("the Service responds", lambda: query("vector(1)", OUTSIDE))
+    writer.start()
+    upgrade_from_earlier_chart("--set 'web.externalRoles={write}'")
+    writer.verify()
+    silence = {"matchers": [{"name": "a", "value": "b", "isRegex": False}], "createdBy": "a", "comment": "b"}
+    body = json.dumps(silence | {"startsAt": "2000-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z"}).encode()
+    headers = {"Content-Type": "application/json"}
+    assert request(OUTSIDE, "/api/v2/silences", body, headers)[0] == 403
+    eventually("a pod can silence", lambda: request(SERVICE, "/api/v2/silences", body, headers)[0] == 200)
 
 
 def pod_deletion() -> None:

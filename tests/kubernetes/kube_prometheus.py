@@ -80,8 +80,8 @@ def network_policies() -> None:
 
 
 def secrets_and_events() -> None:
-    def readable() -> list[str]:
-        command = "kubectl auth can-i get secrets --as system:serviceaccount:monitoring:isobar --namespace"
+    def readable(account: str = "isobar") -> list[str]:
+        command = f"kubectl auth can-i get secrets --as system:serviceaccount:monitoring:{account} --namespace"
         return [name for name in ("kube-system", "monitoring", "shop") if sh(f"{command} {name} || true") == "yes\n"]
 
     sh("kubectl create namespace shop")
@@ -98,4 +98,6 @@ def secrets_and_events() -> None:
     sh(f"{UPGRADE} --set 'operatorObjects.secretNamespaces={{shop}}'")
     eventually("the object is accepted", lambda: "serviceMonitor/shop/cart/0" in api("status/config")["yaml"])
     assert (namespaces := readable()) == ["shop"], namespaces
+    assert (namespaces := readable("isobar-scrape")) == [], namespaces
+    assert "serviceaccount/token" not in (config := api("status/config")["yaml"]), config
     assert "hidden-token" not in (config := api("status/config")["yaml"]), config

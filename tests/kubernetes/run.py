@@ -57,6 +57,7 @@ SUITES: dict[str, list[Callable[[], None]]] = {
     "namespaces": [namespaces.install, namespaces.moved_pods, namespaces.new_rule, namespaces.forbidden_watch],
     "frontend": [chart.install_one_node, chart.standalone_frontend],
     "upgrade": [chart.install_released_chart, chart.upgrade_from_released_chart],
+    "outside": [chart.install_chart_with_one_port, chart.upgrade_with_a_sender_outside],
     "gitops": [chart.install_rendered, chart.repeated_apply],
     "ipv6": [chart.install_subchart, chart.all_workloads_on_ipv6],
     "kube-prometheus": [

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from kube import ROOT, api, apply, eventually, get, guide, kubectl, processes, push_image, query, restarted, sh, wait_healthy
+from writer import Writer
 
 PAGE = "get-started/migrate/kube-prometheus-stack.md"
 CHART = Path("prometheus-community/kube-prometheus-stack")
@@ -208,6 +209,8 @@ def cut_over() -> None:
 
     for service in (f"{NAME}-prometheus", "prometheus-operated"):
         eventually(f"{service} leads to Isobar", lambda: query("up", f"{service}.monitoring"))  # noqa: B023
+        sender = Writer([], f"{service}.monitoring")
+        assert not sender.send(time.time_ns() // 1_000_000) and sender.errors[0].startswith("503"), sender.errors
     eventually("another sender reaches Isobar", lambda: send_alert({"alertname": "FromLoki"}))
     eventually("its alert is notified", lambda: notifications("FromLoki") == [("/default", "firing")])
     eventually("samples are forwarded", lambda: any(path == "/write" for path, _, _ in received))

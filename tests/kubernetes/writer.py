@@ -20,12 +20,12 @@ def field(number: int, body: bytes) -> bytes:
     return varint(number << 3 | 2) + varint(len(body)) + body
 
 
-def encode(timestamp: int) -> bytes:
+def encode(timestamp: int, metric: str = "written") -> bytes:
     """One sample for each series, whose value is its timestamp, as a single Snappy literal."""
     sample = field(2, b"\x09" + struct.pack("<d", timestamp) + b"\x10" + varint(timestamp))
     body = b""
     for instance in range(SERIES):
-        labels = [(b"__name__", b"written"), (b"instance", b"%d" % instance), (b"job", b"writer")]
+        labels = [(b"__name__", metric.encode()), (b"instance", b"%d" % instance), (b"job", b"writer")]
         body += field(1, b"".join(field(1, field(1, name) + field(2, value)) for name, value in labels) + sample)
     return varint(len(body)) + b"\xf4" + struct.pack("<H", len(body) - 1) + body
 
@@ -33,9 +33,10 @@ def encode(timestamp: int) -> bytes:
 class Writer(threading.Thread):
     """Appends the timestamps of its successful writes to `acknowledged`."""
 
-    def __init__(self, acknowledged: list[int]) -> None:
+    def __init__(self, acknowledged: list[int], host: str = SERVICE, metric: str = "written") -> None:
         super().__init__(daemon=True)
         self.acknowledged = acknowledged
+        self.host, self.metric = host, metric
         self.stopping = threading.Event()
         self.durations: list[float] = []
         self.errors: list[str] = []
@@ -51,7 +52,7 @@ class Writer(threading.Thread):
     def send(self, timestamp: int) -> bool:
         headers = {"Content-Type": "application/x-protobuf", "Content-Encoding": "snappy"} | client.writer
         try:
-            status, body = request(SERVICE, "/api/v1/write", encode(timestamp), headers, timeout=2)
+            status, body = request(self.host, "/api/v1/write", encode(timestamp, self.metric), headers, timeout=2)
         except (OSError, http.client.HTTPException) as error:
             status, body = 0, str(error)
         if 200 <= status < 300:
@@ -66,7 +67,7 @@ class Writer(threading.Thread):
         self.join()
         assert max(self.durations) <= LIMIT, f"a write failed for more than {LIMIT} s: {self.errors}"
         assert not any(error.startswith("4") for error in self.errors), f"a sender would not retry: {self.errors}"
-        stored = query("written[1d]")
+        stored = query(f"{self.metric}[1d]")
         assert len(stored) == SERIES, f"{len(stored)} of {SERIES} series"
         for series in stored:
             difference = {int(value) for _, value in series["values"]} ^ set(self.acknowledged)

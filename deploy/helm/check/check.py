@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+from typing import Any
 
 import yaml
 
@@ -29,6 +30,7 @@ CUSTOM = {"ServiceMonitor", "PrometheusRule", "HTTPRoute", "BackendTLSPolicy", "
 VALIDATED = set()
 NAMESPACE = "monitoring"
 RBAC = "rbac.authorization.k8s.io"
+NETWORKING = "networking.k8s.io"
 
 
 class Refused(Exception):
@@ -71,7 +73,7 @@ def pods_of(state, things):
     container = spec["containers"][0]
     texts = {t["metadata"]["name"]: t["data"] for t in things if t["kind"] == "ConfigMap"}
     for secret in (t for t in things if t["kind"] == "Secret"):
-        texts[secret["metadata"]["name"]] = {k: base64.b64decode(v).decode() for k, v in secret["data"].items()}
+        texts[secret["metadata"]["name"]] = {k: base64.b64decode(v).decode() for k, v in secret.get("data", {}).items()}
     mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
     files = {}
     init_mounts = {mount["name"] for init in spec.get("initContainers", []) for mount in init.get("volumeMounts", [])}
@@ -227,11 +229,13 @@ class Server(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         path = self.path.partition("?")[0]
         resources = {
-            "/api/v1": ("v1", [("pods", "Pod"), ("secrets", "Secret"), ("persistentvolumeclaims", "PersistentVolumeClaim")]),
+            "/api/v1": ("v1", [(f"{kind.lower()}s", kind) for kind in ("Pod", "Secret", "Service", "PersistentVolumeClaim")]),
+            f"/apis/{NETWORKING}/v1": (f"{NETWORKING}/v1", [("ingresses", "Ingress")]),
             "/apis/apps/v1": ("apps/v1", [("statefulsets", "StatefulSet")]),
             f"/apis/{RBAC}/v1": (f"{RBAC}/v1", [("clusterroles", "ClusterRole")]),
         }
-        groups = [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in ("apps", RBAC)]
+        names = ("apps", RBAC, NETWORKING)
+        groups = [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in names]
         answers = {
             "/version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},
             "/api": {"kind": "APIVersions", "versions": ["v1"]},
@@ -305,7 +309,7 @@ def check_upgrades(program):
         assert only(render(program, *there), "Secret")["data"] == second["data"], "an upgrade changes the certificates"
         objects = "--set=operatorObjects.enabled=true"
         assert secret_namespaces(render(program, *there, objects)) == [NAMESPACE]
-        role = only(render(program, objects, "--set=operatorObjects.secretNamespaces={*}"), "ClusterRole")
+        role = only(render(program, objects, "--set=operatorObjects.secretNamespaces={*}"), "ClusterRole", "isobar-monitoring")
         Server.objects[f"/apis/{RBAC}/v1/clusterroles/{role['metadata']['name']}"] = role
         assert secret_namespaces(render(program, *there, objects)) == [None], "an upgrade revokes access"
 
@@ -354,9 +358,11 @@ def check_web(program):
     refused(program, "web.configSecret is missing", "--set=web.client.tokenSecret=a")
     refused(program, "not both", *secure, "--set=web.client.basicAuthSecret=a")
 
-    admin, ingress = "--set=extraArgs={--web.enable-admin-api}", "--set=ingress.enabled=true,ingress.host=a"
+    flag, ingress = "--set=extraArgs={--web.enable-admin-api}", "--set=ingress.enabled=true,ingress.host=a"
+    admin = f"{flag},web.externalRoles={{admin}}"
     for exposure in (ingress, "--set=service.type=NodePort", "--set=httpRoute.enabled=true,httpRoute.parentRefs[0].name=a"):
         refused(program, "would let anyone export and delete", admin, exposure, "--set=web.configSecret=a,web.tlsSecret=a")
+        render(program, flag, exposure)
         render(program, admin, exposure, *secure)
         render(program, admin, exposure, "--set=web.allowUnauthenticatedAdminApi=true")
     annotation = r"--set=ingress.annotations.nginx\.ingress\.kubernetes\.io/auth-type=basic"
@@ -399,6 +405,105 @@ def check_routes(program):
     refused(program, "need frontends.enabled", frontends, "--set=ingress.enabled=true")
 
 
+def roles_behind(things: list[Any], name: str, port: int | str = "http") -> list[str]:
+    """The roles of a client without credentials that comes through a port of a Service."""
+    service = only(things, "Service", name)["spec"]
+    (target,) = [one["targetPort"] for one in service["ports"] if port in (one["name"], one["port"])]
+    (workload,) = [one for one in workloads(things) if one["spec"]["selector"]["matchLabels"] == service["selector"]]
+    container = workload["spec"]["template"]["spec"]["containers"][0]
+    (number,) = [one["containerPort"] for one in container["ports"] if target in one.values()]
+    assert f"--web.listen-address=:{number}" in container["args"]
+    (policy,) = [t for t in things if t["kind"] == "NetworkPolicy" and t["spec"]["podSelector"]["matchLabels"] == service["selector"]]
+    assert {"port": target} in policy["spec"]["ingress"][1]["ports"], f"no client reaches {name}"
+    (flag,) = [word for word in container["args"] if word.startswith(f"--web.anonymous-roles=:{number}=")]
+    return str(flag).rpartition("=")[2].split(",")
+
+
+def entrances(things: list[Any]) -> list[tuple[str, int | str, str]]:
+    """The Service, the port and the path of everything that leads in from outside."""
+    found = []
+    for thing in things:
+        spec = thing.get("spec", {})
+        if thing["kind"] == "Service" and spec.get("type", "ClusterIP") != "ClusterIP":
+            found += [(thing["metadata"]["name"], port["name"], "/") for port in spec["ports"]]
+        elif thing["kind"] == "Ingress":
+            for path in spec["rules"][0]["http"]["paths"]:
+                found.append((path["backend"]["service"]["name"], path["backend"]["service"]["port"]["name"], path["path"]))
+        elif thing["kind"] == "HTTPRoute":
+            for rule in spec["rules"]:
+                (backend,) = rule["backendRefs"]
+                found += [(backend["name"], backend["port"], match["path"]["value"]) for match in rule["matches"]]
+    return found
+
+
+def check_access(program: str) -> None:
+    """Pods have all roles, and clients outside the cluster only those of `web.externalRoles`."""
+    hosts = (
+        "--set=frontends.enabled=true,ingress.enabled=true,ingress.host=a,ingress.frontends.host=b",
+        "--set=httpRoute.enabled=true,httpRoute.parentRefs[0].name=a,httpRoute.hostnames={a},httpRoute.frontends.hostnames={b}",
+    )
+    aliases = ["plain", {"name": "node", "type": "NodePort"}, {"name": "own"}, {"name": "alerts", "access": "alertmanager"}]
+    balancer = "--set=service.type=LoadBalancer"
+    everything = (*hosts, balancer, f"--set-json=service.aliases={json.dumps(aliases)}")
+    for value, roles in (("null", ["read"]), ("{write}", ["read", "write"]), ("{admin}", ["read", "admin"])):
+        things = render(program, *everything, f"--set=web.externalRoles={value}")
+        hold_against_schemas(things, VERSIONS[-1].rpartition(".")[0])
+        ports = {(name, port) for name, port, _ in entrances(things)} | {("plain", "http")}
+        assert len(ports) >= 6, ports
+        for name, port in ports:
+            assert roles_behind(things, name, port) == roles, (name, port)
+            # A pod with a single listener has it under this name, and must stay an endpoint during an upgrade.
+            assert "'targetPort': 'http'" in str(only(things, "Service", name)), name
+        assert all("admin" in roles_behind(things, name) for name in ("isobar", "isobar-query", "own"))
+        assert roles_behind(things, "alerts") == ["read", "write", "silence"]
+
+    def paths_of_senders(*flags: str) -> set[str]:
+        return {path for name, _, path in entrances(render(program, *hosts, *flags)) if name == "isobar"}
+
+    writes = paths_of_senders()
+    assert "/api/v1/write" in writes and all(re.search("/(write|push|receive|v1/metrics|Export)$", path) for path in writes)
+    assert paths_of_senders("--set=ingress.extraPaths={/api/v2/alerts}") == writes | {"/api/v2/alerts"}
+    assert paths_of_senders("--set=ingress.extraPaths={/},httpRoute.extraPaths={/}") == {"/"}
+    credentials = "--set=web.configSecret=a,web.client.tokenSecret=a"
+    assert paths_of_senders(credentials) == {"/"}
+
+    with api_server() as there:
+        service = {"apiVersion": "v1", "kind": "Service", "spec": {"type": "LoadBalancer"}}
+        place(service | {"metadata": {"name": "isobar"}})
+        refused(program, "from the Service isobar to isobar-external", *there, balancer)
+        render(program, *there, balancer, credentials)
+        render(program, *there, balancer, "--set=web.externalRoles={admin}")
+        Server.objects.clear()
+        place(service | {"metadata": {"name": "isobar-external"}})
+        refused(program, "from the Service isobar-external to isobar", *there, balancer, credentials)
+
+        backend = {"service": {"name": "old", "port": {"number": 9090}}}
+        kept = {"metadata": {"name": "kept"}, "spec": {"defaultBackend": backend}}
+        listed = {"apiVersion": f"{NETWORKING}/v1", "kind": "IngressList", "items": [kept]}
+        Server.objects[f"/apis/{NETWORKING}/v1/namespaces/{NAMESPACE}/ingresses"] = listed
+        refused(program, "the Ingress kept leads to old", *there, "--set=service.aliases[0].name=old")
+        render(program, *there, "--set=service.aliases[0].name=old,service.aliases[0].access=external")
+        render(program, *there, "--set=service.aliases[0].name=other")
+        Server.objects.clear()
+
+
+def check_scrape_token(program: str) -> None:
+    """Every pod that reads operator objects has a token for targets, which can only read metrics."""
+    things = render(program, "--set=operatorObjects.enabled=true,scrapers.enabled=true")
+    for spec in (workload["spec"]["template"]["spec"] for workload in workloads(things)):
+        container = spec["containers"][0]
+        (path,) = [one["value"] for one in container["env"] if one["name"] == "ISOBAR_SCRAPE_TOKEN_FILE"]
+        (mount,) = [one["name"] for one in container["volumeMounts"] if path == f"{one['mountPath']}/token"]
+        (secret,) = [one["secret"]["secretName"] for one in spec["volumes"] if one["name"] == mount]
+        account = only(things, "Secret", secret)["metadata"]["annotations"]["kubernetes.io/service-account.name"]
+        assert only(things, "ServiceAccount", account)["metadata"]["name"] != spec["serviceAccountName"]
+        (role,) = [t["roleRef"] for t in things if any(subject["name"] == account for subject in t.get("subjects", []))]
+        for rule in only(things, role["kind"], role["name"])["rules"]:
+            targets = rule.get("resources", []) + rule.get("nonResourceURLs", [])
+            assert rule["verbs"] == ["get"] and all("/metrics" in target for target in targets), rule
+    assert "ISOBAR_SCRAPE_TOKEN_FILE" in str([t for t in things if t["kind"] == "Job"]), "the check rejects a valid configuration"
+
+
 def check_links(program):
     """Notifications link to an address that a browser can open."""
     def find_url(*flags):
@@ -418,7 +523,7 @@ def check_platforms(program):
     flags = ("--values", str(CHART / "ci/workloads-values.yaml"), "--set=ingress.host=writes")
     things = render(program, *flags)
     assert [t["metadata"]["name"] for t in things if t["kind"] == "Ingress" and "auth-url" in str(t)] == ["isobar-query"]
-    admin = "--set=extraArgs={--web.enable-admin-api}"
+    admin = "--set=extraArgs={--web.enable-admin-api},web.externalRoles={admin}"
     refused(program, "delete all data through ingress", *flags, admin)
     render(program, *flags, admin, "--set=ingress.host=")
     refused(program, "through service.aliases", admin, "--set=service.aliases[0].name=a,service.aliases[0].type=NodePort")
@@ -439,8 +544,8 @@ def check_platforms(program):
     for thing in things + [t["spec"]["template"] for t in things if "template" in t.get("spec", {})]:
         assert thing["metadata"]["labels"]["team"] == "observability", thing["metadata"]
     assert all(t["spec"]["template"]["spec"]["containers"][1]["name"] == "log-shipper" for t in workloads(things))
-    assert only(things, "Service", "isobar")["spec"]["loadBalancerSourceRanges"] == ["10.0.0.0/8"]
-    assert only(things, "Service", "alertmanager")["spec"]["ports"] == [{"name": "web", "port": 9093, "targetPort": "http"}]
+    assert only(things, "Service", "isobar-external")["spec"]["loadBalancerSourceRanges"] == ["10.0.0.0/8"]
+    assert only(things, "Service", "alertmanager")["spec"]["ports"] == [{"name": "web", "port": 9093, "targetPort": 9090}]
     assert only(things, "PodDisruptionBudget", "isobar")["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
     refused(program, "the chart sets app.kubernetes.io/name itself", r"--set=commonLabels.app\.kubernetes\.io/name=a")
 
@@ -528,6 +633,8 @@ def check(program, isobar):
     assert pools == {"StatefulSet": "nvme", "Deployment": "general", "Job": "general"}, pools
     check_web(program)
     check_routes(program)
+    check_access(program)
+    check_scrape_token(program)
     check_links(program)
     check_platforms(program)
     check_receivers(program, isobar)

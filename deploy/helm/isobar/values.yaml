@@ -104,6 +104,7 @@ discoveryNamespaces: []
 
 # Reads these Prometheus Operator objects: ServiceMonitor, PodMonitor, Probe, ScrapeConfig,
 # PrometheusRule, AlertmanagerConfig, and Sloth's PrometheusServiceLevel. The service account can then read them and discover targets.
+# Scrapes that name its token send that of the account NAME-scrape instead, which can only read metrics.
 operatorObjects:
   enabled: false
   # A label selector (release=monitoring) and namespaces; empty selects all.
@@ -213,16 +214,22 @@ web:
     tokenSecret: ""
     # A Secret with tls.crt and tls.key, if web.yml requires client certificates.
     certificateSecret: ""
-  # Allows --web.enable-admin-api behind an Ingress, HTTPRoute, NodePort or LoadBalancer, although the nodes require no credentials.
+  # Without credentials, clients that come through an Ingress, HTTPRoute, NodePort or LoadBalancer can only read. These are their
+  # further roles: write, silence, rules, dashboards, or admin for all of them.
+  externalRoles: []
+  # Allows --web.enable-admin-api although those clients have the role admin without credentials.
   allowUnauthenticatedAdminApi: false
 
 service:
+  # Without credentials or the external role admin, NodePort and LoadBalancer apply to a second Service, NAME-external, which also
+  # gets the annotations and source ranges. The pods of the cluster then keep their access through the Service NAME.
   type: ClusterIP
   port: 9090
   annotations: {}
   loadBalancerSourceRanges: []
-  # Further Services, for clients that expect another name. A plain name leads to the frontends, if there are any.
+  # Further Services, for clients that expect another name. A plain name is for queries, and leads to the frontends if there are any.
   # {name: alertmanager, port: 9093} leads to the storage pods, and may have portName, type, annotations and loadBalancerSourceRanges.
+  # Its `access` is internal (all roles; the default for ClusterIP), external (web.externalRoles) or alertmanager (read, write, silence).
   aliases: []
 
 ingress:
@@ -234,6 +241,8 @@ ingress:
   host: ""
   # A Secret with the host's certificate.
   tlsSecret: ""
+  # Without credentials and beside the frontends' host, this host routes only remote write and OTLP, and these path prefixes.
+  extraPaths: []
   # Another host, which leads to the frontends and so to all regions. Either host may be empty.
   frontends:
     host: ""
@@ -247,12 +256,14 @@ httpRoute:
   parentRefs: []
   # These lead to the storage pods, and those of `frontends` to the frontends. With neither, all names lead to the storage pods.
   hostnames: []
+  # As for `ingress`.
+  extraPaths: []
   frontends:
     hostnames: []
   # With web.tlsSecret, a ConfigMap with its ca.crt. When empty, the gateway reads that Secret, which not every gateway supports.
   caConfigMap: ""
 
-# Restricts the peer port to the nodes. The HTTP port is open to all clients, or only to those in `from`.
+# Restricts the peer port to the nodes. The HTTP ports are open to all clients, or only to those in `from`.
 networkPolicy:
   enabled: true
   from: []

@@ -51,6 +51,11 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{ .Values.serviceAccount.name | default (include "isobar.fullname" .) }}
 {{- end }}
 
+{{/* The variable that names the token which scrapes send in place of the pod's own. */}}
+{{- define "isobar.scrapeTokenVariable" -}}
+{name: ISOBAR_SCRAPE_TOKEN_FILE, value: /var/run/secrets/isobar/scrape/token}
+{{- end }}
+
 {{/* The keys of a dictionary that have a value, as YAML: (list dictionary key...). */}}
 {{- define "isobar.fields" -}}
 {{- range $key := rest . }}
@@ -137,7 +142,7 @@ annotations:
 {{- define "isobar.check" -}}
 {{- range .Values.extraArgs }}
 {{- $flag := (splitList "=" .) | first }}
-{{- if has $flag (list "--role" "--region" "--config.file" "--storage.tsdb.path" "--web.listen-address" "--web.external-url" "--web.route-prefix" "--web.probe-address" "--node.name" "--node.zone" "--cluster.name" "--cluster.secret-file" "--cluster.listen-address" "--cluster.advertise-address" "--cluster.join" "--cluster.bootstrap-expect" "--cluster.shards" "--cluster.replication-factor" "--cluster.statefulset") }}
+{{- if has $flag (list "--role" "--region" "--config.file" "--storage.tsdb.path" "--web.listen-address" "--web.anonymous-roles" "--web.external-url" "--web.route-prefix" "--web.probe-address" "--node.name" "--node.zone" "--cluster.name" "--cluster.secret-file" "--cluster.listen-address" "--cluster.advertise-address" "--cluster.join" "--cluster.bootstrap-expect" "--cluster.shards" "--cluster.replication-factor" "--cluster.statefulset") }}
 {{- fail (printf "extraArgs: the chart sets %s itself; use the value for it" $flag) }}
 {{- end }}
 {{- if eq $flag "--web.config.file" }}
@@ -157,6 +162,7 @@ annotations:
 {{- end }}
 {{- end }}
 {{- include "isobar.checkWeb" . }}
+{{- include "isobar.checkAccess" . }}
 {{- $frontendHosts := or (and .Values.ingress.enabled (.Values.ingress.frontends).host) (and .Values.httpRoute.enabled (.Values.httpRoute.frontends).hostnames) }}
 {{- if and $frontendHosts (not (or .Values.frontends.enabled .Values.standaloneFrontend)) }}
 {{- fail "ingress.frontends and httpRoute.frontends need frontends.enabled" }}

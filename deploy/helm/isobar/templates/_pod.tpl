@@ -15,6 +15,8 @@
 {{- $name := include "isobar.fullname" . }}
 {{- $tls := .Values.cluster.tls }}
 {{- $web := include "isobar.web" . | fromYaml }}
+{{- $listeners := include "isobar.listeners" . | fromYamlArray }}
+{{- $readsObjects := and .Values.operatorObjects.enabled (ne $component "query") }}
 {{- $usesApi := or (.Values.dashboardConfigMaps).enabled (and (or $stores .Values.kubernetesDiscovery .Values.operatorObjects.enabled) (ne $component "query")) -}}
 metadata:
   {{- include "isobar.podMetadata" (list . $component $own) | nindent 2 }}
@@ -35,7 +37,10 @@ spec:
     - --config.file=/etc/isobar/config/{{ ternary "frontend" "prometheus" (and (eq $component "query") (not .Values.standaloneFrontend)) }}.yml
     - --config.auto-reload
     - --storage.tsdb.path=/var/lib/isobar/data
-    - --web.listen-address=:9090
+    {{- range $listeners }}
+    - --web.listen-address=:{{ .port }}
+    - --web.anonymous-roles=:{{ .port }}={{ join "," .roles }}
+    {{- end }}
     {{- if $web.configSecret }}
     - --web.config.file=/etc/isobar/web/web.yml
     - --web.probe-address=:9091
@@ -88,12 +93,17 @@ spec:
     - {name: ISOBAR_SERVER, value: "{{ $web.scheme }}://localhost:9090{{ include "isobar.prefix" . }}"}
     - {name: ISOBAR_HTTP_CONFIG_FILE, value: /etc/isobar/client/http-client.yml}
     {{- end }}
+    {{- if $readsObjects }}
+    - {{ include "isobar.scrapeTokenVariable" . }}
+    {{- end }}
     {{- with $own.extraEnv }}{{ toYaml . | nindent 4 }}{{ end }}
     {{- with $own.extraEnvFrom }}
     envFrom: {{ toJson . }}
     {{- end }}
     ports:
-    - {name: http, containerPort: 9090}
+    {{- range $listeners }}
+    - {name: {{ .name }}, containerPort: {{ .port }}}
+    {{- end }}
     - {name: peers, containerPort: 9095}
     {{- if $web.configSecret }}
     - {name: probes, containerPort: 9091}
@@ -137,6 +147,9 @@ spec:
     - {name: web, mountPath: /etc/isobar/web, readOnly: true}
     - {name: client, mountPath: /etc/isobar/client, readOnly: true}
     {{- end }}
+    {{- if $readsObjects }}
+    - {name: scrape-token, mountPath: /var/run/secrets/isobar/scrape, readOnly: true}
+    {{- end }}
     {{- if .Values.filesSecret }}
     - {name: secrets, mountPath: /etc/isobar/secrets, readOnly: true}
     {{- /* An Alertmanager file of the Prometheus Operator names its templates by this path. */}}
@@ -178,6 +191,10 @@ spec:
   {{- if $web.configSecret }}
   - {{ include "isobar.webVolume" . | nindent 4 | trim }}
   - {{ include "isobar.clientVolume" . | nindent 4 | trim }}
+  {{- end }}
+  {{- if $readsObjects }}
+  - name: scrape-token
+    secret: {secretName: {{ $name }}-scrape-token, defaultMode: 0440, items: [{key: token, path: token}]}
   {{- end }}
   {{- with .Values.filesSecret }}
   - name: secrets

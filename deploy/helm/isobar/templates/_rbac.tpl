@@ -13,7 +13,7 @@ kind: {{ $kind }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}Binding
 {{ toYaml (dict "metadata" $metadata) }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ $metadata.name }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ quote $metadata.name }}}
 subjects:
 - {kind: ServiceAccount, name: {{ index . 3 }}, namespace: {{ $root.Release.Namespace | quote }}}
 {{- end }}
@@ -27,6 +27,7 @@ zones:
 - {apiGroups: [""], resources: [nodes], verbs: [get]}
 nodes:
 - {apiGroups: [""], resources: [nodes, namespaces], verbs: [get, list, watch]}
+metrics:
 - {apiGroups: [""], resources: [nodes/metrics], verbs: [get]}
 - {nonResourceURLs: [/metrics, /metrics/cadvisor, /metrics/resources, /metrics/slis], verbs: [get]}
 targets:

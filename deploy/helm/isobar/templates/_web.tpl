@@ -19,17 +19,12 @@
 {{ (include "isobar.web" $root | fromYaml).scheme }}://{{ last . }}:{{ $root.Values.service.port }}{{ include "isobar.prefix" $root }}
 {{- end }}
 
-{{/* The HTTP port of a Service: (list $ number). */}}
-{{- define "isobar.httpPort" -}}
-{name: http, port: {{ last . }}, targetPort: http{{ if ((first .).Values.web).tlsSecret }}, appProtocol: https{{ end }}}
-{{- end }}
-
 {{/* The target of a probe: (list $ path). A kubelet has no credentials, so with a web configuration it gets a port of its own. */}}
 {{- define "isobar.probe" -}}
 {{- if ((first .).Values.web).configSecret -}}
 {path: {{ last . }}, port: probes}
 {{- else -}}
-{path: {{ include "isobar.prefix" (first .) }}{{ last . }}, port: http}
+{path: {{ include "isobar.prefix" (first .) }}{{ last . }}, port: internal}
 {{- end }}
 {{- end }}
 
@@ -147,10 +142,11 @@ projected:
 
 {{- if and (has "--web.enable-admin-api" .Values.extraArgs) (not $isProtected) (not (.Values.web).allowUnauthenticatedAdminApi) }}
 {{- $exposedBy := list }}
-{{- if ne .Values.service.type "ClusterIP" }}{{ $exposedBy = append $exposedBy "service.type" }}{{ end }}
-{{- if .Values.httpRoute.enabled }}{{ $exposedBy = append $exposedBy "httpRoute" }}{{ end }}
-{{- range .Values.service.aliases }}
-{{- if and (kindIs "map" .) (ne (.type | default "ClusterIP") "ClusterIP") }}{{ $exposedBy = append $exposedBy "service.aliases" }}{{ end }}
+{{- $hasAdmin := has "admin" ((.Values.web).externalRoles | default list) }}
+{{- if and $hasAdmin (ne .Values.service.type "ClusterIP") }}{{ $exposedBy = append $exposedBy "service.type" }}{{ end }}
+{{- if and $hasAdmin .Values.httpRoute.enabled }}{{ $exposedBy = append $exposedBy "httpRoute" }}{{ end }}
+{{- range include "isobar.aliases" . | fromYamlArray }}
+{{- if and .isExposed (or (eq .access "internal") (and $hasAdmin (eq .access "external"))) }}{{ $exposedBy = append $exposedBy "service.aliases" }}{{ end }}
 {{- end }}
 {{- range list .Values.ingress (.Values.ingress.frontends | default dict) }}
 {{- /* Other controllers ignore these annotations. */}}
@@ -158,7 +154,7 @@ projected:
 {{- $authUrl := get $annotations "nginx.ingress.kubernetes.io/auth-url" }}
 {{- $authType := get $annotations "nginx.ingress.kubernetes.io/auth-type" }}
 {{- $authenticates := and (eq ($.Values.ingress.className | toString) "nginx") (or $authUrl (has $authType (list "basic" "digest"))) }}
-{{- if and $.Values.ingress.enabled .host (not $authenticates) }}{{ $exposedBy = append $exposedBy "ingress" }}{{ end }}
+{{- if and $hasAdmin $.Values.ingress.enabled .host (not $authenticates) }}{{ $exposedBy = append $exposedBy "ingress" }}{{ end }}
 {{- end }}
 {{- with $exposedBy }}
 {{- fail (printf "--web.enable-admin-api would let anyone export and delete all data through %s. Turn on authentication with web.configSecret and web.client, or, if something in front of Isobar restricts access, set web.allowUnauthenticatedAdminApi=true" (uniq . | join " and ")) }}

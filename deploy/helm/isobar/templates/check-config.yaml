@@ -6,6 +6,7 @@
 {{- if .Values.frontends.enabled }}{{ $args = append $args "/etc/isobar/config/frontend.yml" }}{{ end }}
 {{- range .Values.extraArgs }}{{ if hasPrefix "--enable-feature=" . }}{{ $args = append $args . }}{{ end }}{{ end }}
 {{- $container := dict "args" $args "volumeMounts" (list (dict "name" "config" "mountPath" "/etc/isobar/config")) }}
+{{- if .Values.operatorObjects.enabled }}{{ $_ := set $container "env" (list (include "isobar.scrapeTokenVariable" . | fromYaml)) }}{{ end }}
 {{- $spec := dict "restartPolicy" "Never" "volumes" (list (dict "name" "config" "configMap" (dict "name" $name))) }}
 {{- /* The web configuration is checked too, if its Secrets exist already. */}}
 {{- $webSecrets := list (.Values.web).configSecret (.Values.web).tlsSecret | compact }}

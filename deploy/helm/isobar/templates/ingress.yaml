@@ -1,6 +1,7 @@
 {{- $name := include "isobar.fullname" . }}
 {{- $web := include "isobar.web" . | fromYaml }}
-{{- $path := include "isobar.prefix" . | default "/" }}
+{{- /* The only port of this Service is already for clients outside the cluster. */}}
+{{- $exposed := include "isobar.exposedService" . }}
 {{- if .Values.ingress.enabled }}
 {{- range $service, $own := dict $name .Values.ingress (print $name "-query") (.Values.ingress.frontends | default dict) }}
 {{- if $own.host }}
@@ -30,9 +31,12 @@ spec:
   - host: {{ $own.host | quote }}
     http:
       paths:
-      - path: {{ $path }}
-        pathType: Prefix
-        backend: {service: {name: {{ $service }}, port: {name: http}}}
+      {{- range include "isobar.routedPaths" (list $ $own (and (eq $service $name) ($.Values.ingress.frontends).host)) | fromYamlArray }}
+      - path: {{ .path | quote }}
+        {{- /* ingress-nginx rejects a dot in a path of the other types. */}}
+        pathType: {{ ternary "ImplementationSpecific" .type (and (eq .type "Exact") (contains "." .path)) }}
+        backend: {service: {name: {{ $service }}, port: {name: {{ ternary "http" "external" (eq $service $exposed) }}}}}
+      {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -59,8 +63,14 @@ spec:
     {{- toYaml . | nindent 4 }}
   {{- end }}
   rules:
-  - matches: [{path: {type: PathPrefix, value: {{ $path }}}}]
-    backendRefs: [{name: {{ $service }}, port: {{ $.Values.service.port }}}]
+  {{- /* Before Gateway API 1.2, a rule has at most eight matches. */}}
+  {{- range include "isobar.routedPaths" (list $ $.Values.httpRoute (and (eq $service $name) ($.Values.httpRoute.frontends).hostnames)) | fromYamlArray | chunk 8 }}
+  - matches:
+    {{- range . }}
+    - path: {type: {{ ternary "PathPrefix" .type (eq .type "Prefix") }}, value: {{ .path | quote }}}
+    {{- end }}
+    backendRefs: [{name: {{ $service }}, port: {{ ternary $.Values.service.port (include "isobar.externalPortNumber" $) (eq $service $exposed) }}}]
+  {{- end }}
 {{- if $web.tlsSecret }}
 ---
 apiVersion: gateway.networking.k8s.io/v1

@@ -22,7 +22,7 @@ spec:
   - ports: [{port: peers}]
     from:
     {{- toYaml (initial $own) | nindent 4 }}
-  - ports: [{port: http}]
+  - ports: [{port: 9090}, {port: http}, {port: 9093}]
     {{- with $.Values.networkPolicy.from }}
     from:
     {{- toYaml (concat $own .) | nindent 4 }}

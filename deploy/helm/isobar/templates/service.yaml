@@ -1,4 +1,6 @@
 {{- $name := include "isobar.fullname" . }}
+{{- $exposed := include "isobar.exposedService" . }}
+{{- $isExposed := eq $exposed $name }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -10,17 +12,21 @@ metadata:
     app.kubernetes.io/component: http
     {{- end }}
     {{- include "isobar.labels" . | nindent 4 }}
-  {{- with .Values.service.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
+  {{- if or $isExposed (not $exposed) }}
+  {{- include "isobar.fields" (list .Values.service "annotations") | indent 2 }}
   {{- end }}
 spec:
-  type: {{ .Values.service.type }}
+  type: {{ ternary .Values.service.type "ClusterIP" $isExposed }}
+  {{- if $isExposed }}
   {{- include "isobar.fields" (list .Values.service "loadBalancerSourceRanges") | indent 2 }}
+  {{- end }}
   selector:
     {{- include "isobar.selectorOf" (list . (include "isobar.components" . | splitList "," | first)) | nindent 4 }}
   ports:
-  - {{ include "isobar.httpPort" (list . .Values.service.port) }}
+  - {{ include "isobar.servicePort" (list . "http" .Values.service.port (ternary "external" "internal" $isExposed)) }}
+  {{- if not $isExposed }}
+  {{- include "isobar.externalPort" . | nindent 2 }}
+  {{- end }}
 {{- if not .Values.standaloneFrontend }}
 ---
 # Lets nodes find each other, even before they are ready.
@@ -58,12 +64,7 @@ spec:
   ports:
   - {name: peers, port: 9095, targetPort: peers, appProtocol: tcp}
 {{- end }}
-{{- $components := include "isobar.components" . | splitList "," }}
-{{- range .Values.service.aliases }}
-{{- /* A plain name is for queries. The longer form replaces a server that also takes writes or alerts. */}}
-{{- $isName := kindIs "string" . }}
-{{- $alias := ternary (dict "name" .) . $isName }}
-{{- $port := include "isobar.httpPort" (list $ (int ($alias.port | default $.Values.service.port))) | fromYaml }}
+{{- range $alias := include "isobar.aliases" . | fromYamlArray }}
 ---
 apiVersion: v1
 kind: Service
@@ -76,7 +77,7 @@ metadata:
 spec:
   {{- include "isobar.fields" (list $alias "type" "loadBalancerSourceRanges") | indent 2 }}
   selector:
-    {{- include "isobar.selectorOf" (list $ (ternary "query" (first $components) (and $isName (has "query" $components)))) | nindent 4 }}
+    {{- include "isobar.selectorOf" (list $ .component) | nindent 4 }}
   ports:
-  - {{ set $port "name" ($alias.portName | default "http") | toJson }}
+  - {{ include "isobar.servicePort" (list $ .portName .port .access) }}
 {{- end }}

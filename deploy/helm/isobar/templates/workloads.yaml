@@ -72,6 +72,7 @@ spec:
     {{- $selector | nindent 4 }}
   ports:
   - {{ include "isobar.httpPort" (list $ $.Values.service.port) }}
+  {{- include "isobar.externalPort" $ | nindent 2 }}
 {{- end }}
 {{- if $scales }}
 ---
