@@ -34,11 +34,10 @@ fn build_test_kubernetes_secrets() -> Secrets {
 }
 
 fn convert_operator_object_to_config_json(kind: Kind, spec: Value) -> Value {
+    let mut settings = ConversionSettings::default();
+    settings.node_access.identity_namespaces.push("shop".into());
     let text = match build_test_kubernetes_object(kind, spec)
-        .convert_to_prometheus_or_alertmanager_config(
-            &build_test_kubernetes_secrets(),
-            &ConversionSettings::default(),
-        )
+        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), &settings)
         .unwrap()
     {
         ConvertedObject::Jobs(text)
