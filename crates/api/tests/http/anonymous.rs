@@ -7,6 +7,7 @@ use api::web::Role;
 use api::{AnonymousRoles, ClientAddress, ListenAddress, Settings, all_http_endpoints};
 use axum::body::Body;
 use http::Request;
+use tokio::sync::OnceCell;
 use tower::ServiceExt as _;
 
 use crate::support::{Server, TestResponse, build_test_server_with_exact_settings};
@@ -21,7 +22,10 @@ const READS: &str = "
     /api/v1/changes /api/v1/entities /api/v1/format_query /api/v1/parse_query /api/v1/series
     /api/v1/labels /api/v1/search/metric_names /api/v1/search/label_names
     /api/v1/search/label_values /api/v1/read /api/v1/rules_preview /api/v1/import/checksums
-    /api/v1/import/compare /api/v1/region /api/v1/region/catalog /api/v1/region/definitions";
+    /api/v1/import/compare /api/v1/region /api/v1/region/catalog /api/v1/region/definitions
+    /api/v1/cardinality/active_native_histogram_metrics /api/v1/cardinality/active_series
+    /api/v1/cardinality/label_names /api/v1/cardinality/label_values /api/v1/status/cardinality
+    /api/v1/status/metric_names_stats /api/v1/markdown";
 /// The GET requests that reveal secrets or disturb the node.
 const SECRETS: [&str; 3] = ["/debug/x", "/api/v1/status/reload", "/mimir/api/v1/alerts"];
 const REMOTE_WRITE: &str = "/api/v1/write /api/v1/push /api/prom/push /api/v1/receive";
@@ -47,6 +51,8 @@ const OF_ROLES: [(Role, &[&str]); 4] = [
         &["/api/v1/dashboards /api/v1/mappings /api/v1/region/edits/dashboards"],
     ),
 ];
+
+type Routes = BTreeSet<(&'static str, String)>;
 
 #[derive(Clone, Copy, Debug)]
 struct Client {
@@ -112,7 +118,12 @@ async fn is_admitted(server: &Server, client: Client, method: &str, path: &str) 
 }
 
 /// Returns the method and path of every route, with the copies in Mimir's layout.
-async fn all_routes() -> BTreeSet<(&'static str, String)> {
+async fn all_routes() -> Routes {
+    static ROUTES: OnceCell<Routes> = OnceCell::const_new();
+    ROUTES.get_or_init(find_routes).await.clone()
+}
+
+async fn find_routes() -> Routes {
     let server = server(with_prometheus_flags());
     let mut routes = BTreeSet::from([("POST", GRPC.to_owned())]);
     for endpoint in all_http_endpoints() {
@@ -123,7 +134,7 @@ async fn all_routes() -> BTreeSet<(&'static str, String)> {
             routes.insert((*method, path.clone()));
             for prefix in ["/prometheus", "/mimir", "/mimir/prometheus"] {
                 let copy = format!("{prefix}{path}");
-                if is_admitted(&server, LOCAL, method, &copy).await.is_some() {
+                if path != "/" && is_admitted(&server, LOCAL, method, &copy).await.is_some() {
                     routes.insert((*method, copy));
                 }
             }
