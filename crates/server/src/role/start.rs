@@ -105,7 +105,7 @@ pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Start
     }
     flags.listen = bound;
     if !flags.anonymous_roles.is_empty() && web.load().settings().rejects_anonymous_clients() {
-        tracing::warn!("--web.anonymous-roles has no effect, because clients need credentials");
+        tracing::info!("--web.anonymous-roles has no effect, because clients need credentials");
     }
     log_startup_summary(flags, &web);
 
