@@ -1,10 +1,11 @@
 //! Certificate chain verification by the rules of Go's `Certificate.Verify`.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use rustls::RootCertStore;
 use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
+use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime};
 
 use crate::parsed::{ParsedCert, Usage};
 
@@ -19,8 +20,33 @@ const MAX_SIGNATURE_CHECKS: usize = 100;
 #[derive(Clone, Debug)]
 pub struct Roots {
     certificates: Arc<[CertificateDer<'static>]>,
-    /// The subset of `certificates` that rustls accepts as trust anchors.
-    pub(crate) rustls_store: Arc<RootCertStore>,
+    authorities: Arc<[Authority]>,
+}
+
+/// A trusted certificate that may sign others.
+#[derive(Debug)]
+struct Authority {
+    /// Has only the name and the key. The TLS library checks nothing else of a trust anchor.
+    anchor: TrustAnchor<'static>,
+    /// The validity period in Unix seconds.
+    validity: RangeInclusive<i64>,
+}
+
+fn select_authorities(certificates: &[CertificateDer<'_>]) -> Arc<[Authority]> {
+    let authority = |der: &CertificateDer<'_>| {
+        let parsed = ParsedCert::new(der).filter(ParsedCert::can_sign_certificates)?;
+        let mut store = RootCertStore::empty();
+        store.add(der.clone()).ok()?;
+        Some(Authority {
+            anchor: store.roots.pop()?,
+            validity: parsed.validity_period(),
+        })
+    };
+    certificates.iter().filter_map(authority).collect()
+}
+
+fn unix_seconds(time: UnixTime) -> i64 {
+    i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
 impl Roots {
@@ -44,12 +70,35 @@ impl Roots {
             ));
         }
 
-        let mut rustls_store = RootCertStore::empty();
-        rustls_store.add_parsable_certificates(certificates.iter().cloned());
         Ok(Self {
+            authorities: select_authorities(&certificates),
             certificates: certificates.into(),
-            rustls_store: Arc::new(rustls_store),
         })
+    }
+
+    /// Trusts the CAs among the certificates of the operating system, by the rules of the TLS
+    /// library alone.
+    pub fn from_system(certificates: &[CertificateDer<'_>]) -> Self {
+        Self {
+            authorities: select_authorities(certificates),
+            certificates: Arc::default(),
+        }
+    }
+
+    /// Whether these are the roots of [`Roots::from_system`].
+    pub(crate) fn is_from_system(&self) -> bool {
+        self.certificates.is_empty()
+    }
+
+    /// Returns when each CA expires, in Unix seconds.
+    pub fn authority_expiries(&self) -> impl Iterator<Item = i64> {
+        self.authorities.iter().map(|ca| *ca.validity.end())
+    }
+
+    /// Returns the CAs that are valid at `now`, for the TLS library.
+    pub(crate) fn trust_anchors_at(&self, now: UnixTime) -> Arc<RootCertStore> {
+        let valid = (self.authorities.iter()).filter(|ca| ca.validity.contains(&unix_seconds(now)));
+        Arc::new(valid.map(|ca| ca.anchor.clone()).collect())
     }
 
     /// Verifies that `leaf` is valid for `usage` at `now`, and that it is one of these roots or
@@ -63,7 +112,7 @@ impl Roots {
         algorithms: &[&dyn SignatureVerificationAlgorithm],
     ) -> Result<(), String> {
         let leaf = ParsedCert::new(leaf).ok_or("malformed certificate")?;
-        let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        let now_seconds = unix_seconds(now);
         leaf.check_validity_period(now_seconds)?;
         if !leaf.allows_extended_key_usage(usage) {
             return Err("certificate specifies an incompatible key usage".into());

@@ -1,6 +1,7 @@
 //! Parses a certificate into the fields that verification needs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm};
@@ -58,6 +59,12 @@ impl<'a> ParsedCert<'a> {
             signature_algorithm,
             key_algorithm,
         })
+    }
+
+    /// Returns the validity period in Unix seconds.
+    pub(crate) fn validity_period(&self) -> RangeInclusive<i64> {
+        let validity = self.certificate.validity();
+        validity.not_before.timestamp()..=validity.not_after.timestamp()
     }
 
     pub(crate) fn check_validity_period(&self, now_seconds: i64) -> Result<(), String> {
@@ -245,15 +252,7 @@ pub fn certificate_subject_alt_names(der: &[u8]) -> Vec<String> {
 pub fn earliest_certificate_expiry(pem: &str) -> Option<i64> {
     let chain = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten();
     chain
-        .filter_map(|der| {
-            Some(
-                ParsedCert::new(&der)?
-                    .certificate
-                    .validity()
-                    .not_after
-                    .timestamp(),
-            )
-        })
+        .filter_map(|der| Some(*ParsedCert::new(&der)?.validity_period().end()))
         .min()
 }
 

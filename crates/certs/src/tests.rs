@@ -12,6 +12,7 @@ use rustls::{
     ClientConfig, ClientConnection, ServerConfig, ServerConnection, SupportedProtocolVersion,
     version,
 };
+use rustls_pki_types::UnixTime;
 
 use crate::parsed::ParsedCert;
 use crate::{
@@ -52,9 +53,12 @@ struct CertificateAuthority(Issuer<'static, KeyPair>, String);
 
 impl CertificateAuthority {
     fn new(name: &str) -> Self {
+        Self::from_params(build_certificate_params(name, true))
+    }
+
+    fn from_params(params: CertificateParams) -> Self {
         // `issue_v1_certificate` names this algorithm.
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let params = build_certificate_params(name, true);
         let pem = params.self_signed(&key).unwrap().pem();
         Self(Issuer::new(params, key), pem)
     }
@@ -249,8 +253,7 @@ fn client_certificates_are_verified_as_in_go() {
     ]
     .map(String::as_str)
     .concat();
-    let verifier =
-        client_verifier(Roots::from_pem(&ca_file).unwrap(), true, &crypto_provider()).unwrap();
+    let verifier = client_verifier(Roots::from_pem(&ca_file).unwrap(), true, &crypto_provider());
     let check = |cert: &CertAndKey| handshake_with_client_cert(cert, &verifier);
 
     for (good, case) in [
@@ -327,7 +330,7 @@ fn a_version_1_certificate_can_be_a_root_but_not_an_intermediate() {
 
     let handshake = |roots: &str| {
         let verifier = client_verifier(Roots::from_pem(roots).unwrap(), true, &crypto_provider());
-        handshake_with_client_cert(&leaf, &verifier.unwrap())
+        handshake_with_client_cert(&leaf, &verifier)
     };
 
     assert_eq!(handshake(&v1_cert.cert), Ok(()));
@@ -357,7 +360,7 @@ fn handshake_with_server_cert(
 
         let verifier = match roots {
             "" => accept_any_server_cert(&provider),
-            pem => server_verifier(Roots::from_pem(pem).unwrap(), &provider).unwrap(),
+            pem => server_verifier(Roots::from_pem(pem).unwrap(), &provider),
         };
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[version])
@@ -431,6 +434,68 @@ fn server_certificates_are_verified_as_in_go() {
         let error = handshake_with_server_cert(cert, name, roots).unwrap_err();
         assert!(error.contains(expected_error), "{expected_error}: {error}");
     }
+}
+
+#[test]
+fn only_a_currently_valid_ca_signs_certificates() {
+    type Change = fn(&mut CertificateParams);
+    let cases: [(&str, Change); 6] = [
+        ("valid", |_| {}),
+        ("CA:FALSE", |ca| ca.is_ca = IsCa::ExplicitNoCa),
+        ("no basic constraints", |ca| ca.is_ca = IsCa::NoCa),
+        ("no keyCertSign", |ca| {
+            ca.key_usages = vec![rcgen::KeyUsagePurpose::DigitalSignature]
+        }),
+        ("expired", |ca| {
+            ca.not_after = rcgen::date_time_ymd(2021, 1, 1)
+        }),
+        ("not yet valid", |ca| {
+            ca.not_before = rcgen::date_time_ymd(3000, 1, 1)
+        }),
+    ];
+    for (case, change) in cases {
+        let mut params = build_certificate_params("signer", true);
+        change(&mut params);
+        let signer = CertificateAuthority::from_params(params);
+        let leaf = signer.issue_certificate(&build_certificate_params("a.example", false));
+        let ca_file = CertificateAuthority::new("other").1 + &signer.1;
+        let verifier =
+            client_verifier(Roots::from_pem(&ca_file).unwrap(), true, &crypto_provider());
+        let system = Roots::from_system(&[pem_to_der(&signer.1).into()]);
+        let by_system = server_verifier(system, &crypto_provider()).verify_server_cert(
+            &pem_to_der(&leaf.cert).into(),
+            &[],
+            &"a.example".try_into().unwrap(),
+            &[],
+            UnixTime::now(),
+        );
+
+        let accepted = [
+            handshake_with_client_cert(&leaf, &verifier).is_ok(),
+            handshake_with_server_cert(&leaf, "a.example", &ca_file).is_ok(),
+            by_system.is_ok(),
+        ];
+        assert_eq!(accepted, [case == "valid"; 3], "{case}");
+    }
+}
+
+#[test]
+fn a_ca_that_expires_after_it_was_loaded_admits_nobody() {
+    let mut params = build_certificate_params("ca", true);
+    params.not_after = rcgen::date_time_ymd(3000, 1, 1);
+    let expiry = params.not_after.unix_timestamp().unsigned_abs();
+    let ca = CertificateAuthority::from_params(params);
+    let leaf = pem_to_der(
+        &ca.issue_certificate(&build_certificate_params("x", false))
+            .cert,
+    )
+    .into();
+    let verifier = client_verifier(Roots::from_pem(&ca.1).unwrap(), true, &crypto_provider());
+    let is_admitted_at = |seconds| {
+        let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
+        verifier.verify_client_cert(&leaf, &[], time).is_ok()
+    };
+    assert!(is_admitted_at(expiry) && !is_admitted_at(expiry + 1));
 }
 
 #[test]

@@ -39,41 +39,35 @@ fn invalid_certificate_error(reason: impl Into<String>) -> Error {
     )))))
 }
 
+/// Returns the text of a verifier's error, without the wrapping of the TLS library.
+pub fn describe_rejection(error: &Error) -> String {
+    match error {
+        Error::InvalidCertificate(CertificateError::Other(reason)) => reason.to_string(),
+        _ => error.to_string(),
+    }
+}
+
 /// Verifies client certificates against the roots, or accepts any certificate if there are no
 /// roots. With `mandatory`, a client without a certificate is rejected.
 #[derive(Debug)]
 struct ClientVerifier {
-    trust: Option<(Roots, Arc<dyn ClientCertVerifier>)>,
+    trust: Option<(Roots, Arc<CryptoProvider>)>,
     mandatory: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 /// Returns a verifier that accepts client certificates that chain to one of `roots`. With
 /// `mandatory`, clients without a certificate are rejected.
-///
-/// # Errors
-/// Does not fail for any content of a CA file.
 pub fn client_verifier(
     roots: Roots,
     mandatory: bool,
     provider: &Arc<CryptoProvider>,
-) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let webpki_verifier: Arc<dyn ClientCertVerifier> = if roots.rustls_store.is_empty() {
-        accept_any_client_cert(mandatory, provider)
-    } else {
-        WebPkiClientVerifier::builder_with_provider(
-            Arc::clone(&roots.rustls_store),
-            Arc::clone(provider),
-        )
-        .build()
-        .map_err(|error| error.to_string())?
-    };
-    let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(ClientVerifier {
-        trust: Some((roots, webpki_verifier)),
+) -> Arc<dyn ClientCertVerifier> {
+    Arc::new(ClientVerifier {
+        trust: Some((roots, Arc::clone(provider))),
         mandatory,
-        algorithms,
-    }))
+        algorithms: provider.signature_verification_algorithms,
+    })
 }
 
 /// Returns a verifier that accepts any client certificate whose private key the client holds. With
@@ -107,11 +101,14 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let Some((roots, webpki_verifier)) = &self.trust else {
+        let Some((roots, provider)) = &self.trust else {
             return Ok(ClientCertVerified::assertion());
         };
-        if !roots.rustls_store.is_empty()
-            && let Ok(verified) = webpki_verifier.verify_client_cert(leaf, intermediates, now)
+        // Building fails only if there are no anchors.
+        let anchors = roots.trust_anchors_at(now);
+        if let Ok(library) =
+            WebPkiClientVerifier::builder_with_provider(anchors, Arc::clone(provider)).build()
+            && let Ok(verified) = library.verify_client_cert(leaf, intermediates, now)
         {
             return Ok(verified);
         }
@@ -149,33 +146,20 @@ impl ClientCertVerifier for ClientVerifier {
 /// if there are no roots.
 #[derive(Debug)]
 struct ServerVerifier {
-    trust: Option<(Roots, Option<Arc<WebPkiServerVerifier>>)>,
+    trust: Option<(Roots, Arc<CryptoProvider>)>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 /// Returns a verifier that accepts server certificates that match the requested name and chain to
 /// one of `roots`.
-///
-/// # Errors
-/// Does not fail for any content of a CA file.
 pub fn server_verifier(
     roots: Roots,
     provider: &Arc<CryptoProvider>,
-) -> Result<Arc<dyn ServerCertVerifier>, String> {
-    let webpki_verifier = if roots.rustls_store.is_empty() {
-        None
-    } else {
-        let builder = WebPkiServerVerifier::builder_with_provider(
-            Arc::clone(&roots.rustls_store),
-            Arc::clone(provider),
-        );
-        Some(builder.build().map_err(|error| error.to_string())?)
-    };
-    let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(ServerVerifier {
-        trust: Some((roots, webpki_verifier)),
-        algorithms,
-    }))
+) -> Arc<dyn ServerCertVerifier> {
+    Arc::new(ServerVerifier {
+        trust: Some((roots, Arc::clone(provider))),
+        algorithms: provider.signature_verification_algorithms,
+    })
 }
 
 /// Returns a verifier that accepts every server (`insecure_skip_verify`). A man in the middle could
@@ -197,14 +181,17 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some((roots, webpki_verifier)) = &self.trust else {
+        let Some((roots, provider)) = &self.trust else {
             return Ok(ServerCertVerified::assertion());
         };
-        if let Some(webpki_verifier) = webpki_verifier
-            && let Ok(verified) =
-                webpki_verifier.verify_server_cert(leaf, intermediates, name, ocsp, now)
-        {
-            return Ok(verified);
+        // Building fails only if there are no anchors.
+        let anchors = roots.trust_anchors_at(now);
+        let by_library = WebPkiServerVerifier::builder_with_provider(anchors, Arc::clone(provider))
+            .build()
+            .map_err(|_| Error::from(CertificateError::UnknownIssuer))
+            .and_then(|library| library.verify_server_cert(leaf, intermediates, name, ocsp, now));
+        if by_library.is_ok() || roots.is_from_system() {
+            return by_library;
         }
 
         check_server_name(leaf, name).map_err(invalid_certificate_error)?;

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use certs::Roots;
 use parking_lot::Mutex;
 use rustls::crypto::aws_lc_rs;
-use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
+use rustls::{ClientConfig, SupportedProtocolVersion};
 
 use crate::config::{Pem, TlsConfig, TlsVersion};
 use crate::error::ClientError;
@@ -138,19 +139,13 @@ pub(crate) fn build_rustls_config(
         reason,
     };
     let verifier = match &files.ca {
-        _ if config.insecure_skip_verify => Some(certs::accept_any_server_cert(&provider)),
-        Some(ca) => {
-            let roots = certs::Roots::from_pem(ca).map_err(unusable)?;
-            Some(certs::server_verifier(roots, &provider).map_err(unusable)?)
-        }
-        None => None,
+        _ if config.insecure_skip_verify => certs::accept_any_server_cert(&provider),
+        Some(ca) => certs::server_verifier(Roots::from_pem(ca).map_err(unusable)?, &provider),
+        None => certs::server_verifier(system_roots(), &provider),
     };
-    let builder = match verifier {
-        Some(verifier) => builder
-            .dangerous()
-            .with_custom_certificate_verifier(verifier),
-        None => builder.with_root_certificates(system_roots()),
-    };
+    let builder = builder
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
 
     match (&files.cert, &files.key) {
         (Some(cert), Some(key)) => {
@@ -194,18 +189,16 @@ fn allowed_tls_versions(
 
 /// Returns the system's certificate authorities, which are loaded once. A machine without any can
 /// still scrape plain HTTP.
-fn system_roots() -> Arc<RootCertStore> {
-    static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
+fn system_roots() -> Roots {
+    static ROOTS: OnceLock<Roots> = OnceLock::new();
     let load = || {
-        let mut store = RootCertStore::empty();
-        let found = rustls_native_certs::load_native_certs();
-        let (added, _) = store.add_parsable_certificates(found.certs);
-        if added == 0 {
+        let roots = Roots::from_system(&rustls_native_certs::load_native_certs().certs);
+        if roots.authority_expiries().next().is_none() {
             tracing::warn!(
                 "no certificate authorities found on this machine: HTTPS targets need tls_config.ca_file"
             );
         }
-        Arc::new(store)
+        roots
     };
-    Arc::clone(ROOTS.get_or_init(load))
+    ROOTS.get_or_init(load).clone()
 }

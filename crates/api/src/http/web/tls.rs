@@ -254,8 +254,7 @@ fn build_client_cert_verifier(
         }
         let roots = certs::Roots::from_pem(&settings.client_ca)
             .map_err(|error| format!("client_ca: {error}"))?;
-        certs::client_verifier(roots, mandatory, provider)
-            .map_err(|error| format!("client_ca: {error}"))
+        Ok(certs::client_verifier(roots, mandatory, provider))
     };
     let any = |mandatory: bool| certs::accept_any_client_cert(mandatory, provider);
 
