@@ -225,8 +225,8 @@ impl Peers {
         .await;
     }
 
-    /// Returns the earliest expiry time of this node's certificate and its intermediates, in Unix
-    /// seconds. Returns `None` without TLS.
+    /// Returns the earliest expiry time of this node's certificate, its intermediates and its CA, in
+    /// Unix seconds. Returns `None` without TLS.
     pub fn certificate_expiry(&self) -> Option<i64> {
         self.context
             .security

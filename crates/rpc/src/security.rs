@@ -4,21 +4,22 @@
 //! Certificates are reloaded when their files change and apply to new connections; open connections
 //! stay. Both sides verify that a certificate is signed by the cluster's CA, is currently valid,
 //! and has the cluster's name among its SAN DNS names. A certificate of another cluster with the
-//! same CA is rejected.
+//! same CA is rejected. A node applies the same checks to its own certificate before it uses it,
+//! because open connections would hide a wrong one until they close.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::client::Resumption;
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate};
+use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::SetupError;
 use crate::secret::Secret;
@@ -58,7 +59,7 @@ pub struct Tls {
 pub(crate) struct LoadedTls {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) client: Arc<ClientConfig>,
-    /// The earliest expiry time of any certificate in the chain, in Unix seconds.
+    /// The earliest expiry time of the certificate, its intermediates and its CA, in Unix seconds.
     expires_at: i64,
 }
 
@@ -90,8 +91,8 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Loads the certificate, key and CA files. Fails if a file is missing or does not match the
-    /// others, or if `cluster_name` is not a valid DNS name for a certificate.
+    /// Loads the certificate, key and CA files. Fails if a file is missing, if a peer with the same
+    /// CAs would reject the certificate, or if `cluster_name` is not a valid DNS name.
     pub fn from_files(files: TlsFiles, cluster_name: &str) -> Result<Arc<Self>, SetupError> {
         let cluster = ServerName::try_from(cluster_name.to_owned()).ok();
         let cluster = cluster.filter(|name| matches!(name, ServerName::DnsName(_))).ok_or_else(|| {
@@ -102,7 +103,7 @@ impl Tls {
         })?;
 
         let loaded_stamps = read_tls_file_metadata(&files).ok();
-        let current = ArcSwap::from_pointee(load_tls_files(&files)?);
+        let current = ArcSwap::from_pointee(load_tls_files(&files, &cluster)?);
         Ok(Arc::new(Self {
             files,
             cluster,
@@ -120,7 +121,8 @@ impl Tls {
         if *loaded_stamps == Some(current_stamps) {
             return Ok(false);
         }
-        self.current.store(Arc::new(load_tls_files(&self.files)?));
+        self.current
+            .store(Arc::new(load_tls_files(&self.files, &self.cluster)?));
         *loaded_stamps = Some(current_stamps);
         Ok(true)
     }
@@ -129,8 +131,8 @@ impl Tls {
         self.current.load_full()
     }
 
-    /// Returns the earliest expiry time of this node's certificate and its intermediates, in Unix
-    /// seconds.
+    /// Returns the earliest expiry time of this node's certificate, its intermediates and its CA, in
+    /// Unix seconds.
     pub fn certificate_expiry(&self) -> i64 {
         self.current.load().expires_at
     }
@@ -148,10 +150,14 @@ impl Tls {
         let first = chain
             .and_then(<[_]>::first)
             .ok_or("it presented no certificate")?;
-        let parsed = ParsedCertificate::try_from(first).map_err(|error| error.to_string())?;
-        rustls::client::verify_server_name(&parsed, &self.cluster)
-            .map_err(|error| format!("its certificate does not name this cluster: {error}"))
+        check_cluster_name(first, &self.cluster)
     }
+}
+
+fn check_cluster_name(leaf: &CertificateDer<'_>, cluster: &ServerName<'_>) -> Result<(), String> {
+    let parsed = ParsedCertificate::try_from(leaf).map_err(|error| error.to_string())?;
+    rustls::client::verify_server_name(&parsed, cluster)
+        .map_err(|error| format!("its certificate does not name this cluster: {error}"))
 }
 
 fn read_tls_file_metadata(files: &TlsFiles) -> Result<[FileStamp; 3], SetupError> {
@@ -162,63 +168,67 @@ fn read_tls_file_metadata(files: &TlsFiles) -> Result<[FileStamp; 3], SetupError
     ])
 }
 
-/// Returns the earliest expiry time of any certificate in `chain`, in Unix seconds.
-fn earliest_certificate_expiry(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
-    let mut earliest = i64::MAX;
-    for certificate in chain {
-        let (_, parsed) =
-            x509_parser::parse_x509_certificate(certificate).map_err(|error| error.to_string())?;
-        earliest = earliest.min(parsed.validity().not_after.timestamp());
-    }
-    Ok(earliest)
-}
-
-fn load_tls_files(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
-    let path_text = |path: &PathBuf| path.display().to_string();
-    let read_certificates = |path: &PathBuf| {
-        let read: Result<Vec<_>, _> =
-            CertificateDer::pem_file_iter(path).and_then(|found| found.collect());
-        match read {
-            Ok(certificates) if certificates.is_empty() => {
-                Err(SetupError::new(path_text(path), "it holds no certificate"))
-            }
-            Ok(certificates) => Ok(certificates),
-            Err(error) => Err(SetupError::new(path_text(path), &error)),
-        }
+fn load_tls_files(files: &TlsFiles, cluster: &ServerName<'_>) -> Result<LoadedTls, SetupError> {
+    let invalid = |path: &Path, reason: &str| SetupError::new(path.display().to_string(), reason);
+    let read = |path: &Path| match std::fs::read(path) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) => Err(invalid(path, &error.to_string())),
     };
+    let (cert, key, ca) = (read(&files.cert)?, read(&files.key)?, read(&files.ca)?);
 
-    let chain = read_certificates(&files.cert)?;
-    let key = PrivateKeyDer::from_pem_file(&files.key)
-        .map_err(|error| SetupError::new(path_text(&files.key), &error))?;
-    let mut roots = RootCertStore::empty();
-    for ca in read_certificates(&files.ca)? {
-        roots
-            .add(ca)
-            .map_err(|error| SetupError::new(path_text(&files.ca), &error))?;
-    }
-    let expires_at = earliest_certificate_expiry(&chain)
-        .map_err(|reason| SetupError::new(path_text(&files.cert), &reason))?;
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let roots = certs::Roots::from_pem(&ca).map_err(|reason| invalid(&files.ca, &reason))?;
+    let own = certs::load_cert_and_key(&cert, &key, &provider).map_err(|reason| {
+        let paths = format!("{} and {}", files.cert.display(), files.key.display());
+        SetupError::new(paths, &reason)
+    })?;
+    let client_verifier = certs::client_verifier(roots.clone(), true, &provider);
+    let server_verifier = certs::server_verifier(roots.clone(), &provider);
 
-    let roots = Arc::new(roots);
-    let provider = || Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
-        .build()
-        .map_err(|error| SetupError::new(path_text(&files.ca), &error))?;
+    let chain = Vec::from_iter(CertificateDer::pem_slice_iter(cert.as_bytes()).flatten());
+    let verify_as_peer = |time: UnixTime| {
+        let (leaf, intermediates) = chain.split_first().ok_or("there is no certificate")?;
+        server_verifier
+            .verify_server_cert(leaf, intermediates, cluster, &[], time)
+            .and_then(|_| client_verifier.verify_client_cert(leaf, intermediates, time))
+            .map_err(|error| certs::describe_rejection(&error))?;
+        check_cluster_name(leaf, cluster)
+    };
+    let now = UnixTime::now();
+    verify_as_peer(now).map_err(|reason| {
+        let reason = format!(
+            "other nodes would reject this certificate: {reason}. It needs the DNS name {:?}, must allow both server and \
+             client authentication, and must be signed by a CA in {} that has not expired",
+            cluster.to_str(),
+            files.ca.display()
+        );
+        invalid(&files.cert, &reason)
+    })?;
 
-    let mut server = require_tls13(ServerConfig::builder_with_provider(provider()))?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(chain.clone(), key.clone_key())
-        .map_err(|error| SetupError::new(path_text(&files.cert), &error))?;
+    // The file may have other CAs too, whose expiry does not matter to this node.
+    let ends_the_trust = |expiry: &i64| {
+        let after = u64::try_from(*expiry).unwrap_or(0) + 1;
+        let after = UnixTime::since_unix_epoch(Duration::from_secs(after));
+        after > now && verify_as_peer(after).is_err()
+    };
+    let expiries = roots.authority_expiries().filter(ends_the_trust);
+    let expires_at = expiries
+        .chain(certs::earliest_certificate_expiry(&cert))
+        .fold(i64::MAX, i64::min);
+
+    let mut server = require_tls13(ServerConfig::builder_with_provider(Arc::clone(&provider)))?
+        .with_client_cert_verifier(client_verifier)
+        .with_cert_resolver(Arc::clone(&own) as _);
     server.alpn_protocols = vec![ALPN.to_vec()];
     // TLS session resumption is disabled, because a resumed session would skip certificate
     // verification.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 
-    let mut client = require_tls13(ClientConfig::builder_with_provider(provider()))?
-        .with_root_certificates(roots)
-        .with_client_auth_cert(chain, key)
-        .map_err(|error| SetupError::new(path_text(&files.cert), &error))?;
+    let mut client = require_tls13(ClientConfig::builder_with_provider(provider))?
+        .dangerous()
+        .with_custom_certificate_verifier(server_verifier)
+        .with_client_cert_resolver(own);
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
 

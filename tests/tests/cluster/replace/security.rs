@@ -72,6 +72,10 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
 
 const DAY: i64 = 86_400;
 
+fn now_seconds() -> i64 {
+    SystemClock::new().now_ms() / 1000
+}
+
 /// A certificate authority: the issuer, and its own certificate as PEM.
 struct CertificateAuthority(Issuer<'static, KeyPair>, String);
 
@@ -87,9 +91,12 @@ impl CertificateAuthority {
     /// Writes a certificate for the node `name` that expires in `days` and a half days. Returns the
     /// flags that make a node use it.
     fn write_node_certificate(&self, dir: &Path, name: &str, days: i64) -> Result<Vec<String>> {
-        let now = SystemClock::new().now_ms() / 1000;
+        self.write_certificate_until(dir, name, now_seconds() + days * DAY + DAY / 2)
+    }
+
+    fn write_certificate_until(&self, dir: &Path, name: &str, expiry: i64) -> Result<Vec<String>> {
         let mut params = CertificateParams::new(vec!["eu".to_owned()])?;
-        let not_after = (now + days * DAY + DAY / 2).unsigned_abs();
+        let not_after = expiry.unsigned_abs();
         params.not_after = date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(not_after);
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &self.0)?.pem();
@@ -194,8 +201,20 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
     };
     nodes[0].wait_for_some("b leads a shard", b_leads_a_shard)?;
 
-    authority.write_node_certificate(dir.path(), "b", -1)?;
-    nodes[1].wait_for_log("reloaded the peer certificate files")?;
+    // A node takes no certificate that has expired, so a slow one is offered another.
+    let mut expiry = 0;
+    nodes[1].wait_for_some("the certificate of b has expired", |node| {
+        if now_seconds() <= expiry {
+            return Ok(None);
+        }
+        let loaded = format!("isobar_peer_certificate_not_after_timestamp_seconds {expiry}\n");
+        if node.http_get("/metrics")?.1.contains(&loaded) {
+            return Ok(Some(()));
+        }
+        expiry = now_seconds() + 3;
+        authority.write_certificate_until(dir.path(), "b", expiry)?;
+        Ok(None)
+    })?;
     // Peer connections for requests may have been open since startup. Those for large log entries
     // are not open yet, so this large write needs a new connection.
     let now = SystemClock::new().now_ms();
