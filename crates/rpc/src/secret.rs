@@ -29,6 +29,7 @@ pub(crate) type SecretId = [u8; 32];
 pub(crate) struct Key {
     pub(crate) id: SecretId,
     pub(crate) hmac: hmac::Key,
+    len: usize,
 }
 
 impl Key {
@@ -38,7 +39,15 @@ impl Key {
         Self {
             id,
             hmac: hmac::Key::new(hmac::HMAC_SHA256, text),
+            len: text.len(),
         }
+    }
+
+    /// Whether `text` is this secret with more bytes before or after it.
+    fn is_joined_into(&self, text: &[u8]) -> bool {
+        let is_this = |part: &[u8]| Self::new(part).id == self.id;
+        (1..text.len()).contains(&self.len)
+            && (is_this(&text[..self.len]) || is_this(&text[text.len() - self.len..]))
     }
 }
 
@@ -73,7 +82,7 @@ impl Secret {
     /// file's final newline, is ignored. Fails if a secret is too short.
     pub fn new(text: &[u8]) -> Result<Self, SetupError> {
         Ok(Self::from_keys_and_file(
-            parse_cluster_secrets(text, "cluster secret")?,
+            parse_cluster_secrets(text, "cluster secret", &[])?,
             None,
             None,
         ))
@@ -82,7 +91,7 @@ impl Secret {
     /// Loads the secret from `file`. [`Secret::reload_if_changed`] picks up later changes.
     pub fn from_file(file: PathBuf) -> Result<Self, SetupError> {
         let stamp = FileStamp::from_path(&file)?;
-        let keys = read_secret_file(&file)?;
+        let keys = read_secret_file(&file, &[])?;
         Ok(Self::from_keys_and_file(keys, Some(file), Some(stamp)))
     }
 
@@ -139,7 +148,9 @@ impl Secret {
         if *loaded_stamp == Some(current_stamp) {
             return Ok(false);
         }
-        self.0.keys.store(Arc::new(read_secret_file(file)?));
+        self.0
+            .keys
+            .store(Arc::new(read_secret_file(file, &self.valid_keys())?));
         *loaded_stamp = Some(current_stamp);
         Ok(true)
     }
@@ -165,14 +176,19 @@ impl fmt::Debug for Secret {
     }
 }
 
-fn read_secret_file(file: &Path) -> Result<Vec<Key>, SetupError> {
+fn read_secret_file(file: &Path, current: &[Key]) -> Result<Vec<Key>, SetupError> {
     let path = file.display().to_string();
     let text = std::fs::read(file).map_err(|error| SetupError::new(path.clone(), &error))?;
-    parse_cluster_secrets(&text, &path)
+    parse_cluster_secrets(&text, &path, current)
 }
 
-/// Parses the secrets in `text`. `origin` names their source in error messages.
-fn parse_cluster_secrets(text: &[u8], origin: &str) -> Result<Vec<Key>, SetupError> {
+/// Parses the secrets in `text`, which are to replace `current`. `origin` names their source in
+/// error messages.
+fn parse_cluster_secrets(
+    text: &[u8],
+    origin: &str,
+    current: &[Key],
+) -> Result<Vec<Key>, SetupError> {
     let mut secrets: Vec<Vec<u8>> = vec![Vec::new()];
     for line in text.trim_ascii().split_inclusive(|byte| *byte == b'\n') {
         match secrets.last_mut() {
@@ -202,7 +218,18 @@ fn parse_cluster_secrets(text: &[u8], origin: &str) -> Result<Vec<Key>, SetupErr
         }
         Ok(Key::new(secret))
     });
-    keys.collect()
+    let keys = keys.collect::<Result<Vec<_>, _>>()?;
+
+    // No peer has what results from adding a secret without the empty line.
+    let is_kept = |old: &Key| keys.iter().any(|key| key.id == old.id);
+    let is_joined = |old: &Key| secrets.iter().any(|it| old.is_joined_into(it.trim_ascii()));
+    if !current.iter().any(is_kept) && current.iter().any(is_joined) {
+        return Err(SetupError::new(
+            origin,
+            "it joins the current secret and other text into one secret; separate two secrets by an empty line",
+        ));
+    }
+    Ok(keys)
 }
 
 #[cfg(test)]
@@ -254,6 +281,33 @@ mod tests {
                     .contains(expected_error),
                 "{expected_error}"
             );
+        }
+    }
+
+    #[test]
+    fn a_secret_that_is_added_without_an_empty_line_keeps_the_old_one_valid() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("secret");
+        let (old, new) = ("the old secret, 16+ bytes", "the new secret, of 16+ bytes");
+        std::fs::write(&file, old).unwrap();
+        let secret = Secret::from_file(file.clone()).unwrap();
+        let ids = ids_of_valid_secrets(&secret);
+
+        for text in [
+            format!("{old}\n{new}\n"),
+            format!("{old}{new}"),
+            format!("{new}\n{old}"),
+        ] {
+            std::fs::write(&file, text).unwrap();
+            let error = secret.reload_if_changed().unwrap_err();
+            assert!(error.reason.contains("by an empty line"), "{error}");
+            assert_eq!(ids_of_valid_secrets(&secret), ids);
+        }
+
+        // A new secret may still extend the old one, if it is rotated in two steps.
+        for text in [format!("{old}\n\n{old} 2"), format!("{old} 2")] {
+            std::fs::write(&file, text).unwrap();
+            assert!(secret.reload_if_changed().unwrap());
         }
     }
 
