@@ -26,8 +26,7 @@ pub const NEWEST_DATA_FORMAT: u32 = SERIES_TIMES_DATA_FORMAT;
 /// The source of the shared secret with which nodes prove that they belong to the cluster.
 #[derive(Clone, Default)]
 pub enum PeerSecret {
-    /// No secret: any process that reaches the peer port may join. Only suitable if the port is
-    /// local to this machine and all its users are trusted like nodes.
+    /// No secret: only processes of the same user on this machine may join.
     #[default]
     None,
     /// The secret is given directly as text: one secret, or two separated by an empty line.

@@ -22,6 +22,7 @@ use crate::identity::{Identity, Lane, NodeNames, WIRE_VERSION};
 use crate::io::{PeerStream, Stream};
 use crate::metrics::{Metrics, PeerLane};
 use crate::security::Security;
+use crate::socket_owner::Ends;
 use crate::wire::peer_client::PeerClient;
 
 /// How long a connection is idle before it sends an HTTP/2 keep-alive ping.
@@ -122,6 +123,7 @@ impl DialOptions<'_> {
         let stream = with_connect_timeout(self.timeout, self.connect_tcp())
             .await
             .map_err(|error| self.unreachable_error(&error))?;
+        let ends = Ends::of(&stream).map_err(|error| self.unreachable_error(&error))?;
         let reload = async {
             reload_peer_certificates_and_secret(self.security, self.metrics).await;
             io::Result::Ok(())
@@ -151,6 +153,7 @@ impl DialOptions<'_> {
             self.lane,
             WIRE_VERSION,
             self.timeout,
+            || ends.check_same_user(),
         )
         .await;
         let (peer, secret) = handshake_result.map_err(|error| match error {

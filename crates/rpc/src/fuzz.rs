@@ -23,7 +23,7 @@ pub fn fuzz_handshake(data: &[u8]) {
 
     // All input is in memory, so a single poll must complete the handshake.
     let mut stream = tokio::io::join(data, tokio::io::sink());
-    match pin!(server_handshake(&mut stream, &identity, &secret)).poll(&mut context) {
+    match pin!(server_handshake(&mut stream, &identity, &secret, || Ok(()))).poll(&mut context) {
         Poll::Ready(result) => assert!(result.is_err(), "a client without the secret was accepted"),
         Poll::Pending => panic!("the handshake blocked although all input is available"),
     }
@@ -41,7 +41,8 @@ pub fn fuzz_handshake(data: &[u8]) {
         &secret,
         Lane::Control,
         WIRE_VERSION,
-        std::time::Duration::MAX
+        std::time::Duration::MAX,
+        || Ok(())
     ))
     .poll(&mut context)
     {

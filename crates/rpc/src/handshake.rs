@@ -12,6 +12,9 @@
 //! During secret rotation a node has two secrets. The client sends a proof for each, and the server
 //! responds with a proof for a secret that both share.
 //!
+//! A node without a secret uses the empty one, which proves nothing. Each side then checks that the
+//! other is a process of its own user.
+//!
 //! Any response may instead be a rejection with its reason. The secret itself is never sent, and
 //! since both sides choose a nonce, a proof cannot be replayed on another connection. The client
 //! sends its proof first, so an unauthenticated client gets no material for guessing the secret.
@@ -39,6 +42,11 @@ pub(crate) const TWO_CLUSTERS: &str = "two clusters that are both named";
 const STATUS_OK: u8 = 0;
 const STATUS_REJECTED: u8 = 1;
 
+/// Checks that the other end of the connection belongs to this process's user.
+pub(crate) trait SameUserCheck: FnOnce() -> Result<(), String> {}
+
+impl<F: FnOnce() -> Result<(), String>> SameUserCheck for F {}
+
 /// The reason why a handshake failed.
 #[derive(Debug)]
 pub(crate) enum HandshakeError {
@@ -63,6 +71,7 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     lane: Lane,
     version: u16,
     response_timeout: Duration,
+    check_same_user: impl SameUserCheck,
 ) -> Result<(Identity, SecretId), HandshakeError> {
     let hello = build_handshake_hello(local, lane, version)?;
     send_handshake_message(stream, &hello).await?;
@@ -91,6 +100,9 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     let key = key.ok_or_else(|| {
         handshake_rejection_error("it does not know the cluster's secret (--cluster.secret-file)")
     })?;
+    if key.is_empty() {
+        check_same_user().map_err(handshake_rejection_error)?;
+    }
     Ok((peer, key.id))
 }
 
@@ -116,8 +128,9 @@ pub(crate) async fn server_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     local: &Identity,
     secret: &Secret,
+    check_same_user: impl SameUserCheck,
 ) -> Result<AcceptedPeer, HandshakeError> {
-    let result = authenticate_client(stream, local, secret).await;
+    let result = authenticate_client(stream, local, secret, check_same_user).await;
     if let Err(HandshakeError::Rejected(reason)) = &result {
         let mut message = vec![STATUS_REJECTED];
         message.extend_from_slice(
@@ -135,6 +148,7 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     local: &Identity,
     secret: &Secret,
+    check_same_user: impl SameUserCheck,
 ) -> Result<AcceptedPeer, HandshakeError> {
     let hello = receive_handshake_message(stream).await?;
     let (version, lane, peer) = parse_handshake_hello(&hello)
@@ -160,6 +174,9 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
             "the caller does not know the cluster's secret (--cluster.secret-file)",
         ));
     };
+    if key.is_empty() {
+        check_same_user().map_err(handshake_rejection_error)?;
+    }
 
     let mut message = vec![STATUS_OK];
     message
@@ -392,6 +409,10 @@ mod tests {
         Secret::new(text.as_bytes()).unwrap()
     }
 
+    fn other_user() -> Result<(), String> {
+        Err("another user".to_owned())
+    }
+
     /// Runs a handshake in memory. Returns the results of the client and the server.
     async fn run_handshake(
         client: (&Identity, &Secret, u16),
@@ -404,13 +425,21 @@ mod tests {
         };
 
         let client_side = async {
-            let result =
-                client_handshake(&mut a, client.0, client.1, Lane::Data, client.2, TIMEOUT).await;
+            let result = client_handshake(
+                &mut a,
+                client.0,
+                client.1,
+                Lane::Data,
+                client.2,
+                TIMEOUT,
+                other_user,
+            )
+            .await;
             drop(a);
             result.map(|(peer, _)| peer).map_err(error_text)
         };
         let server_side = async {
-            let result = server_handshake(&mut b, server.0, server.1).await;
+            let result = server_handshake(&mut b, server.0, server.1, other_user).await;
             drop(b);
             result
                 .map(|(peer, lane, _)| (peer, lane))
@@ -441,9 +470,17 @@ mod tests {
             }
             std::future::pending::<()>().await;
         };
-        let other_side = async { tokio::join!(link, server_handshake(&mut server, &b, &secret)) };
-        let connecting =
-            client_handshake(&mut client, &a, &secret, Lane::Data, WIRE_VERSION, TIMEOUT);
+        let other_side =
+            async { tokio::join!(link, server_handshake(&mut server, &b, &secret, other_user)) };
+        let connecting = client_handshake(
+            &mut client,
+            &a,
+            &secret,
+            Lane::Data,
+            WIRE_VERSION,
+            TIMEOUT,
+            other_user,
+        );
         tokio::select! {
             result = connecting => result.map(|(peer, _)| peer),
             _ = other_side => unreachable!("the link stays open"),
@@ -530,6 +567,35 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn without_a_secret_each_side_checks_the_user_of_the_other() {
+        let (a, b) = (
+            test_node_identity("eu", 7, 1),
+            test_node_identity("eu", 7, 2),
+        );
+        let none = Secret::same_user();
+        let check = |is_same: bool| move || if is_same { Ok(()) } else { other_user() };
+        for (by_client, by_server) in [(true, true), (true, false), (false, true)] {
+            let (mut near, mut far) = tokio::io::duplex(4096);
+            let (client, server) = tokio::join!(
+                client_handshake(
+                    &mut near,
+                    &a,
+                    &none,
+                    Lane::Data,
+                    WIRE_VERSION,
+                    TIMEOUT,
+                    check(by_client)
+                ),
+                server_handshake(&mut far, &b, &none, check(by_server))
+            );
+            assert_eq!(
+                (client.is_ok(), server.is_ok()),
+                (by_client && by_server, by_server)
+            );
+        }
+    }
+
+    #[tokio::test]
     async fn secret_can_be_rotated_node_by_node() {
         let a = test_node_identity("eu", 7, 1);
         let b = test_node_identity("eu", 7, 2);
@@ -588,6 +654,7 @@ mod tests {
             Lane::Control,
             WIRE_VERSION,
             TIMEOUT,
+            other_user,
         );
         let (client_result, ()) = tokio::join!(client_result, rogue);
         assert!(
@@ -615,7 +682,7 @@ mod tests {
             let (mut a, mut b) = tokio::io::duplex(8192);
             a.write_all(&input).await.unwrap();
             drop(a);
-            assert!(server_handshake(&mut b, &eu, &s).await.is_err());
+            assert!(server_handshake(&mut b, &eu, &s, other_user).await.is_err());
         }
     }
 }

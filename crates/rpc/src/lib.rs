@@ -42,6 +42,7 @@ mod secret;
 mod security;
 mod serve;
 mod service;
+mod socket_owner;
 
 /// Messages and services of `proto/peer.proto`.
 #[allow(

@@ -43,6 +43,11 @@ impl Key {
         }
     }
 
+    /// Whether this is the key of a node without a secret, which anyone can prove to know.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     /// Whether `text` is this secret with more bytes before or after it.
     fn is_joined_into(&self, text: &[u8]) -> bool {
         let is_this = |part: &[u8]| Self::new(part).id == self.id;
@@ -131,9 +136,9 @@ impl Secret {
         Self::from_file(file)
     }
 
-    /// Returns an empty secret, with which the handshake does not authenticate peers. Meant for
-    /// nodes that listen only on loopback.
-    pub fn unauthenticated() -> Self {
+    /// Returns an empty secret, with which the handshake admits only processes of the same user on
+    /// this machine.
+    pub fn same_user() -> Self {
         Self::from_keys_and_file(vec![Key::new(b"")], None, None)
     }
 

@@ -34,6 +34,7 @@ use crate::peers::Runtimes;
 use crate::rate_limit::RateLimiter;
 use crate::security::Security;
 use crate::service::{AdmissionKind, PeerService};
+use crate::socket_owner::Ends;
 use crate::wire::peer_server::PeerServer;
 
 /// The maximum number of connections that are in the TLS or peer handshake at the same time.
@@ -278,6 +279,7 @@ impl ServerState {
         stream
             .set_nodelay(true)
             .map_err(|error| ("io", error.to_string()))?;
+        let ends = Ends::of(&stream).map_err(|error| ("io", error.to_string()))?;
         reload_peer_certificates_and_secret(&self.security, &self.metrics).await;
 
         let mut stream: Stream = match &self.security.tls {
@@ -295,7 +297,13 @@ impl ServerState {
         };
 
         let local_identity = self.local_identity.load_full();
-        match handshake::server_handshake(&mut stream, &local_identity, &self.security.secret).await
+        match handshake::server_handshake(
+            &mut stream,
+            &local_identity,
+            &self.security.secret,
+            || ends.check_same_user(),
+        )
+        .await
         {
             Ok(peer) => Ok((stream, peer)),
             Err(HandshakeError::Rejected(reason)) => Err(("refused", reason)),

@@ -18,7 +18,7 @@ pub(crate) fn load_peer_security(
     cluster_name: &str,
 ) -> Result<rpc::Security, ReplicationError> {
     let secret = match secret {
-        PeerSecret::None => rpc::Secret::unauthenticated(),
+        PeerSecret::None => rpc::Secret::same_user(),
         PeerSecret::Text(text) => rpc::Secret::new(text)?,
         PeerSecret::File(file) => rpc::Secret::from_file(file.clone())?,
         PeerSecret::Own => {

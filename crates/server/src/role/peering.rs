@@ -34,8 +34,8 @@ pub(super) async fn bind_peer_port(flags: &ServeFlags) -> Result<Peering> {
 
     let secret = match &cluster.secret_file {
         Some(file) => PeerSecret::File(file.clone()),
-        // If the HTTP port requires authentication, the peer port needs a secret too, or an
-        // unauthenticated client could connect as a node.
+        // If the HTTP port requires authentication, so does the peer port: a process of the same
+        // user, such as a sidecar or a tunnel, may have no access to the data directory.
         None if requires_client_auth(flags)? => PeerSecret::Own,
         None => PeerSecret::None,
     };
