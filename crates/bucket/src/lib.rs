@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `destination` | where objects are stored; the `config` crate parses into these types |
 //! | `store` | the interface, and its implementation with the `object_store` library |
+//! | `directory` | a directory whose objects only their owner can read |
 //! | `error` | why a request has failed |
 //! | `transport` | sends all requests, with timeouts and the retries of `http_client` |
 //! | `s3` | the S3 client, which shares the AWS credentials of `http_client` |
@@ -14,12 +15,12 @@
 mod check;
 mod cloud;
 mod destination;
+mod directory;
 mod error;
 mod s3;
 mod store;
 mod transport;
 
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ impl Destination {
     pub fn open(&self) -> Result<Arc<dyn Store>, String> {
         let open = || -> Result<Arc<dyn Store>, String> {
             Ok(match self {
-                Self::Directory(dir) => Arc::new(store::LibraryStore::open_directory(dir)?),
+                Self::Directory(dir) => Arc::new(directory::DirectoryStore::open(dir)?),
                 Self::S3(config) => Arc::new(s3::S3Store::open(config)?),
                 Self::Cloud(config) => config.open()?,
             })
@@ -59,9 +60,8 @@ impl Destination {
         let Self::Directory(dir) = self else {
             return Ok(());
         };
-        let mut builder = std::fs::DirBuilder::new();
-        let created = builder.recursive(true).mode(0o700).create(dir);
-        created.map_err(|error| format!("failed to create {self}: {error}"))
+        directory::create_private_directories(dir)
+            .map_err(|error| format!("failed to create {self}: {error}"))
     }
 }
 

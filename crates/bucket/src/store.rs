@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use object_store::local::LocalFileSystem;
 use object_store::{ObjectStore, ObjectStoreExt};
 
 use crate::transport::Transport;
@@ -61,13 +60,6 @@ pub(crate) struct LibraryStore(
     pub(crate) Box<dyn ObjectStore>,
     pub(crate) Option<Arc<Transport>>,
 );
-
-impl LibraryStore {
-    pub(crate) fn open_directory(dir: &std::path::Path) -> Result<Self, String> {
-        let files = LocalFileSystem::new_with_prefix(dir).map_err(|error| error.to_string())?;
-        Ok(Self(Box::new(files.with_fsync(true)), None))
-    }
-}
 
 fn none_if_not_found<T>(result: object_store::Result<T>) -> Result<Option<T>, StoreError> {
     match result {
