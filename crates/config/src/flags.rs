@@ -12,7 +12,7 @@ use clap::Parser;
 
 use crate::web::ROLE_NAMES;
 
-pub use cluster::{ClusterFlags, ReplicationFactorFlag, ShardsFlag};
+pub use cluster::{ClusterFlags, ReplicationFactorFlag, ShardsFlag, Transition};
 pub(crate) use from_file::validate_command_line_flag_value;
 pub use from_file::{check_config_file_flags, merge_flags_from_config_file};
 pub use prometheus_compat::normalize_prometheus_args;

@@ -34,6 +34,9 @@ pub enum PeerSecret {
     /// The secret is read from a file (`--cluster.secret-file`), and read again when the file
     /// changes.
     File(PathBuf),
+    /// Like `File`, but nodes without a secret are admitted as with `None`
+    /// (`--cluster.transition=secret`).
+    OptionalFile(PathBuf),
     /// A random secret in the file `cluster.secret` in the data directory, generated at the first
     /// start.
     Own,
@@ -45,6 +48,7 @@ impl std::fmt::Debug for PeerSecret {
             Self::None => f.write_str("None"),
             Self::Text(_) => f.write_str("Text"),
             Self::File(file) => write!(f, "File({})", file.display()),
+            Self::OptionalFile(file) => write!(f, "OptionalFile({})", file.display()),
             Self::Own => f.write_str("Own"),
         }
     }
@@ -60,6 +64,8 @@ pub struct PeerTls {
     pub key: PathBuf,
     /// `--cluster.tls.ca-file`: the CAs that sign the cluster's certificates.
     pub ca: PathBuf,
+    /// `--cluster.transition=tls`: whether peers may still use plain text.
+    pub is_optional: bool,
 }
 
 /// The listener, address and credentials with which a node connects with its peers.

@@ -49,6 +49,11 @@ pub(crate) trait PeerCalls: Send + Sync + Debug {
         None
     }
 
+    /// Returns a warning for each protection that this node does not require of its peers yet.
+    fn transition_warnings(&self) -> Vec<&'static str> {
+        Vec::new()
+    }
+
     fn send_raft_message(
         &self,
         node: NodeId,
@@ -147,6 +152,10 @@ impl PeerCalls for Peers {
 
     fn certificate_expiry(&self) -> Option<i64> {
         Self::certificate_expiry(self)
+    }
+
+    fn transition_warnings(&self) -> Vec<&'static str> {
+        Self::transition_warnings(self)
     }
 
     fn send_raft_message(

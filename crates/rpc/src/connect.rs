@@ -39,6 +39,10 @@ pub(crate) const MAX_REQUEST_BYTES: usize = 33 << 20;
 /// The maximum size of one response message to a lookup or fragment request.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
+/// The advice for two nodes of which only one uses TLS.
+pub(crate) const TLS_TRANSITION_HINT: &str =
+    "a running cluster turns it on with --cluster.transition=tls";
+
 /// The gRPC client for one connection to a peer.
 pub(crate) type Client = PeerClient<Channel>;
 
@@ -119,11 +123,16 @@ impl DialOptions<'_> {
         }
     }
 
-    async fn establish_connection(&self) -> Result<(Client, Identity), PeerError> {
-        let stream = with_connect_timeout(self.timeout, self.connect_tcp())
-            .await
-            .map_err(|error| self.unreachable_error(&error))?;
-        let ends = Ends::of(&stream).map_err(|error| self.unreachable_error(&error))?;
+    /// Opens the stream for the handshake: with TLS, unless this node has none, or the peer has none
+    /// and that is allowed.
+    async fn open_stream(&self) -> Result<(Stream, Ends), PeerError> {
+        let connect = async || {
+            let connected = with_connect_timeout(self.timeout, self.connect_tcp()).await;
+            connected
+                .and_then(|stream| Ok((Ends::of(&stream)?, stream)))
+                .map_err(|error| self.unreachable_error(&error))
+        };
+        let (ends, stream) = connect().await?;
         let reload = async {
             reload_peer_certificates_and_secret(self.security, self.metrics).await;
             io::Result::Ok(())
@@ -133,19 +142,31 @@ impl DialOptions<'_> {
             .map_err(|error| {
                 self.unreachable_error(&format!("reading the credentials: {error}"))
             })?;
-        let mut stream: Stream = match &self.security.tls {
-            None => Box::new(stream),
-            Some(tls) => {
-                let connector = TlsConnector::from(Arc::clone(&tls.current_tls_configs().client));
-                let stream = with_connect_timeout(
-                    self.timeout,
-                    connector.connect(tls.server_name(), stream),
-                )
-                .await;
-                Box::new(stream.map_err(|error| self.unreachable_error(&format!("TLS: {error}")))?)
-            }
+        let Some(tls) = &self.security.tls else {
+            return Ok((Box::new(stream), ends));
         };
 
+        let connector = TlsConnector::from(Arc::clone(&tls.current_tls_configs().client));
+        let connecting = connector.connect(tls.server_name(), stream);
+        match with_connect_timeout(self.timeout, connecting).await {
+            Ok(stream) => Ok((Box::new(stream), ends)),
+            // A rejected certificate must show now, and not only once plain text is turned off.
+            Err(error) if !is_plain_text_response(&error) => {
+                Err(self.unreachable_error(&format!("TLS: {error}")))
+            }
+            Err(_) if self.security.is_tls_optional => {
+                let (ends, stream) = connect().await?;
+                Ok((Box::new(stream), ends))
+            }
+            Err(_) => {
+                Err(self.unreachable_error(&format!("it does not use TLS; {TLS_TRANSITION_HINT}")))
+            }
+        }
+    }
+
+    async fn establish_connection(&self) -> Result<(Client, Identity), PeerError> {
+        // Boxed, because the state of a TLS handshake is large.
+        let (mut stream, ends) = Box::pin(self.open_stream()).await?;
         let handshake_result = handshake::client_handshake(
             &mut stream,
             &self.local_identity,
@@ -230,6 +251,16 @@ impl DialOptions<'_> {
         }
         Err(last_error)
     }
+}
+
+/// Whether a TLS handshake failed because the server responded with something other than TLS.
+fn is_plain_text_response(error: &io::Error) -> bool {
+    matches!(
+        error.get_ref().and_then(|cause| cause.downcast_ref()),
+        Some(rustls::Error::InvalidMessage(
+            rustls::InvalidMessage::InvalidContentType
+        ))
+    )
 }
 
 /// Reloads the certificates and the secret if their files have changed. On failure, keeps the old

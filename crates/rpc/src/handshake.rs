@@ -132,16 +132,20 @@ pub(crate) async fn server_handshake<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<AcceptedPeer, HandshakeError> {
     let result = authenticate_client(stream, local, secret, check_same_user).await;
     if let Err(HandshakeError::Rejected(reason)) = &result {
-        let mut message = vec![STATUS_REJECTED];
-        message.extend_from_slice(
-            &reason.as_bytes()[..reason.floor_char_boundary(MAX_MESSAGE_LEN - 1)],
-        );
-        // Ignore errors while sending the rejection: the client may have disconnected already, and
-        // is rejected either way.
-        let _ = send_handshake_message(stream, &message).await;
-        let _ = stream.shutdown().await;
+        send_rejection(stream, reason).await;
     }
     result
+}
+
+/// Tells a client why it is rejected, and closes the connection.
+pub(crate) async fn send_rejection<S: AsyncWrite + Unpin>(stream: &mut S, reason: &str) {
+    let mut message = vec![STATUS_REJECTED];
+    message
+        .extend_from_slice(&reason.as_bytes()[..reason.floor_char_boundary(MAX_MESSAGE_LEN - 1)]);
+    // Ignore errors while sending the rejection: the client may have disconnected already, and is
+    // rejected either way.
+    let _ = send_handshake_message(stream, &message).await;
+    let _ = stream.shutdown().await;
 }
 
 async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(

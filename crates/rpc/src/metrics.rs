@@ -52,6 +52,7 @@ pub struct Metrics {
     pub(crate) secret_reloads: Counter,
     pub(crate) secret_errors: Counter,
     pub(crate) revoked_connections: Counter,
+    pub(crate) transition: Gauge,
 }
 
 impl Metrics {
@@ -146,6 +147,11 @@ impl Metrics {
             "revoked_connections",
             "Connections that were closed because their secret is no longer valid",
             metrics.revoked_connections.clone(),
+        );
+        peer_registry.register(
+            "transition_active",
+            "Whether the node still admits peers without TLS or without the secret (--cluster.transition)",
+            metrics.transition.clone(),
         );
 
         metrics

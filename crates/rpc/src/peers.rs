@@ -235,6 +235,11 @@ impl Peers {
             .map(|tls| tls.certificate_expiry())
     }
 
+    /// Returns a warning for each protection that this node does not require of its peers yet.
+    pub fn transition_warnings(&self) -> Vec<&'static str> {
+        self.context.security.transition_warnings()
+    }
+
     /// Returns the runtime for all work except Raft's control lane.
     pub(crate) fn data_runtime(&self) -> &Handle {
         &self.runtimes.data

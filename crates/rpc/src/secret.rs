@@ -100,6 +100,19 @@ impl Secret {
         Ok(Self::from_keys_and_file(keys, Some(file), Some(stamp)))
     }
 
+    /// Like [`Secret::from_file`], but also admits the peers of [`Secret::same_user`], so that a
+    /// running cluster can get a secret. Two nodes that share the secret always use it.
+    pub fn from_file_or_same_user(file: PathBuf) -> Result<Self, SetupError> {
+        let stamp = FileStamp::from_path(&file)?;
+        let keys = add_empty_key(read_secret_file(&file, &[])?, &file)?;
+        Ok(Self::from_keys_and_file(keys, Some(file), Some(stamp)))
+    }
+
+    /// Whether this is a secret of [`Secret::from_file_or_same_user`].
+    pub(crate) fn is_optional(&self) -> bool {
+        self.has_file() && self.0.keys.load().iter().any(Key::is_empty)
+    }
+
     /// Loads the secret from `file`. If the file does not exist, first creates it with a random
     /// secret, readable only by its owner.
     pub fn load_or_create(file: PathBuf) -> Result<Self, SetupError> {
@@ -153,9 +166,11 @@ impl Secret {
         if *loaded_stamp == Some(current_stamp) {
             return Ok(false);
         }
-        self.0
-            .keys
-            .store(Arc::new(read_secret_file(file, &self.valid_keys())?));
+        let mut keys = read_secret_file(file, &self.valid_keys())?;
+        if self.is_optional() {
+            keys = add_empty_key(keys, file)?;
+        }
+        self.0.keys.store(Arc::new(keys));
         *loaded_stamp = Some(current_stamp);
         Ok(true)
     }
@@ -179,6 +194,18 @@ impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("<secret>")
     }
+}
+
+/// Adds the empty key last, because the handshake selects the first key that both sides know.
+fn add_empty_key(mut keys: Vec<Key>, file: &Path) -> Result<Vec<Key>, SetupError> {
+    if keys.len() >= MAX_SECRETS {
+        return Err(SetupError::new(
+            file.display().to_string(),
+            "with --cluster.transition=secret, it can hold only one secret",
+        ));
+    }
+    keys.push(Key::new(b""));
+    Ok(keys)
 }
 
 fn read_secret_file(file: &Path, current: &[Key]) -> Result<Vec<Key>, SetupError> {

@@ -34,6 +34,24 @@ pub struct Security {
     pub secret: Secret,
     /// The mutual TLS configuration, or `None` for plain text.
     pub tls: Option<Arc<Tls>>,
+    /// Whether a node with TLS also works with peers that have none, so that a running cluster can
+    /// turn it on. Two nodes that both have TLS always use it.
+    pub is_tls_optional: bool,
+}
+
+impl Security {
+    /// Returns a warning for each protection that this node does not require of its peers yet.
+    pub(crate) fn transition_warnings(&self) -> Vec<&'static str> {
+        let plain_text = self.is_tls_optional.then_some(
+            "this node still admits plain text between nodes: once all nodes have TLS, restart it without \
+             --cluster.transition=tls",
+        );
+        let no_secret = self.secret.is_optional().then_some(
+            "this node still admits nodes without the secret: once all nodes have it, restart this one without \
+             --cluster.transition=secret",
+        );
+        plain_text.into_iter().chain(no_secret).collect()
+    }
 }
 
 /// The paths of the PEM files for mutual TLS.

@@ -23,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::connect::{
     CONNECTION_WINDOW, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, MAX_REQUEST_BYTES, RuntimeExecutor,
-    STREAM_WINDOW, reload_peer_certificates_and_secret,
+    STREAM_WINDOW, TLS_TRANSITION_HINT, reload_peer_certificates_and_secret,
 };
 use crate::grpc_handler::GrpcHandler;
 use crate::handshake::{self, AcceptedPeer, HandshakeError};
@@ -47,6 +47,12 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How often to check the certificate and secret files for changes, and whether open connections
 /// are still authorized.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a node logs that it still admits peers without TLS or without the secret.
+const TRANSITION_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The first byte of a TLS connection. A handshake message that began with it would be too long.
+const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 /// The connections that are in the TLS or peer handshake, oldest first.
 #[derive(Default)]
@@ -177,6 +183,11 @@ pub fn start_peer_rpc_server(
     let server = Arc::new(server);
 
     data_runtime.spawn(reload_credentials_periodically(Arc::clone(&server)));
+    let warnings = server.security.transition_warnings();
+    if !warnings.is_empty() {
+        server.metrics.transition.set(1);
+        data_runtime.spawn(warn_periodically(warnings, server.close.clone()));
+    }
     ServerHandle {
         task: data_runtime.spawn(accept_peer_connections(listener, server)),
         close,
@@ -191,6 +202,25 @@ async fn reload_credentials_periodically(server: Arc<ServerState>) {
         reload_peer_certificates_and_secret(&server.security, &server.metrics).await;
         // An error from `wait_for` means that the server handle was dropped.
         if tokio::time::timeout(RECHECK_INTERVAL, close.wait_for(|closed| *closed))
+            .await
+            .is_ok()
+        {
+            return;
+        }
+    }
+}
+
+/// Logs `warnings` now, and again and again until the port is closed.
+async fn warn_periodically(
+    warnings: Vec<&'static str>,
+    mut close: tokio::sync::watch::Receiver<bool>,
+) {
+    loop {
+        for warning in &warnings {
+            tracing::warn!("{warning}");
+        }
+        let closed = close.wait_for(|closed| *closed);
+        if tokio::time::timeout(TRANSITION_WARNING_INTERVAL, closed)
             .await
             .is_ok()
         {
@@ -274,7 +304,7 @@ impl ServerState {
     /// a message.
     async fn authenticate_connection(
         &self,
-        stream: TcpStream,
+        mut stream: TcpStream,
     ) -> Result<(Stream, AcceptedPeer), (&'static str, String)> {
         stream
             .set_nodelay(true)
@@ -282,9 +312,22 @@ impl ServerState {
         let ends = Ends::of(&stream).map_err(|error| ("io", error.to_string()))?;
         reload_peer_certificates_and_secret(&self.security, &self.metrics).await;
 
-        let mut stream: Stream = match &self.security.tls {
-            None => Box::new(stream),
-            Some(tls) => {
+        let mut first = [0];
+        match stream.peek(&mut first).await {
+            Ok(0) => return Err(("io", "the connection was closed".to_owned())),
+            Ok(_) => {}
+            Err(error) => return Err(("io", error.to_string())),
+        }
+        let mut stream: Stream = match (&self.security.tls, first == [TLS_HANDSHAKE_RECORD]) {
+            (None, false) => Box::new(stream),
+            (Some(_), false) if self.security.is_tls_optional => Box::new(stream),
+            (None, true) | (Some(_), false) => {
+                let reason = format!("only one side uses TLS; {TLS_TRANSITION_HINT}");
+                // A caller with TLS takes this plain response as the sign that this node has none.
+                handshake::send_rejection(&mut stream, &reason).await;
+                return Err(("tls", reason));
+            }
+            (Some(tls), true) => {
                 let acceptor = TlsAcceptor::from(Arc::clone(&tls.current_tls_configs().server));
                 let stream = acceptor
                     .accept(stream)

@@ -655,7 +655,7 @@ async fn secret_rotation_keeps_nodes_connected_and_invalidates_the_old_secret() 
         std::fs::write(file(n), old).unwrap();
         let security = rpc::Security {
             secret: rpc::Secret::from_file(file(n)).unwrap(),
-            tls: None,
+            ..peer_security_without_tls()
         };
         nodes.push(Node::start(n, security, EchoService::default()).await);
     }
@@ -700,7 +700,10 @@ async fn a_peer_that_keeps_the_old_secret_is_cut_off_in_both_directions() {
     for n in [1, 2] {
         std::fs::write(file(n), "the old secret, 16+ bytes").unwrap();
         let secret = rpc::Secret::from_file(file(n)).unwrap();
-        let security = rpc::Security { secret, tls: None };
+        let security = rpc::Security {
+            secret,
+            ..peer_security_without_tls()
+        };
         nodes.push(Node::start(n, security, EchoService::default()).await);
     }
     let directions = [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])];
@@ -718,4 +721,45 @@ async fn a_peer_that_keeps_the_old_secret_is_cut_off_in_both_directions() {
         eventually_async("the open connection ends", async || call().await.is_err()).await;
         assert!(call().await.is_err());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_in_transition_works_with_and_without_the_secret() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("secret");
+    std::fs::write(&file, "a secret of 16+ bytes").unwrap();
+    let optional = || rpc::Secret::from_file_or_same_user(file.clone());
+    let secrets = [
+        rpc::Secret::same_user(),
+        optional().unwrap(),
+        rpc::Secret::from_file(file.clone()).unwrap(),
+    ];
+    let mut nodes = Vec::new();
+    for (id, secret) in (1..).zip(secrets) {
+        let security = rpc::Security {
+            secret,
+            ..peer_security_without_tls()
+        };
+        nodes.push(Node::start(id, security, EchoService::default()).await);
+    }
+
+    // A reload does not end the transition.
+    std::fs::write(&file, "a secret of 16+ bytes\n").unwrap();
+    for (from, caller) in nodes.iter().enumerate() {
+        assert_eq!(
+            caller.peers.transition_warnings().len(),
+            usize::from(from == 1)
+        );
+        for (to, target) in nodes.iter().enumerate() {
+            let call = (caller.peers).send_cluster_management_request_to_address(
+                &target.address,
+                Bytes::new(),
+                TIMEOUT,
+            );
+            assert_eq!(call.await.is_ok(), from.abs_diff(to) <= 1, "{from} to {to}");
+        }
+    }
+
+    std::fs::write(&file, "a secret of 16+ bytes\n\nanother of 16+ bytes").unwrap();
+    assert!(optional().unwrap_err().reason.contains("only one secret"));
 }

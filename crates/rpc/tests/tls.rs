@@ -168,6 +168,41 @@ async fn only_certificates_of_this_cluster_are_accepted() {
     assert_eq!(call_peer(&a, &b).await.unwrap(), "1 x");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_in_transition_uses_plain_text_only_with_peers_without_tls() {
+    let (ca, foreign_ca) = (generate_ca(), generate_ca());
+    let start_in_transition = async |id, ca: &Ca| {
+        let dir = tempfile::tempdir().unwrap();
+        write_tls_files(dir.path(), ca, &[ca], |_| {});
+        let security = Security {
+            is_tls_optional: true,
+            ..load_peer_tls_settings_from_dir(&dir, "eu")
+        };
+        (Node::start(id, security, EchoService::default()).await, dir)
+    };
+    let plain = Node::start(1, peer_security_without_tls(), EchoService::default()).await;
+    let (between, _dir) = start_in_transition(2, &ca).await;
+    let (strict, _dir) = start_tls_node(3, &ca, &[&ca]).await;
+    let (foreign, _dir) = start_in_transition(4, &foreign_ca).await;
+
+    for (a, b, expected_error) in [
+        (&plain, &between, None),
+        (&between, &strict, None),
+        (&plain, &strict, Some("--cluster.transition=tls")),
+        (&between, &foreign, Some("unknown authority")),
+    ] {
+        for (client, server) in [(a, b), (b, a)] {
+            match (call_peer(client, server).await, expected_error) {
+                (Ok(_), None) => {}
+                (Err(error), Some(text)) if error.to_string().contains(text) => {}
+                other => panic!("{} to {}: {other:?}", client.id(), server.id()),
+            }
+        }
+    }
+    let warnings = [&plain, &between, &strict].map(|node| node.peers.transition_warnings().len());
+    assert_eq!(warnings, [0, 1, 0]);
+}
+
 #[test]
 fn errors_name_the_invalid_tls_file() {
     let dir = tempfile::tempdir().unwrap();

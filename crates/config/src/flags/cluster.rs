@@ -77,6 +77,10 @@ pub struct ClusterFlags {
     /// Allow unencrypted connections to nodes on other machines.
     #[arg(long = "cluster.insecure")]
     pub insecure: bool,
+    /// While a running cluster turns on TLS or gets a secret, also work with the nodes that lack it:
+    /// tls, secret or both. Remove the flag in a second rolling restart.
+    #[arg(long = "cluster.transition", value_name = "WHAT", value_delimiter = ',', value_parser = parse_transition)]
+    pub transition: Vec<Transition>,
     /// Maximum round-trip time between nodes; heartbeat, election and failure detection timeouts
     /// are derived from it. Must be the same on all nodes.
     #[arg(long = "cluster.round-trip", value_name = "DURATION", default_value = "150ms", value_parser = parse_round_trip_time)]
@@ -92,6 +96,31 @@ pub struct ClusterFlags {
     /// Bandwidth limit for snapshot transfers, in bytes per second; 0 = no limit.
     #[arg(long = "cluster.snapshot-rate", value_name = "SIZE", default_value = "64MiB", value_parser = parse_byte_size)]
     pub snapshot_rate: Bytes,
+}
+
+/// A value of `--cluster.transition`: a protection that not all nodes have yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transition {
+    /// Peers may use plain text.
+    Tls,
+    /// Peers may have no secret, if they are processes of the same user.
+    Secret,
+}
+
+impl Transition {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Tls => "tls",
+            Self::Secret => "secret",
+        }
+    }
+}
+
+fn parse_transition(text: &str) -> Result<Transition, String> {
+    [Transition::Tls, Transition::Secret]
+        .into_iter()
+        .find(|transition| transition.name() == text)
+        .ok_or_else(|| format!("{text:?} is not tls or secret"))
 }
 
 /// The value of `--cluster.replication-factor`; `None` means `auto`.
@@ -200,6 +229,10 @@ impl ClusterFlags {
             ("cluster.tls.key-file", path(&self.tls_key)),
             ("cluster.tls.ca-file", path(&self.tls_ca)),
             ("cluster.insecure", self.insecure.to_string()),
+            (
+                "cluster.transition",
+                Vec::from_iter(self.transition.iter().map(|it| it.name())).join(","),
+            ),
             (
                 "cluster.round-trip",
                 model::time::format_duration(self.round_trip.0),

@@ -21,6 +21,7 @@ pub(crate) fn load_peer_security(
         PeerSecret::None => rpc::Secret::same_user(),
         PeerSecret::Text(text) => rpc::Secret::new(text)?,
         PeerSecret::File(file) => rpc::Secret::from_file(file.clone())?,
+        PeerSecret::OptionalFile(file) => rpc::Secret::from_file_or_same_user(file.clone())?,
         PeerSecret::Own => {
             let file = std::path::absolute(dir.join(GENERATED_SECRET_FILE))
                 .unwrap_or_else(|_| dir.join(GENERATED_SECRET_FILE));
@@ -33,11 +34,13 @@ pub(crate) fn load_peer_security(
         }
     };
 
-    let tls = tls.cloned().map(|PeerTls { cert, key, ca }| {
+    let is_tls_optional = tls.is_some_and(|tls| tls.is_optional);
+    let tls = tls.cloned().map(|PeerTls { cert, key, ca, .. }| {
         rpc::Tls::from_files(rpc::TlsFiles { cert, key, ca }, cluster_name)
     });
     Ok(rpc::Security {
         secret,
         tls: tls.transpose()?,
+        is_tls_optional,
     })
 }

@@ -50,6 +50,13 @@ pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<St
         ));
     }
     notes.extend(membership.local.corrupt.corruption_status_messages());
+    notes.extend(
+        context
+            .peers
+            .transition_warnings()
+            .into_iter()
+            .map(String::from),
+    );
     if let Some((address, at)) = *membership.second_cluster.lock()
         && context.clock.monotonic_time() < at + SECOND_CLUSTER_LIFETIME
     {

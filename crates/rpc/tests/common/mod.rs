@@ -206,6 +206,7 @@ pub(crate) fn peer_security_without_tls() -> Security {
     Security {
         secret: Secret::new(b"a secret of 16+ bytes").unwrap(),
         tls: None,
+        is_tls_optional: false,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The peer port: binding it, and the rules for when plaintext is allowed.
 
 use anyhow::{Context as _, Result, bail};
-use config::flags::{Bytes, ClusterFlags, ServeFlags};
+use config::flags::{Bytes, ClusterFlags, ServeFlags, Transition};
 use replication::{PeerSecret, PeerTls, Peering};
 use tokio::net::TcpListener;
 
@@ -33,6 +33,9 @@ pub(super) async fn bind_peer_port(flags: &ServeFlags) -> Result<Peering> {
     };
 
     let secret = match &cluster.secret_file {
+        Some(file) if cluster.transition.contains(&Transition::Secret) => {
+            PeerSecret::OptionalFile(file.clone())
+        }
         Some(file) => PeerSecret::File(file.clone()),
         // If the HTTP port requires authentication, so does the peer port: a process of the same
         // user, such as a sidecar or a tunnel, may have no access to the data directory.
@@ -44,6 +47,7 @@ pub(super) async fn bind_peer_port(flags: &ServeFlags) -> Result<Peering> {
             cert: cert.clone(),
             key: key.clone(),
             ca: ca.clone(),
+            is_optional: cluster.transition.contains(&Transition::Tls),
         }),
         _ => None,
     };
@@ -76,6 +80,14 @@ fn requires_client_auth(flags: &ServeFlags) -> Result<bool> {
 }
 
 fn check_peer_security(cluster: &ClusterFlags) -> Result<()> {
+    if cluster.transition.contains(&Transition::Tls) && cluster.tls_cert.is_none() {
+        bail!(
+            "--cluster.transition=tls needs --cluster.tls.cert-file, --cluster.tls.key-file and --cluster.tls.ca-file"
+        );
+    }
+    if cluster.transition.contains(&Transition::Secret) && cluster.secret_file.is_none() {
+        bail!("--cluster.transition=secret needs --cluster.secret-file");
+    }
     if cluster.peer_listen.ip().is_loopback() {
         return Ok(());
     }
@@ -118,6 +130,8 @@ mod tests {
                 .unwrap_err()
                 .to_string()
         };
+        assert!(error_for(&["--cluster.transition=tls"]).contains("--cluster.tls.cert-file"));
+        assert!(error_for(&["--cluster.transition=secret"]).contains("--cluster.secret-file"));
         assert!(error_for(&[public]).contains("--cluster.secret-file"));
         assert!(error_for(&[public, "--cluster.secret-file=s"]).contains("--cluster.insecure"));
         assert!(
