@@ -46,6 +46,7 @@ if [ "$stage" = lint ]; then
     want shellcheck command -v shellcheck
 fi
 if [ "$stage" = test-slow ]; then
+    want openssl command -v openssl
     want_optional e2fsprogs command -v mkfs.ext4
     want_optional strace command -v strace
     want_optional faketime command -v faketime

@@ -18,5 +18,6 @@ mod replace;
 mod restrictions;
 mod rules_nodes;
 mod scrape_shards;
+mod security_guides;
 mod slos;
 mod statefulset;
