@@ -1,4 +1,4 @@
-# An ordinary Prometheus configuration: add your jobs, then `docker compose kill --signal HUP isobar`.
+# An ordinary Prometheus configuration: add your jobs. Changes apply within 30 seconds.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
