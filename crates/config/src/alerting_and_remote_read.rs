@@ -114,7 +114,7 @@ fn validate_remote_read(top: &mut Section<'_>) {
 }
 
 pub(crate) fn read_required_url(item: &mut Section<'_>, section_name: &str) -> Option<Secret> {
-    let url = item.read_url("url");
+    let url = item.read_redacted("url", http_client::redact_url_and_path_tokens);
     if url.is_none() {
         item.report_validation_error("", format!("url for {section_name} is empty"));
     }

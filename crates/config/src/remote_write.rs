@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http_client::{HttpConfig, Secret};
+use http_client::{HttpConfig, Secret, redact_url_and_path_tokens};
 use model::Labels;
 use remote::{Compression, Settings, Version};
 
@@ -101,7 +101,7 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
             cloud_auth::read_remote_write_auth(&mut item, &mut http);
 
             if let Some(url) = url {
-                settings.url = http_client::redact_url(url.expose());
+                settings.url = redact_url_and_path_tokens(url.expose());
                 if settings.name.is_empty() {
                     settings.name = default_remote_write_endpoint_name(url.expose(), &endpoints);
                 }

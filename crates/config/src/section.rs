@@ -381,8 +381,17 @@ impl<'a> Section<'a> {
     /// Reads a URL and records it in the effective configuration, with its password and query
     /// values masked.
     pub(crate) fn read_url(&mut self, key: &str) -> Option<Secret> {
+        self.read_redacted(key, redact_url)
+    }
+
+    /// Reads a value and records it in the effective configuration as `redact` shows it.
+    pub(crate) fn read_redacted(
+        &mut self,
+        key: &str,
+        redact: fn(&str) -> String,
+    ) -> Option<Secret> {
         let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
-        self.record_effective_value(key, EffectiveValue::Text(redact_url(&text)));
+        self.record_effective_value(key, EffectiveValue::Text(redact(&text)));
         Some(Secret::new(text))
     }
 

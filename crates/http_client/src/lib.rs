@@ -40,7 +40,7 @@ pub use firewall::Firewall;
 pub use no_proxy::parse_cidr_network;
 pub use redact::{
     MASK, Redactor, is_secret_parameter, is_secret_url_parameter_label, redact_relabel_replacement,
-    redact_url, redact_urls,
+    redact_url, redact_url_and_path_tokens, redact_urls, tokens_in_url_path,
 };
 pub use request_client::{
     CallError, OutboundRequest, OutboundResponse, RequestClient, StreamedResponse,

@@ -16,6 +16,13 @@ pub const MASK: &str = "xxxxx";
 const MIN_SECRET_LEN: usize = 4;
 /// The minimum length at which a word within a secret is also redacted on its own.
 const MIN_SECRET_WORD_LEN: usize = 6;
+/// The minimum length of a token in a path. Shorter segments are versions and the IDs of tenants.
+const MIN_PATH_TOKEN_LEN: usize = 12;
+/// The hosts and the beginnings of the paths whose IDs are known to be no secrets.
+const PUBLIC_PATHS: [(&str, &str); 2] = [
+    ("aps-workspaces.", "workspaces/ws-"),
+    (".ingest.monitor.azure.", "dataCollectionRules/dcr-"),
+];
 
 /// Returns whether the name of a query parameter suggests a secret.
 pub fn is_secret_parameter(name: &str) -> bool {
@@ -109,6 +116,35 @@ fn redact_single_url(url: &str, is_secret: fn(&str) -> bool) -> String {
 /// Redacts the password and all query values from the URL of a service.
 pub fn redact_url(url: &str) -> String {
     redact_single_url(url, |_| true)
+}
+
+/// Returns the segments of the path of `url` that may be tokens: all but short ones and lower-case
+/// words. The path as a whole must stay visible, because it is part of the label `url` of
+/// Prometheus's remote write metrics.
+pub fn tokens_in_url_path(url: &str) -> Vec<&str> {
+    let (_, _, rest) = split_user_info(url);
+    let address = rest.split(['?', '#']).next().unwrap_or_default();
+    let (host, path) = address.split_once('/').unwrap_or_default();
+    let is_public =
+        |(domain, start): &(&str, &str)| host.contains(domain) && path.starts_with(start);
+    if PUBLIC_PATHS.iter().any(is_public) {
+        return Vec::new();
+    }
+    let is_word =
+        |word: &str| word.len() < 16 && word.bytes().all(|byte| byte.is_ascii_lowercase());
+    let may_be_token = |segment: &&str| {
+        segment.len() >= MIN_PATH_TOKEN_LEN && !segment.split(['-', '_', '.']).all(is_word)
+    };
+    path.split('/').filter(may_be_token).collect()
+}
+
+/// Like [`redact_url`], and also redacts the [tokens in the path](tokens_in_url_path).
+pub fn redact_url_and_path_tokens(url: &str) -> String {
+    let mut tokens = tokens_in_url_path(url);
+    // A token may begin with another.
+    tokens.sort_by_key(|token| std::cmp::Reverse(token.len()));
+    let mask = |url: String, token: &&str| url.replace(&format!("/{token}"), &format!("/{MASK}"));
+    tokens.iter().fold(redact_url(url), mask)
 }
 
 /// Redacts passwords and secret-looking parameters from each URL in `text`. Other parameters stay,
@@ -254,6 +290,33 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn tokens_in_paths_are_redacted_and_the_paths_of_known_services_stay() {
+        for token in [
+            "s3cr3t-t0ken",
+            "0b5e3c1a-77aa-4f0e-9d3c-2f1e0a9b8c7d",
+            "AbCdEfGhIjKlMn",
+            "abcdefabcdefabcdef",
+        ] {
+            assert_eq!(
+                redact_url_and_path_tokens(&format!(
+                    "https://u:p@host-number-1234/v1/{token}/write?a=b"
+                )),
+                "https://u:xxxxx@host-number-1234/v1/xxxxx/write?a=xxxxx"
+            );
+        }
+        for url in [
+            "http://host-number-1234:9090",
+            "http://a/api/v1/write",
+            "http://a/insert/12:345/prometheus/api/v1/write",
+            "http://a/team-observability/api/v1/remote_write",
+            "https://aps-workspaces.eu-west-1.amazonaws.com/workspaces/ws-0b5e3c1a-77aa/api/v1/remote_write",
+            "https://a.eastus-1.metrics.ingest.monitor.azure.com/dataCollectionRules/dcr-0b5e3c1a77aa/streams/Microsoft-PrometheusMetrics/api/v1/write",
+        ] {
+            assert_eq!(redact_url_and_path_tokens(url), url);
+        }
+    }
 
     #[test]
     fn service_urls_have_passwords_tokens_and_query_values_redacted() {

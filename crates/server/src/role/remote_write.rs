@@ -157,6 +157,9 @@ impl EndpointTransport {
         }
 
         let mut redactor = Redactor::new([config.url.expose()], &config.http);
+        for token in http_client::tokens_in_url_path(config.url.expose()) {
+            redactor.add_secret(token);
+        }
         config
             .headers
             .iter()

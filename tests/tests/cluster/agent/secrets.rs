@@ -34,7 +34,7 @@ fn url_secrets_are_redacted_even_when_an_error_page_echoes_them() -> Result<()> 
     })?;
     let config = format!(
         "global: {{scrape_interval: 200ms}}
-remote_write: [{{url: 'http://u:hush1@{address}/w?t=hush2', queue_config: {{batch_send_deadline: 100ms}}}}]
+remote_write: [{{url: 'http://u:hush1@{address}/hush0inthepath/w?t=hush2', queue_config: {{batch_send_deadline: 100ms}}}}]
 remote_read: [{{url: 'http://hush3@{address}/r?p=hush4', proxy_url: 'u:hush5@{address}'}}]
 isobar: {{federation: {{regions: [{{name: eu, endpoints: ['http://u:hush6@{address}/?k=hush7']}}]}}}}
 scrape_configs:
@@ -58,7 +58,7 @@ scrape_configs:
         ],
     )?;
     for failure in [
-        "Cannot POST /w?t=xxxxx",
+        "Cannot POST /xxxxx/w?t=xxxxx",
         "scrape failed",
         "/sd?x=xxxxx",
         "Cannot GET /eureka",
@@ -81,7 +81,7 @@ scrape_configs:
             "Cannot GET /api/v1/region?k=xxxxx",
         ),
         ("/api/v1/query?query=up", "Cannot POST"),
-        ("/metrics", "/w?t=xxxxx"),
+        ("/metrics", "/xxxxx/w?t=xxxxx"),
     ] {
         let (_, response) = node.http_get(path)?;
         ensure!(
