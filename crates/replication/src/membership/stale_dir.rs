@@ -246,6 +246,7 @@ pub(super) async fn verify_data_dir(
         .0
         .0;
     let mut records = BTreeMap::new();
+    let mut last_error = String::new();
     while !membership.should_stop() {
         match fetch_what_peers_know_of_this_node(membership, &local, &members, &mut records).await {
             Some(newest) if newest.applied_index >= meta_index => {
@@ -293,12 +294,13 @@ pub(super) async fn verify_data_dir(
         } else if is_newly_restored {
             format!("this data directory is one part of a restore: waiting for the other parts, {names}")
         } else {
-            format!("waiting for a response from {names}: another node must confirm that this data directory is the latest")
+            format!("waiting for a response from {names}: another node must confirm that this data directory is the latest{last_error}")
         });
 
         // Exchange addresses, because the peers' addresses may have changed, and they may still use
         // this node's old one.
-        membership.exchange_hellos().await;
+        let (_, errors) = membership.exchange_hellos().await;
+        last_error = (errors.first()).map_or(String::new(), |error| format!("; {error}"));
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 

@@ -66,6 +66,7 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
         secret_file(&sites[2]).display()
     )])?;
     wait_for_not_ready_reason(&mut c, "waiting for a response from a, b")?;
+    wait_for_not_ready_reason(&mut c, "does not know the cluster's secret")?;
     std::fs::write(secret_file(&sites[2]), new_secret)?;
     c.wait_until_ready()
 }
