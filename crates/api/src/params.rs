@@ -290,7 +290,7 @@ impl FromRequest<Arc<ApiState>> for ReadParams {
             .get(header::CONTENT_TYPE)
             .and_then(|value| value.to_str().ok());
         let form = Form::from_content_type(content_type.filter(|_| has_body).unwrap_or(""))?;
-        let url_query = &*crate::http::raw_urls::query_string(&parts);
+        let url_query = parts.uri.query().unwrap_or("").as_bytes();
 
         let (mut of_url, mut of_body) = (Vec::new(), Vec::new());
         decode_form(url_query, &mut of_url)?;

@@ -19,7 +19,6 @@ use crate::endpoints::ResponseMedia;
 use crate::error::{ApiError, ErrorKind};
 use crate::http::access::AccessScope;
 use crate::http::form::decode_form;
-use crate::http::raw_urls::query_string;
 use crate::http::work_bounds::WorkBound;
 use crate::state::ApiState;
 
@@ -134,9 +133,9 @@ pub(crate) fn parse_restriction(
 /// Decodes the restrictions in the URL. Other parameters may be malformed on routes that ignore them.
 fn url_pairs(request: &Parts) -> Result<Vec<(String, String)>, ApiError> {
     let mut pairs = Vec::new();
-    for pair in query_string(request).split(|byte| *byte == b'&') {
-        if percent_decode(&String::from_utf8_lossy(pair)).contains("extra_") {
-            decode_form(pair, &mut pairs)?;
+    for pair in request.uri.query().unwrap_or("").split('&') {
+        if percent_decode(pair).contains("extra_") {
+            decode_form(pair.as_bytes(), &mut pairs)?;
         }
     }
     Ok(pairs)

@@ -28,7 +28,6 @@ use crate::handlers::{
 };
 use crate::http::access::AccessScope;
 use crate::http::audit::AccessLog;
-use crate::http::raw_urls::query_string;
 use crate::http::work_bounds::{RequestMemory, WorkBound};
 use crate::http::{admission, layers};
 use crate::rejections::unauthorized;
@@ -153,7 +152,7 @@ async fn redirect_to_clean_path_or_404(
     };
 
     let route = if route.is_empty() { "/" } else { route };
-    let query = String::from_utf8_lossy(&query_string(&request)).into_owned();
+    let query = request.uri.query().unwrap_or("");
     let separator = if query.is_empty() { "" } else { "?" };
     Redirect::temporary(&format!("{external_path}{route}{separator}{query}")).into_response()
 }

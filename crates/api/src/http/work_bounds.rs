@@ -285,7 +285,7 @@ impl RouteBounds {
             None
         };
 
-        let input_bytes = super::raw_urls::query_string(&parts).len() as u64;
+        let input_bytes = parts.uri.query().map_or(0, str::len) as u64;
         let bytes = memory_for_input(0, input_bytes) + u64::from(is_list) * LIST_BYTES;
         if bytes > 0 {
             Arc::clone(&account).reserve(bytes).await?;

@@ -417,31 +417,19 @@ async fn unescaped_urls_are_accepted() {
 }
 
 #[tokio::test]
-async fn unescaped_url_over_http2_is_reset_with_http_1_1_required() {
+async fn no_header_continues_the_url() {
     let server = start_test_http_listener(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
+    let request = "GET /api/v1/query?query=up&extra_label=instance=a HTTP/1.1\r\nhost: x\r\n\
+                   x-isobar-url-rest: :1\r\n\r\n";
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let response = read_until_suffix_or_eof(&mut stream, "}").await;
+    assert!(response.contains(r#""result":[]"#), "{response}");
 
-    let path = b"/api/v1/query?query=up<1\"";
-    // An HPACK header block: `:method GET`, `:scheme http`, and literal values for `:path` and
-    // `:authority`.
-    let mut headers = vec![0x82, 0x86, 0x04, path.len() as u8];
-    headers.extend_from_slice(path);
-    headers.extend_from_slice(b"\x01\x01x");
-    let mut request = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
-    request.extend_from_slice(&[0, 0, headers.len() as u8, 1, 5, 0, 0, 0, 1]);
-    request.extend_from_slice(&headers);
-    stream.write_all(&request).await.unwrap();
-
-    // Expect an RST_STREAM frame with the error code HTTP_1_1_REQUIRED.
-    let reset = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 0x0d];
-    let mut received = Vec::new();
-    let mut buffer = [0; 4096];
-    while !received.windows(reset.len()).any(|bytes| bytes == reset) {
-        let read = tokio::time::timeout(Duration::from_secs(20), stream.read(&mut buffer))
-            .await
-            .unwrap()
-            .unwrap();
-        assert!(read > 0, "closed after {received:?}");
-        received.extend_from_slice(&buffer[..read]);
-    }
+    let query = "1".repeat(70_000);
+    let request = format!("GET /api/v1/query?query={query} HTTP/1.1\r\nhost: x\r\n\r\n");
+    let mut stream = TcpStream::connect(server.address).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let response = read_until_suffix_or_eof(&mut stream, "\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 414"), "{response}");
 }

@@ -1,24 +1,9 @@
 //! Locates the URLs in the bytes of an HTTP/1 connection. Bodies are skipped by their lengths. From
 //! the first unexpected input on, bytes pass through unchanged for the HTTP library to reject.
 
-use super::REST_HEADER;
-
 /// The number of bytes that the scanner keeps of each line of a request, which is enough for the
 /// headers that specify the body length.
 const MAX_LINE_BYTES: usize = 64;
-/// The maximum URL length in bytes that is passed to hyper, which rejects URLs of 64 KiB. The rest
-/// of a longer URL becomes the value of the header [`REST_HEADER`].
-const MAX_URL_BYTES: usize = 65_000;
-/// The path suffixes of the endpoints whose handlers read [`REST_HEADER`].
-const QUERY_PATHS: [&str; 7] = [
-    "/query",
-    "/query_range",
-    "/query_exemplars",
-    "/series",
-    "/labels",
-    "/values",
-    "/federate",
-];
 
 /// The part of an HTTP/1 request that the scanner expects next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,9 +27,7 @@ enum Part {
     ChunkEnd,
     /// The scanner is in the trailer lines after the last chunk of a chunked body.
     Trailers,
-    /// The connection uses HTTP/2 and is no longer scanned.
-    Http2,
-    /// The input was not valid HTTP/1, so the connection is no longer scanned.
+    /// The input was not HTTP/1, so the connection is no longer scanned.
     Unrecognized,
 }
 
@@ -66,12 +49,6 @@ pub(super) struct RequestScanner {
     line: Vec<u8>,
     /// Whether the current line was longer than [`MAX_LINE_BYTES`].
     is_truncated: bool,
-    /// The number of bytes of the current URL, after escaping, that have been passed on to the HTTP
-    /// library.
-    url_bytes: usize,
-    /// Whether the scanner has passed the `?` that starts the URL's query string. If so, `line`
-    /// holds the end of the URL's path.
-    in_query: bool,
 }
 
 /// Returns whether the HTTP library rejects `byte` in a URL or ends the URL there, while Go's
@@ -81,11 +58,6 @@ fn url_byte_needs_escaping(byte: u8) -> bool {
 }
 
 impl RequestScanner {
-    /// Whether the client speaks HTTP/2.
-    pub(super) fn is_http2(&self) -> bool {
-        self.part == Part::Http2
-    }
-
     /// Scans the next `bytes` of the connection and percent-encodes those in URLs that need it.
     /// Returns `None` if nothing changes.
     pub(super) fn escape_urls(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
@@ -94,7 +66,7 @@ impl RequestScanner {
         while index < bytes.len() {
             let from = index;
             match self.part {
-                Part::Http2 | Part::Unrecognized => index = bytes.len(),
+                Part::Unrecognized => index = bytes.len(),
                 Part::Body(remaining) => {
                     index = self.skip_body_bytes(remaining, bytes, index, Part::Body, Part::Method)
                 }
@@ -105,18 +77,14 @@ impl RequestScanner {
                 Part::Url => {
                     index += 1;
                     match bytes[from] {
-                        b' ' => {
-                            self.line.clear();
-                            (self.part, self.url_bytes, self.in_query) = (Part::Version, 0, false);
-                        }
+                        b' ' => self.part = Part::Version,
                         b'\r' | b'\n' => self.part = Part::Unrecognized,
-                        byte => {
-                            if let Some(replacement) = self.rewrite_url_byte(byte) {
-                                out.get_or_insert_with(|| bytes[..from].to_vec())
-                                    .extend_from_slice(replacement.as_bytes());
-                                continue;
-                            }
+                        byte if url_byte_needs_escaping(byte) => {
+                            out.get_or_insert_with(|| bytes[..from].to_vec())
+                                .extend_from_slice(format!("%{byte:02X}").as_bytes());
+                            continue;
                         }
+                        _ => {}
                     }
                 }
                 _ => {
@@ -130,38 +98,6 @@ impl RequestScanner {
             }
         }
         out
-    }
-
-    /// Returns the replacement for the next byte of a URL, if it needs one.
-    fn rewrite_url_byte(&mut self, byte: u8) -> Option<String> {
-        self.in_query |= byte == b'?';
-        if !self.in_query {
-            if self.line.len() == MAX_LINE_BYTES {
-                self.line.remove(0);
-            }
-            self.line.push(byte);
-        }
-
-        let before = self.url_bytes;
-        let is_escaped = url_byte_needs_escaping(byte);
-        self.url_bytes += if is_escaped { 3 } else { 1 };
-        let overflows = (before..self.url_bytes).contains(&MAX_URL_BYTES)
-            && self.in_query
-            && QUERY_PATHS
-                .iter()
-                .any(|path| self.line.ends_with(path.as_bytes()));
-        let text = || {
-            if is_escaped {
-                format!("%{byte:02X}")
-            } else {
-                char::from(byte).to_string()
-            }
-        };
-        if overflows {
-            Some(format!(" HTTP/1.1\r\n{REST_HEADER}: {}", text()))
-        } else {
-            is_escaped.then(text)
-        }
     }
 
     /// Skips up to `remaining` bytes of a body from `start` on, and returns the position after
@@ -212,8 +148,8 @@ impl RequestScanner {
         let text = line.strip_suffix(b"\r").unwrap_or(&line);
         self.part = match self.part {
             Part::Method => match text {
-                b"PRI" => Part::Http2,
-                b"CONNECT" => Part::Unrecognized,
+                // `PRI` starts a connection of HTTP/2.
+                b"PRI" | b"CONNECT" => Part::Unrecognized,
                 text if is_complete && text.iter().all(u8::is_ascii_graphic) => Part::Url,
                 _ => Part::Unrecognized,
             },
@@ -295,17 +231,6 @@ mod tests {
     }
 
     #[test]
-    fn excess_of_an_overlong_request_url_is_moved_into_a_header() {
-        let start = format!("/p/api/v1/query?query={}", "a".repeat(MAX_URL_BYTES - 22));
-        let input = format!("GET {start}\"b\" HTTP/1.1\r\nhost: h\r\n\r\n");
-        let expected =
-            format!("GET {start} HTTP/1.1\r\n{REST_HEADER}: %22b%22 HTTP/1.1\r\nhost: h\r\n\r\n");
-        assert_request_urls_escaped(&input.repeat(2), &expected.repeat(2));
-        let other = format!("GET /api/v2/alerts?filter={start} HTTP/1.1\r\n\r\n");
-        assert_request_urls_escaped(&other, &other);
-    }
-
-    #[test]
     fn request_urls_are_escaped_but_headers_and_bodies_are_not() {
         assert_request_urls_escaped(
             "\r\nGET /q?query=up{a=\"é\"}<1#`x HTTP/1.1\r\nhost: \"<x>\"\r\n\r\nGET /a\"b HTTP/1.1\r\n\r\n",
@@ -333,9 +258,6 @@ mod tests {
         ] {
             assert_request_urls_escaped(text, text);
         }
-        let mut http2 = RequestScanner::default();
-        escape_urls_or_copy_input(&mut http2, b"PRI * HTTP/2.0\r\n");
-        assert!(http2.is_http2());
     }
 
     /// Generates a request whose body resembles further requests, together with its escaped form.
