@@ -124,9 +124,17 @@ pub(crate) fn parse_restriction(
         }
         // A proxy controls the URL but not the body, whose filters must therefore not be
         // alternatives to those of the URL.
-        Some(RestrictionPolicy::Applied) => Ok(parse_policy(state, &request.headers, tenant)?
-            .and(&parse_parameters(state, &url_pairs(request)?)?)?
-            .and(&parse_parameters(state, form)?)?),
+        Some(RestrictionPolicy::Applied) => {
+            let url = url_pairs(request)?;
+            reject_empty_restrictions(request, &url)?;
+            reject_empty_restrictions(request, form)?;
+            let labels = parse_extra_labels(&[&url, form].concat())?.into_iter();
+            let labels = labels.map(|(name, value)| Matcher::equal(name, value));
+            Ok(parse_policy(state, &request.headers, tenant)?
+                .and(&Restriction::any_of(vec![labels.collect()])?)?
+                .and(&parse_filters(state, &url)?)?
+                .and(&parse_filters(state, form)?)?)
+        }
     }
 }
 
@@ -141,12 +149,12 @@ fn url_pairs(request: &Parts) -> Result<Vec<(String, String)>, ApiError> {
     Ok(pairs)
 }
 
-/// Returns the names and values of the parameters that start with `prefix` and are not empty.
+/// Returns the names and values of the parameters that start with `prefix`.
 fn with_prefix<'p>(
     pairs: &'p Pairs,
     prefix: &'p str,
 ) -> impl Iterator<Item = &'p (String, String)> {
-    (pairs.iter()).filter(move |(name, value)| name.starts_with(prefix) && !value.is_empty())
+    (pairs.iter()).filter(move |(name, _)| name.starts_with(prefix))
 }
 
 /// Returns the entries of the policy header, each of the form `TENANT:SELECTOR`.
@@ -158,11 +166,9 @@ fn policy_entries(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 
 fn reject_restrictions(request: &Parts, pairs: &Pairs) -> Result<(), ApiError> {
     let mut parameters = [EXTRA_LABEL, EXTRA_FILTERS].into_iter();
-    let name = (parameters.find(|name| with_prefix(pairs, name).next().is_some())).or_else(|| {
-        policy_entries(&request.headers)
-            .next()
-            .map(|_| POLICY_HEADER)
-    });
+    let has_policy = request.headers.contains_key(POLICY_HEADER);
+    let name = (parameters.find(|name| with_prefix(pairs, name).next().is_some()))
+        .or(has_policy.then_some(POLICY_HEADER));
     name.map_or(Ok(()), |name| {
         Err(ApiError::bad_data(format!(
             "this endpoint cannot apply the restriction {name}; only queries, series, labels, exemplars, remote read, /federate and writes can"
@@ -170,31 +176,56 @@ fn reject_restrictions(request: &Parts, pairs: &Pairs) -> Result<(), ApiError> {
     })
 }
 
-fn parse_extra_labels(pairs: &Pairs) -> Result<Vec<(String, String)>, ApiError> {
-    let parse = |text: &str| match text.split_once('=') {
-        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err(ApiError::invalid_parameter(
-            EXTRA_LABEL,
-            format!("{:?} is not NAME=VALUE", truncate_for_message(text)),
-        )),
-    };
-    with_prefix(pairs, EXTRA_LABEL)
-        .map(|it| parse(&it.1))
-        .collect()
+fn empty_restriction_error(name: &str) -> ApiError {
+    ApiError::bad_data(format!(
+        "the restriction {name} is empty; give it a value, or leave it out"
+    ))
 }
 
-/// Parses the parameters of one part of a request. A series must have every extra label, and match
-/// one of the filters of each spelling: a proxy removes only the spelling that it sets itself.
-fn parse_parameters(state: &ApiState, pairs: &Pairs) -> Result<Restriction, ApiError> {
-    let labels = parse_extra_labels(pairs)?.into_iter();
-    let labels = labels.map(|(name, value)| Matcher::equal(name, value));
+/// Fails if a restriction has no value, as when a variable in the configuration of a proxy is unset.
+fn reject_empty_restrictions(request: &Parts, pairs: &Pairs) -> Result<(), ApiError> {
+    let headers = &request.headers;
+    let is_policy_empty =
+        headers.contains_key(POLICY_HEADER) && policy_entries(headers).next().is_none();
+    let mut parameters = [EXTRA_LABEL, EXTRA_FILTERS].into_iter();
+    (parameters.find(|name| with_prefix(pairs, name).any(|(_, value)| value.is_empty())))
+        .or(is_policy_empty.then_some(POLICY_HEADER))
+        .map_or(Ok(()), |name| Err(empty_restriction_error(name)))
+}
+
+/// Fails if a label has two values. A proxy removes only the spelling that it sets itself, so either
+/// value may be the user's.
+fn parse_extra_labels(pairs: &Pairs) -> Result<Vec<(String, String)>, ApiError> {
+    let invalid = |text: &str, reason: &str| {
+        let reason = format!("{:?} {reason}", truncate_for_message(text));
+        ApiError::invalid_parameter(EXTRA_LABEL, reason)
+    };
+    let mut labels = BTreeMap::new();
+    for (_, text) in with_prefix(pairs, EXTRA_LABEL) {
+        let (name, value) = (text.split_once('='))
+            .filter(|(name, value)| !name.is_empty() && !value.is_empty())
+            .ok_or_else(|| invalid(text, "is not NAME=VALUE"))?;
+        if labels.insert(name, value).is_some_and(|it| it != value) {
+            return Err(invalid(name, "has two values"));
+        }
+    }
+    let to_owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+    Ok(labels.into_iter().map(to_owned).collect())
+}
+
+/// Parses the filters of one part of a request. A series must match one of the filters of each
+/// spelling: a proxy removes only the spelling that it sets itself.
+fn parse_filters(state: &ApiState, pairs: &Pairs) -> Result<Restriction, ApiError> {
     let mut filters = BTreeMap::<_, Vec<_>>::new();
     for (name, text) in with_prefix(pairs, EXTRA_FILTERS) {
         let selector = (state.frontend.parse_selector(text))
             .map_err(|error| ApiError::invalid_parameter("extra_filters[]", error))?;
+        if selector.is_empty() {
+            return Err(empty_restriction_error(EXTRA_FILTERS));
+        }
         filters.entry(name).or_default().push(selector);
     }
-    let mut restriction = Restriction::any_of(vec![labels.collect()])?;
+    let mut restriction = Restriction::default();
     for selectors in filters.into_values() {
         restriction = restriction.and(&Restriction::any_of(selectors)?)?;
     }
@@ -231,6 +262,9 @@ fn parse_policy(
         if selectors.is_empty() {
             let message = format!("{POLICY_HEADER} has no selector for the tenant {member}");
             return Err(ApiError::new(ErrorKind::Forbidden, message));
+        }
+        if selectors.iter().any(Vec::is_empty) {
+            return Err(empty_restriction_error(POLICY_HEADER));
         }
         by_member.push((member, selectors));
     }

@@ -43,7 +43,7 @@ struct Case {
 const CASES: [Case; 5] = [
     Case {
         reference: "label",
-        url: &[("extra_label", "job=j0"), ("extra_filters[]", "")],
+        url: &[("extra_label", "job=j0")],
         form: &[],
         policy: &[],
         allows: |has| has("job", "j0"),
@@ -141,7 +141,10 @@ fn send(node: &Node, tenant: &str, case: &Case, path: &str) -> Result<(u16, Vec<
         .iter()
         .map(|it| format!("{tenant}:{}", percent_encode(it)));
     let policy = Vec::from_iter(policy).join(",");
-    let mut headers = vec![("X-Scope-OrgID", tenant), ("X-Prom-Label-Policy", &policy)];
+    let mut headers = vec![("X-Scope-OrgID", tenant)];
+    if !policy.is_empty() {
+        headers.push(("X-Prom-Label-Policy", &policy));
+    }
     let (method, body) = if path.contains("/read") {
         let (mut matcher, mut query, mut request) =
             <(ProtoWriter, ProtoWriter, ProtoWriter)>::default();

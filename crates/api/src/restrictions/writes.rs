@@ -3,7 +3,7 @@
 use http::request::Parts;
 use model::seam::{RejectReason, WriteBatch, WriteReport};
 
-use super::{parse_extra_labels, url_pairs};
+use super::{parse_extra_labels, reject_empty_restrictions, url_pairs};
 use crate::error::ApiError;
 use crate::state::ApiState;
 
@@ -13,7 +13,9 @@ pub(crate) struct ExtraLabels(pub(crate) Vec<(String, String)>);
 
 impl ExtraLabels {
     pub(crate) fn of_request(request: &Parts) -> Result<Self, ApiError> {
-        parse_extra_labels(&url_pairs(request)?).map(Self)
+        let url = url_pairs(request)?;
+        reject_empty_restrictions(request, &url)?;
+        parse_extra_labels(&url).map(Self)
     }
 
     /// Returns the most by which the labels of `series` series grow.

@@ -177,26 +177,28 @@ async fn every_endpoint_applies_or_rejects_restrictions() {
         }
         let path = endpoint.path.replace(['{', '}', '*'], "");
         for method in endpoint.methods {
-            let send = async |query: &str, policy: &str| {
-                let request = Request::builder()
+            let send = async |query: &str, policy: Option<&str>| {
+                let mut request = Request::builder()
                     .method(*method)
                     .uri(format!("{path}?{query}"));
-                let request = request.header("X-Prom-Label-Policy", policy);
+                if let Some(policy) = policy {
+                    request = request.header("X-Prom-Label-Policy", policy);
+                }
                 server
                     .send_request(request.body(Body::empty()).unwrap())
                     .await
             };
-            let unrestricted = send("extra_label=&extra_filters[]=", "").await;
+            let unrestricted = send("", None).await;
             assert!(!String::from_utf8_lossy(&unrestricted.body).contains("cannot apply the r"));
 
             for (query, policy) in [
-                ("extra_label=team%3Dshop", ""),
-                ("extra_filters%5B%5D=%7Bteam%3D%22shop%22%7D", ""),
-                ("extra_filters=%7Bteam%3D%22shop%22%7D", ""),
-                ("", "other:%7B%7D"),
+                ("extra_label=team%3Dshop", None),
+                ("extra_filters%5B%5D=%7Bteam%3D%22shop%22%7D", None),
+                ("extra_filters=%7Bteam%3D%22shop%22%7D", None),
+                ("", Some("other:%7B%7D")),
             ] {
                 let response = send(query, policy).await;
-                let context = format!("{method} {path}?{query} {policy}");
+                let context = format!("{method} {path}?{query} {policy:?}");
                 match endpoint.restrictions {
                     RestrictionPolicy::Rejected => {
                         assert_eq!(response.status, 400, "{context}");
@@ -230,6 +232,52 @@ async fn every_endpoint_applies_or_rejects_restrictions() {
             .contains("cannot apply the restriction extra_label")
     );
     assert!(server.deleted.lock().is_empty());
+}
+
+#[tokio::test]
+async fn empty_and_contradictory_restrictions_are_rejected() {
+    let server = server_with_admin_and_lifecycle_apis();
+    let assert_rejected = async |path: &str, policy: Option<&str>, form: &str, error: &str| {
+        let mut request = Request::post(path);
+        if !form.is_empty() {
+            request = request.header("content-type", "application/x-www-form-urlencoded");
+        }
+        if let Some(policy) = policy {
+            request = request.header("X-Prom-Label-Policy", policy);
+        }
+        let body = Body::from(form.to_owned());
+        let response = server.send_request(request.body(body).unwrap()).await;
+        let text = response.body_text();
+        assert!(
+            response.status == 400 && text.contains(error),
+            "{path} {policy:?} {form}: {text}"
+        );
+    };
+
+    for (query, policy, error) in [
+        ("extra_label=", None, "is empty"),
+        ("extra_label", None, "is empty"),
+        ("extra_filters[]=", None, "is empty"),
+        ("", Some(""), "is empty"),
+        ("", Some(" , "), "is empty"),
+        ("extra_label=team=", None, "is not NAME=VALUE"),
+        ("extra_label=a=1&extra_label[]=a=2", None, "has two values"),
+    ] {
+        for (path, error) in [
+            ("labels", error),
+            ("write", error),
+            ("admin/tsdb/delete_series", "cannot apply the restriction"),
+        ] {
+            assert_rejected(&format!("/api/v1/{path}?{query}"), policy, "", error).await;
+        }
+    }
+    let labels = "/api/v1/labels?extra_label=a=1";
+    assert_rejected(labels, None, "extra_label=a=2", "has two values").await;
+    assert_rejected(labels, None, "extra_filters[]=", "is empty").await;
+    assert_rejected(labels, None, "extra_filters[]={}", "is empty").await;
+    assert_rejected(labels, Some("anonymous:%7B%7D"), "", "is empty").await;
+    let repeated = server.post_form(labels, "extra_label=a=1").await;
+    assert_eq!(repeated.status, 200);
 }
 
 async fn send_request_without_params(

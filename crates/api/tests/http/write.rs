@@ -436,14 +436,19 @@ async fn extra_labels_replace_those_of_the_series() {
         encode_write_request(&[("__name__", "a"), ("env", "x"), ("zone", "z")], 1.0),
         encode_write_request(&[("__name__", "b"), ("env", "x"), ("env", "y")], 2.0),
     ];
-    let path = "/api/v1/write?extra_label=env=prod&extra_label=team=a%3Db&extra_label=zone=\
-                &extra_label=&extra_filters[]=not+a+selector";
+    let path = "/api/v1/write?extra_label=env=prod&extra_label=team=a%3Db\
+                &extra_label[]=env=prod&extra_filters[]=not+a+selector";
     let response =
         send_post_request(&server, path, V1_HEADERS, snappy_compress(&body.concat())).await;
     assert_eq!(response.status, 400, "the second series has a label twice");
 
     let stored = RecordingSink::float_samples(&server.sink.batches.lock()[0]);
-    let labels = [("__name__", "a"), ("env", "prod"), ("team", "a=b")];
+    let labels = [
+        ("__name__", "a"),
+        ("env", "prod"),
+        ("team", "a=b"),
+        ("zone", "z"),
+    ];
     assert_eq!(stored, [(labels_from_pairs(&labels), 1000, 1.0)]);
 
     let path = "/api/v1/write?extra_label=env";
