@@ -47,6 +47,9 @@ struct Options {
     /// Check the configuration for agent mode.
     #[arg(long)]
     agent: bool,
+    /// Check the configuration for a server that runs with this flag.
+    #[arg(long = "tenancy.enabled")]
+    tenancy: bool,
     /// Lint checks to apply to rule files: all, duplicate-rules, none; separated by commas.
     #[arg(long, default_value = "duplicate-rules", value_delimiter = ',')]
     lint: Vec<String>,
@@ -197,6 +200,21 @@ fn check_config_file(
     }
     if let Err(error) = config::flags::check_config_file_flags(&loaded.isobar.flags) {
         report.add_failure(&error);
+    }
+
+    for region in &loaded.isobar.regions {
+        if let Err(error) = region.check_tenants_are_declared() {
+            let error = format!(
+                "with multi-tenancy, region {:?} fails: {error}",
+                region.name
+            );
+            if options.tenancy || loaded.isobar.tenancy_enabled == Some(true) {
+                report.add_failure(&error);
+            } else {
+                // The server's flags are unknown here.
+                report.add_output_line(&format!("  WARNING: {error}"));
+            }
+        }
     }
 
     let mut rule_files = Vec::new();
@@ -437,6 +455,31 @@ mod tests {
         std::fs::write(&path, text).unwrap();
         let options = Options::try_parse_from(["check", "prometheus.yml"]).unwrap();
         check_config_file(&path, &options, &ParseOptions::default(), &|_| None)
+    }
+
+    #[test]
+    fn check_config_with_multi_tenancy_fails_for_a_mimir_whose_tenants_are_undeclared() {
+        let dir = tempfile::tempdir().unwrap();
+        let fixed = "kind: mimir, http_headers: {X-Scope-OrgID: {values: [a]}}";
+        for (is_enabled, keys, is_valid) in [
+            (true, "kind: mimir", false),
+            (true, "kind: mimir, tenants: true", true),
+            (true, "kind: mimir, tenants: false", true),
+            (true, fixed, true),
+            (true, "kind: thanos, tenants: true", false),
+            (false, "kind: mimir", true),
+        ] {
+            let text = format!(
+                "isobar: {{tenancy: {{enabled: {is_enabled}}}, \
+                 federation: {{regions: [{{name: old, endpoints: ['http://a'], {keys}}}]}}}}"
+            );
+            let report = check_config_text(dir.path(), &text);
+            assert_eq!(report.is_valid, is_valid, "{text}: {report:?}");
+        }
+
+        let path = dir.path().join("prometheus.yml");
+        let options = Options::try_parse_from(["check", "--tenancy.enabled", "-"]).unwrap();
+        assert!(!check_config_file(&path, &options, &ParseOptions::default(), &|_| None).is_valid);
     }
 
     #[test]

@@ -82,6 +82,7 @@ let timeout = duration_from_ms(region.read_positive_duration_or("timeout", DEFAU
             name,
             kind,
             pushdown: read_pushdown_mode(&mut region, kind),
+            has_tenants: read_has_tenants(&mut region, kind),
             endpoints,
             http,
             timeout,
@@ -134,6 +135,14 @@ fn read_definitions(federation: &mut Section<'_>, regions: &[RegionConfig]) -> d
     }
     federation.record_effective_value("definitions", section.into_effective_config());
     config
+}
+
+fn read_has_tenants(region: &mut Section<'_>, kind: StoreKind) -> Option<bool> {
+    let has_tenants = region.read_bool("tenants");
+    if has_tenants.is_some() && kind != StoreKind::Mimir {
+        region.report_validation_error("tenants", "tenants applies only to the kind mimir");
+    }
+    has_tenants
 }
 
 fn read_pushdown_mode(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {

@@ -13,7 +13,7 @@ pub enum StoreKind {
     Federation,
     /// Prometheus, or a server with its remote read API.
     Prometheus,
-    /// Grafana Mimir, which supports remote read and tenants.
+    /// Grafana Mimir, which supports remote read, and may have tenants.
     Mimir,
     /// A Thanos querier, which does not support remote read.
     Thanos,
@@ -68,6 +68,9 @@ pub struct RegionConfig {
     pub kind: StoreKind,
     /// When aggregations are pushed down to a store other than Isobar.
     pub pushdown: StorePushdown,
+    /// Whether a Mimir keeps tenants apart, if the configuration says so. No response shows it: a
+    /// Mimir without multi-tenancy ignores the tenant header.
+    pub has_tenants: Option<bool>,
     /// The URLs of the region's nodes. One node is queried, and the others only if it does not
     /// respond. All servers of a [Prometheus HA pair](Self::is_prometheus_ha_pair) are queried.
     pub endpoints: Vec<Secret>,

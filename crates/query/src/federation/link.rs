@@ -618,8 +618,7 @@ impl RegionTransport for Link {
 
 impl RegionLink for Link {
     fn accepts_tenant(&self, tenant: &TenantId) -> bool {
-        let tenancy = &self.context.tenancy;
-        (tenancy.check_tenant_may_query_region(&self.config, tenant)).is_ok()
+        !(self.context.tenancy).has_no_series_in_region(&self.config, tenant)
     }
 
     fn get<'a>(

@@ -34,6 +34,24 @@ fn configured_tenant_header(region: &RegionConfig) -> Option<&Vec<Source>> {
         .map(|(_, values)| values)
 }
 
+impl RegionConfig {
+    /// Fails if it is unknown whether the store keeps tenants apart, which matters with
+    /// multi-tenancy.
+    pub fn check_tenants_are_declared(&self) -> Result<(), String> {
+        if self.kind == StoreKind::Mimir
+            && self.has_tenants.is_none()
+            && configured_tenant_header(self).is_none()
+        {
+            return Err(
+                "it is unknown whether its Mimir keeps tenants apart: set tenants to true \
+                        or false in its entry of isobar.federation.regions"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    }
+}
+
 /// Whether `failure` is an Isobar region's response that it has no multi-tenancy, and so no series
 /// of the requested tenant.
 pub(super) fn is_region_without_tenant_error(failure: &Failure) -> bool {
@@ -56,7 +74,13 @@ impl Tenancy {
             })
     }
 
-    /// Fails if querying `region` would give `tenant` the series of another tenant. An Isobar
+    /// Whether `tenant` certainly has no series in `region`, so that its queries skip the region.
+    pub(super) fn has_no_series_in_region(&self, region: &RegionConfig, tenant: &TenantId) -> bool {
+        region.check_tenants_are_declared().is_ok()
+            && self.check_tenant_may_query_region(region, tenant).is_err()
+    }
+
+    /// Fails if querying `region` could give `tenant` the series of another tenant. An Isobar
     /// region without multi-tenancy rejects the request itself.
     pub(super) fn check_tenant_may_query_region(
         &self,
@@ -69,10 +93,10 @@ impl Tenancy {
             Some(_) => Err(format!(
                 "its http_headers name a tenant, and {tenant} is neither that nor the default tenant"
             )),
-            None if region.kind.is_isobar() || region.kind == StoreKind::Mimir => Ok(()),
-            None => Err(format!(
+            None if region.kind.is_isobar() || region.has_tenants == Some(true) => Ok(()),
+            None => region.check_tenants_are_declared().and(Err(format!(
                 "its store has no tenants, and {tenant} is not the default tenant"
-            )),
+            ))),
         }
     }
 

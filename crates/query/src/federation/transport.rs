@@ -50,7 +50,7 @@ pub trait RegionTransport: Send + Sync {
 
 /// The HTTP interface of a region for requests other than queries.
 pub trait RegionLink: Send + Sync {
-    /// Whether the region's configuration lets `tenant` query it.
+    /// Whether `tenant` can have data in the region, according to the region's configuration.
     fn accepts_tenant(&self, tenant: &TenantId) -> bool;
 
     /// Whether the region can have data of `tenant`, or of a member of that union.

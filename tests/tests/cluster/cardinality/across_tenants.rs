@@ -107,13 +107,31 @@ fn queries_across_tenants_are_exact_over_nodes_and_regions() -> Result<()> {
     both.expect_status(400, "GET", "/config/v1/rules", "")?;
 
     // The second frontend reads raw series, as from Mimir.
-    for kind in ["isobar", "mimir"] {
+    let start_frontend = |dir: &std::path::Path, keys: &str| {
+        let region = format!(
+            "{{name: eu, endpoints: ['http://{}'], {keys}}}",
+            node.address
+        );
+        let config = format!("isobar: {{federation: {{regions: [{region}]}}}}");
+        start_node(dir, &config, &["--tenancy.enabled"])
+    };
+    for keys in ["kind: isobar", "kind: mimir, tenants: true"] {
         let dir = tempfile::tempdir()?;
-        let region =
-            json!({"name": "eu", "kind": kind, "endpoints": [format!("http://{}", node.address)]});
-        let config = json!({"isobar": {"federation": {"regions": [region]}}});
-        let frontend = start_node(dir.path(), &config.to_string(), &["--tenancy.enabled"])?;
-        ensure_union_equals_model(&frontend, time)?;
+        ensure_union_equals_model(&start_frontend(dir.path(), keys)?, time)?;
+    }
+
+    let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let plain = start_frontend(dirs[0].path(), "kind: mimir, tenants: false")?;
+    ensure!(ApiClient::for_tenant(&plain, "a").query_value("count(m)")? == 0.0);
+    let undeclared = start_frontend(dirs[1].path(), "kind: mimir")?;
+    for path in ["query?query=m", "query?query=sum(rate(m[5m]))", "labels"] {
+        let path = format!("/api/v1/{path}");
+        ApiClient::for_tenant(&undeclared, "").expect_status(200, "GET", &path, "")?;
+        for tenant in ["a", "a|anonymous"] {
+            let api = ApiClient::for_tenant(&undeclared, tenant);
+            let error = api.expect_status(503, "GET", &path, "")?;
+            ensure!(error.contains("set tenants to true or false"), "{error}");
+        }
     }
     Ok(())
 }
