@@ -90,9 +90,18 @@ pub struct Alert {
     /// established its state, and the regions that it read. Earlier Isobar versions omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evidence: Option<Box<Evidence>>,
+    /// Whether a rule of this cluster raised the alert, and no client posted it. Earlier Isobar
+    /// versions omit it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_from_rule: bool,
 }
 
 impl Alert {
+    /// Whether the alert is known to be that of a rule of this cluster. Only those are ever held.
+    pub(crate) fn belongs_to_rule(&self) -> bool {
+        self.is_from_rule || self.expiry == Expiry::Held
+    }
+
     /// Returns whether the alert has ended by `now`.
     pub fn is_resolved(&self, now: i64) -> bool {
         self.ends_at <= now && self.expiry != Expiry::Held
@@ -269,6 +278,7 @@ mod tests {
             expiry: Expiry::Unknown,
             owner: None,
             evidence: None,
+            is_from_rule: false,
             generator_url: String::new(),
         };
         let merged_span = |old: Alert, new: Alert| {

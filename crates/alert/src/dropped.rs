@@ -1,4 +1,4 @@
-//! Counts and logs the alerts that are dropped.
+//! Counts and logs the alerts that are dropped or ignored.
 
 use model::text::{first_chars, truncate_for_message};
 use model::{Labels, LogLimit};
@@ -32,7 +32,11 @@ const REASONS: [&str; 5] = [
 ];
 
 #[derive(Debug)]
-pub(crate) struct DropCounters([(Counter, LogLimit); 5]);
+pub(crate) struct DropCounters {
+    by_reason: [(Counter, LogLimit); 5],
+    /// Ignored alerts are no loss, so they must not raise the alert about dropped ones.
+    ignored: (Counter, LogLimit),
+}
 
 impl DropCounters {
     pub(crate) fn new(registry: &mut Registry) -> Self {
@@ -42,19 +46,42 @@ impl DropCounters {
             "Alerts that were dropped, by reason",
             family.clone(),
         );
-        Self(REASONS.map(|reason| {
-            (
-                family.get_or_create_owned(&[("reason", reason)]),
-                LogLimit::default(),
-            )
-        }))
+        let ignored = Counter::default();
+        registry.register(
+            "isobar_alerting_ignored_posted_alerts",
+            "Posted alerts that were ignored because a rule has the same alert",
+            ignored.clone(),
+        );
+        let counter = |reason| family.get_or_create_owned(&[("reason", reason)]);
+        Self {
+            by_reason: REASONS.map(|reason| (counter(reason), LogLimit::default())),
+            ignored: (ignored, LogLimit::default()),
+        }
+    }
+
+    pub(crate) fn record_ignored_alerts(&self, alerts: &[Labels]) {
+        let Some(example) = alerts.first() else {
+            return;
+        };
+        let (counter, log_limit) = &self.ignored;
+        counter.inc_by(alerts.len() as u64);
+        if let Some(count) =
+            log_limit.record_events_and_take_count_to_log(alerts.len(), Instant::now().into_std())
+        {
+            let alertname = truncate_for_message(example.get("alertname").unwrap_or_default());
+            tracing::info!(
+                count,
+                alertname,
+                "ignored posted alerts, because rules have the same alerts"
+            );
+        }
     }
 
     pub(crate) fn record_dropped_alerts(&self, reason: DropReason, alerts: &[Labels], error: &str) {
         let Some(example) = alerts.first() else {
             return;
         };
-        let (counter, log_limit) = &self.0[reason as usize];
+        let (counter, log_limit) = &self.by_reason[reason as usize];
         counter.inc_by(alerts.len() as u64);
         if let Some(count) =
             log_limit.record_events_and_take_count_to_log(alerts.len(), Instant::now().into_std())

@@ -307,6 +307,7 @@ mod tests {
             expiry: crate::Expiry::Held,
             owner: None,
             evidence: None,
+            is_from_rule: true,
         }
     }
 

@@ -650,6 +650,7 @@ fn validate_and_add_alerts(
         &overflow.over_limit,
         "the tenant has reached max_alerts",
     );
+    metrics.dropped.record_ignored_alerts(&overflow.ignored);
     IntakeReport {
         invalid,
         table_full: overflow.table_full.len(),

@@ -162,6 +162,7 @@ fn test_alert() -> Alert {
         expiry: crate::Expiry::Unknown,
         owner: None,
         evidence: None,
+        is_from_rule: false,
     }
 }
 

@@ -408,6 +408,7 @@ mod tests {
             expiry: crate::Expiry::Unknown,
             owner: None,
             evidence: None,
+            is_from_rule: false,
             generator_url: "http://p/graph".into(),
         };
         let alerts = [

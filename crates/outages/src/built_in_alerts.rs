@@ -332,6 +332,7 @@ impl Watcher {
                 expiry: Expiry::Unknown,
                 owner: owner.map(|tenant| tenant.to_string()),
                 evidence: None,
+                is_from_rule: false,
             };
             self.alerting.put_built_in_alert(alert).await;
         }

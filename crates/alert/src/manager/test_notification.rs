@@ -85,6 +85,7 @@ impl Alerting {
             expiry: Expiry::default(),
             owner: self.tenant.as_ref().map(ToString::to_string),
             evidence: None,
+            is_from_rule: false,
         };
         let outcomes = receiver.integrations.iter().map(|integration| {
             let notification = Notification {

@@ -29,6 +29,7 @@ pub(crate) fn alert_with_summary(summary: &str, ends_at: i64) -> Alert {
         expiry: crate::Expiry::Unknown,
         owner: None,
         evidence: None,
+        is_from_rule: false,
         generator_url: "http://prom/graph?g0.expr=up".into(),
     }
 }

@@ -136,6 +136,7 @@ impl Incident {
             expiry: Expiry::Ended,
             owner: None,
             evidence: None,
+            is_from_rule: false,
         }
     }
 }

@@ -17,7 +17,7 @@ const RESERVE_CAPACITY: usize = 10_000;
 /// The maximum number of firing alerts with which a tenant may use the reserve capacity.
 pub(super) const SMALL_TENANT_MAX_ALERTS: usize = 1_000;
 
-/// The labels of the alerts that were dropped because of a limit.
+/// The labels of the alerts that were dropped because of a limit, or ignored.
 #[derive(Debug, Default)]
 pub struct Overflow {
     /// New alerts that were rejected because the table was full.
@@ -26,6 +26,8 @@ pub struct Overflow {
     pub over_limit: Vec<Labels>,
     /// Resolved alerts that were evicted to make room for new ones.
     pub evicted: Vec<Labels>,
+    /// Posted alerts that were ignored because a rule has the same alert.
+    pub ignored: Vec<Labels>,
 }
 
 /// The eviction candidates and the per-tenant counts of firing alerts in a full alert table.
@@ -60,11 +62,13 @@ impl State {
             };
 
             let fingerprint = self.add_owner_label_on_collision(config, &mut alert, now);
+            let existing = self.alerts.get(&fingerprint);
+            if existing.is_some_and(|existing| is_protected_from(existing, &alert, now)) {
+                overflow.ignored.push(alert.labels);
+                continue;
+            }
             let starts_firing = !alert.is_resolved(now)
-                && self
-                    .alerts
-                    .get(&fingerprint)
-                    .is_none_or(|existing| existing.is_resolved(now));
+                && existing.is_none_or(|existing| existing.is_resolved(now));
             if starts_firing
                 && !self.is_within_tenant_alert_limit(config, &alert, &mut firing_counts, now)
             {
@@ -74,9 +78,12 @@ impl State {
 
             let mut is_recorded = false;
             if let Some(existing) = self.alerts.get(&fingerprint) {
-                alert = existing.clone().merge_update(alert);
-                is_recorded = update_alert_expiry(existing, &mut alert, config, now)
-                    && existing.owner == alert.owner;
+                // A merge would leave the times of a posted alert in that of a rule.
+                if existing.belongs_to_rule() == alert.belongs_to_rule() || alert.is_resolved(now) {
+                    alert = existing.clone().merge_update(alert);
+                    is_recorded = update_alert_expiry(existing, &mut alert, config, now)
+                        && existing.owner == alert.owner;
+                }
                 // An update can move the alert to another tenant, if an earlier Isobar version
                 // assigned the stored alert to a tenant by its `tenant` label.
                 if config.tenants.owning_tenant(existing) != config.tenants.owning_tenant(&alert) {
@@ -188,6 +195,14 @@ impl State {
         overflow.evicted.push(evicted.labels);
         true
     }
+}
+
+/// Whether `existing` is the alert of a rule, and `update` a posted one that would change or end it.
+/// Once the rule's alert has ended, a posted alert can fire in its place.
+fn is_protected_from(existing: &Alert, update: &Alert, now: i64) -> bool {
+    existing.belongs_to_rule()
+        && !update.belongs_to_rule()
+        && (!existing.is_resolved(now) || update.is_resolved(now))
 }
 
 fn regions_that_supplied_alert_data(alert: &Alert) -> Option<&BTreeSet<String>> {

@@ -73,6 +73,7 @@ fn alert_with_labels(text: &str, start_minute: i64, end_minute: i64) -> Alert {
         expiry: Expiry::Unknown,
         owner: None,
         evidence: None,
+        is_from_rule: false,
         generator_url: String::new(),
     }
 }

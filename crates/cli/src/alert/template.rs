@@ -107,6 +107,7 @@ fn render_template(
             expiry: alert::Expiry::Unknown,
             owner: None,
             evidence: None,
+            is_from_rule: false,
             generator_url: text_of(&fields["generatorURL"]),
         })
     };

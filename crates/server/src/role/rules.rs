@@ -639,6 +639,7 @@ impl ruler::AlertSink for AlertForwarder {
             ends_at: rule_alert.ends_at,
             updated_at: rule_alert.evaluated_at,
             timeout: false,
+            is_from_rule: true,
             owner: rule_alert.owner.map(|tenant| tenant.to_string()),
             evidence: rule_alert.evidence.map(
                 |ruler::Evidence {

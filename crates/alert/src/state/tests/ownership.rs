@@ -1,4 +1,5 @@
-//! Tests that an alert belongs to the tenant that raised it, whatever its labels.
+//! Tests that an alert belongs to the tenant that raised it, whatever its labels, and that no
+//! client changes the alert of a rule.
 
 use std::time::Duration;
 
@@ -218,4 +219,74 @@ fn rolling_upgrade_notifies_the_operator_only_once() {
         expected.retain(|it| has_config || it.starts_with("operator"));
         assert_eq!(sent, expected);
     }
+}
+
+/// Returns an update of a rule's alert, as the ruler sends it.
+fn rule_alert(text: &str, minute: i64, end_minute: i64) -> Alert {
+    Alert {
+        is_from_rule: true,
+        expiry: match end_minute > minute {
+            true => Expiry::Held,
+            false => Expiry::Unknown,
+        },
+        ..alert_owned_by_tenant(text, OPERATOR, minute, end_minute)
+    }
+}
+
+impl Harness {
+    /// Inserts `alert` at `minute`. Returns whether it was ignored, and the stored alert.
+    fn insert_and_read(&mut self, alert: Alert, minute: i64) -> (bool, Alert) {
+        let (fingerprint, now) = (alert.fingerprint(), START + minute * MINUTE);
+        let overflow = self.state.insert_alerts(&self.config, vec![alert], now);
+        let stored = self.state.alerts[&fingerprint].clone();
+        (!overflow.ignored.is_empty(), stored)
+    }
+}
+
+#[test]
+fn posted_alerts_neither_change_nor_end_that_of_a_rule_even_after_a_failover() {
+    // The record of an earlier version only says that the alert is held.
+    for (text, is_from_rule) in [
+        ("alertname=A", true),
+        ("alertname=A", false),
+        ("alertname=Watchdog", true),
+    ] {
+        let mut harness = multi_tenant_harness(false);
+        let raised = Alert {
+            is_from_rule,
+            ..rule_alert(text, 1, 9)
+        };
+        let (_, stored) = harness.insert_and_read(raised, 1);
+        for minute in [2, 3] {
+            for end_minute in [minute, 999] {
+                let posted = alert_owned_by_tenant(text, OPERATOR, minute, end_minute);
+                let outcome = harness.insert_and_read(posted, minute);
+                assert_eq!(outcome, (true, stored.clone()), "{text} at {minute}");
+            }
+            if minute == 2 {
+                harness.simulate_failover(&mut BTreeMap::new(), minute);
+            }
+        }
+
+        let (_, ended) = harness.insert_and_read(rule_alert(text, 4, 4), 4);
+        assert!(ended.is_resolved(START + 4 * MINUTE));
+        let posted = alert_owned_by_tenant(text, OPERATOR, 5, 5);
+        assert_eq!(harness.insert_and_read(posted, 5), (true, ended));
+    }
+}
+
+#[test]
+fn a_posted_alert_fires_before_and_after_that_of_a_rule() {
+    let mut harness = multi_tenant_harness(false);
+    let posted = |minute, end| alert_owned_by_tenant("alertname=A", OPERATOR, minute, end);
+    let mut end_after = |alert, minute| {
+        let (_, stored) = harness.insert_and_read(alert, minute);
+        (stored.ends_at - START) / MINUTE
+    };
+    assert_eq!(end_after(posted(2, 999), 2), 999);
+    // The rule was evaluated before the posted alert arrived.
+    assert_eq!(end_after(rule_alert("alertname=A", 1, 5), 2), 5);
+    assert_eq!(end_after(rule_alert("alertname=A", 3, 3), 3), 3);
+    assert_eq!(end_after(posted(4, 8), 4), 8);
+    assert_eq!(end_after(posted(5, 5), 5), 5);
 }

@@ -145,6 +145,7 @@ fn simulate_global_alert_rule_evaluation(
     let alert = Alert {
         updated_at: at,
         evidence: Some(Box::new(evidence)),
+        is_from_rule: true,
         ..alert_with_labels(GLOBAL, 0, end_minute)
     };
     region.state.insert_alerts(&region.config, vec![alert], at);

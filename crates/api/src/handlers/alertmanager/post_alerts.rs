@@ -149,6 +149,7 @@ impl PostedAlert {
             } else {
                 Expiry::Unknown
             },
+            is_from_rule: from_rules && updated_at != 0,
         })
     }
 }

@@ -429,6 +429,7 @@ impl AlertSink for Region {
             ends_at: alert.ends_at,
             updated_at: alert.evaluated_at,
             timeout: false,
+            is_from_rule: true,
             generator_url: String::new(),
             expiry: if alert.ends_at > alert.evaluated_at {
                 Expiry::Held
