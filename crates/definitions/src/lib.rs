@@ -37,6 +37,7 @@ use prometheus_client::registry::Registry;
 pub use catalog::{Content, Key, Kind, Regions, Stamp};
 pub use edit::Edit;
 pub use peers::{Peers, Request};
+pub use records::is_applied_content;
 pub use status::{DefinitionStatus, LostEdit, Placement, RegionStatus, State, Status};
 pub use store::{LocalChange, Plan, Routes, Store, Transaction, Write};
 

@@ -65,6 +65,19 @@ pub(crate) struct Applied {
     pub(crate) rejection: Option<(String, String)>,
 }
 
+/// Returns whether `content`, which this region stores under `key`, was put in force as a shared
+/// definition. `get` reads a record of the coordination store.
+pub fn is_applied_content(
+    get: impl FnOnce(&[u8]) -> Result<Option<Vec<u8>>, Failure>,
+    key: &Key,
+    content: &[u8],
+) -> Result<bool, Failure> {
+    let Some(record) = get(&Table::Applied.key(key))? else {
+        return Ok(false);
+    };
+    Ok(decode::<Applied>(&record)?.digest == Some(digest_of(content)))
+}
+
 /// An edit that this region had, and that the appointment of a home has undone.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Lost {

@@ -222,11 +222,15 @@ impl RunningGroup {
             .drain(..)
             .map(|rule| Mutex::new((rule, EvaluationReport::default())))
             .collect();
-        Self {
-            queries: shared
+        let queries: Arc<dyn Queries> = match &group.denial {
+            Some(reason) => Arc::new(crate::denied::DeniedQueries(reason.clone())),
+            None => shared
                 .queries
                 .query_engine_for_rule_scope(group.scope)
                 .unwrap_or_else(|| Arc::clone(&shared.queries)),
+        };
+        Self {
+            queries,
             group,
             shared: Arc::clone(shared),
             rules,

@@ -52,6 +52,7 @@ mod batching;
 pub mod built_in;
 mod catch_up;
 mod check;
+mod denied;
 mod evaluation;
 mod file;
 mod fixed_labels;

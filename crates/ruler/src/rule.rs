@@ -28,6 +28,8 @@ pub struct Group {
     pub tenant: TenantId,
     /// The union of the tenants that the group reads; `None` if it reads its own.
     pub source_tenants: Option<TenantId>,
+    /// Why the group may not read those tenants. All its queries then fail with this error.
+    pub denial: Option<String>,
     /// Whether the group is evaluated at multiples of its interval.
     pub(crate) is_aligned: bool,
     /// The rule file or the namespace that contains the group.
@@ -196,6 +198,7 @@ impl PartialEq for Group {
         self.id() == other.id()
             && self.file == other.file
             && self.source_tenants == other.source_tenants
+            && self.denial == other.denial
             && key(self) == key(other)
             && (Arc::ptr_eq(&self.rules, &other.rules) || self.rules == other.rules)
             && self.aggregation == other.aggregation
@@ -226,6 +229,7 @@ impl Group {
             Ok(Self {
                 tenant: TenantId::anonymous(),
                 source_tenants: spec.source_tenant_union()?,
+                denial: None,
                 is_aligned: spec.align_evaluation_time_on_interval,
                 file: file.to_owned(),
                 source: file.to_owned(),

@@ -10,7 +10,9 @@ use http::request::Parts;
 use http::{StatusCode, header};
 
 use super::definitions::{Editor, REGIONS_PARAMETER, no_store_error, read_shared, shares};
-use super::source_tenants::{check_caller_reads_source_tenants, check_source_tenants_are_readable};
+use super::source_tenants::{
+    check_caller_reads_source_tenants, check_source_tenants_are_readable, is_operator,
+};
 use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, path_param};
 use crate::error::ApiError;
 use crate::http::audit::AuditedParams;
@@ -246,7 +248,8 @@ pub(crate) async fn set_rule_group(
         let text = group.to_yaml_document().into_bytes();
         return Ok(http_202_success_response(&editor.store(key, text).await?));
     }
-    (rule_store(&state)?.store_rule_group(&tenant, &namespace, group)).await?;
+    let by_operator = is_operator(&state, &parts)?;
+    (rule_store(&state)?.store_rule_group(&tenant, &namespace, group, by_operator)).await?;
     Ok(http_202_success_response(&[]))
 }
 

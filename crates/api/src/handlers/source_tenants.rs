@@ -22,14 +22,21 @@ pub(super) fn check_source_tenants_are_readable(
     sources: &TenantId,
 ) -> Result<(), ApiError> {
     check_caller_reads_source_tenants(state, request, owner, sources)?;
-    let is_operator = alerting_tenant(request, state)?.is_none();
-    if is_operator {
+    if is_operator(state, request)? {
         return Ok(());
     }
 
     let table = state.frontend.tenant_limit_table();
     check_allowed_source_tenants(&table, owner, sources)
         .map_err(|message| ApiError::new(ErrorKind::Forbidden, message))
+}
+
+/// Whether a request is the operator's, whose groups are exempt from `allowed_source_tenants`.
+pub(super) fn is_operator(
+    state: &ApiState,
+    request: &http::request::Parts,
+) -> Result<bool, ApiError> {
+    Ok(alerting_tenant(request, state)?.is_none())
 }
 
 /// Fails unless the caller may read `sources`.

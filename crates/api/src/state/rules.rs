@@ -78,12 +78,14 @@ pub trait RuleStore: Send + Sync {
     ) -> Result<Group, Failure>;
 
     /// Stores a rule group, replacing any group with the same name. Fails with
-    /// [`model::Code::Invalid`] if the group is invalid.
+    /// [`model::Code::Invalid`] if the group is invalid. With `by_operator`, the group is exempt
+    /// from `allowed_source_tenants`.
     fn store_rule_group<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
         group: GroupSpec,
+        by_operator: bool,
     ) -> BoxFuture<'a, Result<(), Failure>>;
 
     /// Removes a rule group, or the whole namespace if `group` is `None`. Returns false if there is

@@ -128,7 +128,7 @@ impl RunningGroups {
 
         self.stored.set_groups_of_files(&groups);
         let version = self.stored.groups_version();
-        let stored = self.stored.load_all_groups(config.defaults);
+        let stored = self.stored.load_all_groups(config.defaults, &self.tenant);
         let version = version.filter(|_| stored.is_ok());
         let is_complete =
             stored.is_ok() && !*self.suspended.borrow() && !config.lacks_operator_objects;

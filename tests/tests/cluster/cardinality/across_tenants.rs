@@ -248,6 +248,46 @@ fn rule_groups_read_only_source_tenants_that_their_author_may_read() -> Result<(
 }
 
 #[test]
+fn stored_groups_fail_once_their_source_tenants_are_withdrawn_except_the_operators() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let allowing = "isobar: {tenancy: {limits: {allowed_source_tenants: [a]}}}";
+    let mut node = start_node(dir.path(), allowing, &["--tenancy.enabled"])?;
+    // The second and third group both belong to the default tenant.
+    let groups = [("platform", "p"), ("anonymous", "t"), ("", "operator")];
+    for (tenant, name) in groups {
+        let rules = json!([{"record": name, "expr": "count(m)"}]);
+        let group =
+            json!({"name": name, "interval": "1s", "source_tenants": ["a"], "rules": rules});
+        let api = ApiClient::for_tenant(&node, tenant);
+        api.expect_status(202, "POST", "/config/v1/rules/n", &group.to_string())?;
+    }
+    let wait_for_health = |node: &Node, is_allowed: bool| {
+        groups.into_iter().try_for_each(|(tenant, name)| {
+            eventually("the rule has the expected health", || {
+                let path = format!("/api/v1/rules?rule_group[]={name}");
+                let rules = ApiClient::for_tenant(node, tenant).get_json(&path)?;
+                let rule = &rules["data"]["groups"][0]["rules"][0];
+                let is_expected = match is_allowed || tenant.is_empty() {
+                    true => rule["health"] == "ok",
+                    false => (rule["lastError"].to_string()).contains("allowed_source_tenants"),
+                };
+                ensure!(is_expected, "{name}: {rule}");
+                Ok(())
+            })
+        })
+    };
+    wait_for_health(&node, true)?;
+    reload_config(&node, dir.path(), "{}")?;
+    wait_for_health(&node, false)?;
+
+    node.stop()?;
+    node = start_node(dir.path(), "{}", &["--tenancy.enabled"])?;
+    wait_for_health(&node, false)?;
+    reload_config(&node, dir.path(), allowing)?;
+    wait_for_health(&node, true)
+}
+
+#[test]
 fn the_rule_api_honours_or_rejects_every_key() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = start_node(dir.path(), "{}", &[])?;

@@ -3,12 +3,13 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `rules/stored/TENANT/NAMESPACE/GROUP` | the group as YAML; see [`encode_stored_group`] |
+//! | `rules/stored/TENANT/NAMESPACE/GROUP` | the group as YAML; see [`encode_stored_group`] and [`source_tenants`] |
 //! | `rules/stored/TENANT/%2Fslos/ID` | [`NEWER_KEYS_MARKER`], and a file with one SLO |
 //! | `rules/stored/%slos` | empty; see [`HAD_SLOS_KEY`] |
 //! | `rules/version` | a change counter, which serializes the changes |
 
 mod shared;
+mod source_tenants;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -111,9 +112,8 @@ fn is_slo_key(key: &[u8]) -> bool {
 
 fn without_marker(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
-    text.strip_prefix(NEWER_KEYS_MARKER)
-        .unwrap_or(&text)
-        .to_owned()
+    let text = text.strip_prefix(NEWER_KEYS_MARKER).unwrap_or(&text);
+    source_tenants::split_author(text).1.to_owned()
 }
 
 impl StoredRuleGroups {
@@ -203,7 +203,11 @@ impl StoredRuleGroups {
     }
 
     /// Returns the stored groups of all tenants, ready to run.
-    pub(super) fn load_all_groups(&self, defaults: Defaults) -> Result<Vec<Group>, Failure> {
+    pub(super) fn load_all_groups(
+        &self,
+        defaults: Defaults,
+        default_tenant: &TenantId,
+    ) -> Result<Vec<Group>, Failure> {
         *self.defaults.lock() = Some(defaults);
         let records = self
             .coordinator
@@ -225,10 +229,13 @@ impl StoredRuleGroups {
             let unchanged = previous
                 .remove(&key)
                 .filter(|cached| cached.source == source);
-            let group = unchanged.map_or_else(
+            let mut group = unchanged.map_or_else(
                 || self.load_group(&key, tenant, &source),
                 |cached| cached.group,
             );
+            if let Some(group) = &mut group {
+                group.denial = (self.check_source_tenants(group, &source.0, default_tenant)).err();
+            }
             loaded.insert(key, LoadedGroup { source, group });
         }
         Ok(loaded
@@ -436,10 +443,12 @@ impl RuleStore for StoredRuleGroups {
         tenant: &'a TenantId,
         namespace: &'a str,
         group: GroupSpec,
+        by_operator: bool,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let key = stored_rule_group_key(tenant, namespace, &group.name);
-            let record = encode_stored_group(&group, &group.to_yaml_document());
+            let text = source_tenants::to_yaml_with_author(&group, by_operator);
+            let record = encode_stored_group(&group, &text);
             self.store_record(tenant, key, record, &group).await
         })
     }

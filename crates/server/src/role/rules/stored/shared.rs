@@ -7,6 +7,7 @@ use definitions::{Key, Kind, Transaction};
 use model::{Failure, TenantId};
 use ruler::{Group, GroupSpec, RuleScope, SloPeriod};
 
+use super::source_tenants::split_author;
 use super::{
     HAD_SLOS_KEY, NEWER_KEYS_MARKER, SLO_NAMESPACE, StoredRuleGroups, VERSION_KEY,
     encode_stored_group, is_slo_key, stored_rule_group_key, version_after, without_marker,
@@ -69,6 +70,9 @@ impl StoredRuleGroups {
         let other_name = || format!("the text does not define {:?}", key.name);
         if key.kind() == Some(Kind::RuleGroup) {
             let group = ruler::parse_rule_group(text, &self.options).map_err(|it| it.join(", "))?;
+            if split_author(text).0.is_some() {
+                return Err("its first line is a comment that only this region may write".into());
+            }
             if group.name != key.name {
                 return Err(other_name());
             }
