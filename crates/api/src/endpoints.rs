@@ -14,6 +14,7 @@ use crate::http::access::{self, AccessScope};
 use crate::http::connection_shares::limit_to_share;
 use crate::http::work_bounds::{RouteBounds, WorkBound};
 use crate::restrictions::{RestrictionPolicy, enforce_restriction_policy};
+use crate::single_tenant::{is_route_checked, reject_second_tenant};
 use crate::state::ApiState;
 
 /// The part of a request that carries a parameter.
@@ -232,7 +233,13 @@ impl RouteTable {
         let restrict = middleware::from_fn(move |request, next| {
             enforce_restriction_policy(restrictions, request, next)
         });
-        let mut handler = handler.layer(bounds).layer(restrict).fallback(reject);
+        let mut handler = handler.layer(bounds).layer(restrict);
+        if is_route_checked(&full_path, scope, restrictions) {
+            handler = handler.layer(middleware::from_fn(move |request, next| {
+                reject_second_tenant(restrictions == RestrictionPolicy::Write, request, next)
+            }));
+        }
+        let mut handler = handler.fallback(reject);
         if self.is_within_share {
             handler = handler.layer(middleware::from_fn(move |request, next| {
                 limit_to_share(scope, request, next)

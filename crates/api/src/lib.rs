@@ -44,6 +44,7 @@ mod recent_queries;
 mod rejections;
 mod restrictions;
 mod router;
+mod single_tenant;
 mod state;
 mod write_protocol;
 
@@ -80,5 +81,6 @@ pub use state::{
     DashboardFile, DashboardSummary, ErasureStatusFn, ImportSpaceCheck, Namespaces,
     NotReadyReasonFn, PoolConfigFn, ProfileFn, ProfileKind, Readiness, ReadyState, RecoverFn,
     RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo, SavedRecords, ServiceMapping,
-    Settings, StoredRules, TenancyConflict, UiSource, WritePermits, normalize_selector,
+    Settings, SingleTenant, StoredRules, TenancyConflict, TenantNameRecord, UiSource, WritePermits,
+    normalize_selector,
 };

@@ -31,6 +31,7 @@ use crate::http::audit::AccessLog;
 use crate::http::work_bounds::{RequestMemory, WorkBound};
 use crate::http::{admission, layers};
 use crate::rejections::unauthorized;
+use crate::single_tenant::TenantNameCheck;
 use crate::state::{ApiState, Settings};
 use crate::write_protocol::OTLP_GRPC_PATH;
 use alerting::{add_alerting_routes, add_alertmanager_routes};
@@ -75,6 +76,7 @@ pub fn build_router(state: ApiState) -> Router {
     prefixed
         .merge(grpc_routes().into_parts().1.layer(gate))
         .fallback(redirect_to_clean_path_or_404)
+        .layer(axum::Extension(TenantNameCheck(Arc::clone(&state))))
         .layer(axum::Extension(Arc::new(RequestMemory::new(
             &state.settings,
             state.metrics.clone(),

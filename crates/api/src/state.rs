@@ -5,6 +5,7 @@ mod cardinality;
 mod rules;
 mod saved_records;
 mod service_mapping;
+mod single_tenant;
 mod ui;
 mod writes;
 
@@ -34,6 +35,7 @@ pub use rules::{
 };
 pub use saved_records::SavedRecords;
 pub use service_mapping::{ServiceMapping, normalize_selector};
+pub use single_tenant::{SingleTenant, TenantNameRecord};
 pub use ui::{DashboardFile, DashboardSummary, UiSource};
 pub use writes::WritePermits;
 
@@ -166,6 +168,8 @@ pub struct ApiState {
     pub saved_dashboards: Option<Arc<dyn SavedRecords>>,
     /// The mappings of services that users have saved; `None` outside a cluster.
     pub saved_mappings: Option<Arc<dyn SavedRecords>>,
+    /// The names that requests may give their tenant while multi-tenancy is off.
+    pub single_tenant: SingleTenant,
     /// The definitions that regions share; `None` serves only local ones.
     pub definitions: Option<Arc<definitions::Sharing>>,
     /// The HA pairs of the cluster; `None` in a process that belongs to none.

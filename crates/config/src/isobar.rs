@@ -26,6 +26,8 @@ pub struct Isobar {
     pub tenancy_enabled: Option<bool>,
     /// The tenant of requests that do not specify one.
     pub default_tenant: Option<TenantId>,
+    /// The names that requests may give the one tenant while multi-tenancy is off.
+    pub tenant_aliases: Vec<TenantId>,
     /// The default tenant limits and the per-tenant overrides.
     pub limits: Arc<LimitTable>,
     /// The settings for deduplicating samples from HA pairs of Prometheus servers.
@@ -285,6 +287,12 @@ fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar, mimir: &mu
         match TenantId::new(&name) {
             Ok(tenant) => isobar.default_tenant = Some(tenant),
             Err(error) => tenancy.report_validation_error("default", error),
+        }
+    }
+    for name in tenancy.read_text_list("aliases") {
+        match TenantId::new(&name) {
+            Ok(tenant) => isobar.tenant_aliases.push(tenant),
+            Err(error) => tenancy.report_validation_error("aliases", error),
         }
     }
     isobar.limits = Arc::new(crate::limits::read_default_and_per_tenant_limits(

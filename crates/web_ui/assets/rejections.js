@@ -11,7 +11,6 @@ const AGAIN_MS = 10e3;
 const OUTCOMES = {
   interleaved: "do two senders write this series?",
   late_staleness_marker: "dropped: the series has continued",
-  tenant_ignored: "stored, but together with other tenants",
   unavailable: "the sender retries",
   too_slow: "the sender retries",
   internal: "the sender may retry",

@@ -330,22 +330,57 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
 }
 
 #[test]
-fn the_tenant_header_is_ignored_without_tenancy() -> Result<()> {
+fn without_tenancy_one_name_is_accepted_until_aliases_are_listed() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let node = Node::start(&dir.path().join("data"), &[])?;
-    let now = SystemClock::new().now_ms();
-    let (status, _) = request_as_tenant(
-        &node,
-        Some("red"),
-        "POST",
-        "/api/v1/write",
-        &build_remote_write_body_with_canary_string(CANARY, now, 1.0),
-    )?;
-    assert_eq!(status, 204);
-    for tenant in [None, Some("blue"), Some("..")] {
-        let text = query_as_tenant(&node, tenant, "same")?;
-        assert!(text.contains("\"1\""), "{tenant:?}: {text}");
-    }
+    let (data, config) = (dir.path().join("data"), dir.path().join("prometheus.yml"));
+    let flag = format!("--config.file={}", config.display());
+    let start = |text: &str| {
+        std::fs::write(&config, text)?;
+        Node::start(&data, &[&flag])
+    };
+    let body = build_remote_write_body_with_canary_string(CANARY, SystemClock::new().now_ms(), 1.0);
+    let query = "/api/v1/query?query=same";
+    let check = |node: &Node, accepted: &[Option<&str>], rejected: &[&str]| -> Result<()> {
+        for tenant in accepted {
+            let (status, text) = request_as_tenant(node, *tenant, "POST", "/api/v1/write", &body)?;
+            ensure!(status == 204, "{tenant:?}: {status} {text}");
+            let text = query_as_tenant(node, *tenant, "same")?;
+            ensure!(text.contains("\"1\""), "{tenant:?}: {text}");
+        }
+        for tenant in rejected {
+            for (method, path, body) in [
+                ("POST", "/api/v1/write", &body[..]),
+                ("POST", "/api/v1/otlp/v1/metrics", &[]),
+                ("POST", "/api/v1/read", &[]),
+                ("GET", "/prometheus/api/v1/labels", &[]),
+                ("GET", query, &[]),
+            ] {
+                let (status, text) = request_as_tenant(node, Some(tenant), method, path, body)?;
+                ensure!(
+                    status == 503 && text.contains("--tenancy.enabled"),
+                    "{tenant} {path}: {status} {text}"
+                );
+            }
+            let (status, _) = request_as_tenant(node, Some(tenant), "GET", "/-/ready", &[])?;
+            ensure!(status == 200);
+        }
+        Ok(())
+    };
+
+    let node = start("{}")?;
+    // A reader must not be able to lock out the senders.
+    ensure!(request_as_tenant(&node, Some("blue"), "GET", query, &[])?.0 == 200);
+    let accepted = [Some("red"), None, Some("anonymous")];
+    check(&node, &accepted, &["blue", "red|blue", ".."])?;
+    node.stop()?;
+
+    let node = start("{}")?;
+    check(&node, &[], &["blue"])?;
+    check(&node, &accepted, &[])?;
+    node.stop()?;
+
+    let node = start("isobar: {tenancy: {aliases: [blue, green]}}")?;
+    check(&node, &[Some("blue"), Some("green"), None], &["red"])?;
     node.stop().context("stopping")?;
     Ok(())
 }

@@ -195,7 +195,6 @@ async fn store_otlp_message(
     // stored sample is also forwarded.
     let (report, deltas_report) = futures::join!(write(batch), write(deltas));
     let report = merge_write_reports(report?, deltas_report?);
-    sender.record_ignored_tenant_header();
     sender.record_partially_rejected_write(
         &report,
         skipped

@@ -56,7 +56,6 @@ pub(crate) async fn receive_remote_write(State(state): SharedState, request: Req
         Err(error) => reject_remote_write_request(&sender, None, error),
         Ok(protocol) => match decode_and_store_write(&state, protocol, &parts, body).await {
             Ok(report) => {
-                sender.record_ignored_tenant_header();
                 sender.record_partially_rejected_write(&report, std::iter::empty());
                 build_write_response(&state.metrics, protocol, &report)
             }

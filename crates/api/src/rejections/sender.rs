@@ -15,7 +15,7 @@ use crate::error::ApiError;
 use crate::http::access::Caller;
 use crate::http::listen::ClientAddress;
 use crate::metrics::{ProtocolLabel, ReasonLabel};
-use crate::params::{TENANT_HEADERS, resolve_request_tenant};
+use crate::params::resolve_request_tenant;
 use crate::state::ApiState;
 use crate::write_protocol::Protocol;
 
@@ -23,8 +23,6 @@ use crate::write_protocol::Protocol;
 const MAX_HEADER_CHARS: usize = 100;
 /// The number of characters to which the example message of a rejection is truncated.
 const MAX_EXAMPLE_CHARS: usize = 500;
-/// The reason under which writes are listed whose tenant header has no effect.
-const TENANT_IGNORED: &str = "tenant_ignored";
 
 /// Records a write request that was rejected by authentication or by the rate limit. Ignores other
 /// requests.
@@ -167,19 +165,6 @@ impl Sender<'_> {
         }
     }
 
-    /// Records that a write was stored without the tenant that it names, because tenancy is off.
-    pub(crate) fn record_ignored_tenant_header(&self) {
-        let mut names = (TENANT_HEADERS.iter()).flat_map(|it| self.request.headers.get_all(*it));
-        if !self.state.settings.tenancy_enabled
-            && let Some(name) = names.find(|name| *name != TenantId::anonymous().as_str())
-        {
-            let example = format!(
-                "the request names the tenant {name:?}, but all tenants share their series without --tenancy.enabled"
-            );
-            self.record_and_log_rejection(TENANT_IGNORED, 0, &example, false);
-        }
-    }
-
     fn count_rejected_request(&self) {
         self.state
             .metrics
@@ -211,7 +196,6 @@ impl Sender<'_> {
             ..
         } = &cause;
         let message = match (is_final, samples) {
-            _ if reason == TENANT_IGNORED => "ignored the tenant header of a write request",
             (false, _) => "a write request failed; the sender should retry",
             (true, 0) => "rejected a write request",
             (true, _) => "rejected samples of a write request",

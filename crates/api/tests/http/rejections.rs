@@ -383,13 +383,14 @@ async fn forbidden_writes_are_listed_and_counted_on_every_write_path() {
 }
 
 #[tokio::test]
-async fn writes_to_unknown_paths_and_ignored_tenants_are_listed() {
+async fn writes_to_unknown_paths_and_second_tenants_are_listed() {
     let server = build_test_server_with_defaults();
     for (path, tenant, status) in [
         ("/insert/0/prometheus/api/v1/write", "anonymous", 404),
         ("/login", "anonymous", 404),
         ("/api/prom/push", "anonymous", 204),
         (WRITE, "team-a", 204),
+        (WRITE, "team-b", 503),
     ] {
         let (headers, body) = ([("x-scope-orgid", tenant)], snappy_compress(&[]));
         assert_eq!(
@@ -399,7 +400,7 @@ async fn writes_to_unknown_paths_and_ignored_tenants_are_listed() {
     }
     assert_eq!(
         fetch_fields_of_rejected_writes(&server, LIST, &[], &["reason", "requests"]).await,
-        json!([["tenant_ignored", 1], ["unknown_path", 1]])
+        json!([["unavailable", 1], ["unknown_path", 1]])
     );
     assert_rejection_counters(&server, 1, 0).await;
 }

@@ -693,6 +693,10 @@ pub(crate) fn build_test_server_with_exact_settings(
         ui: Some(Arc::new(Ui)),
         saved_dashboards: None,
         saved_mappings: None,
+        single_tenant: api::SingleTenant::new(
+            Arc::new(|| vec![model::TenantId::new("team-a").unwrap()]),
+            None,
+        ),
         definitions: None,
         otlp_settings: Arc::new(Arc::default),
         runtime_info: Arc::new(|| RuntimeInfo {

@@ -143,8 +143,12 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
     );
     let federation = Arc::new(query::Federation::new(Arc::new(NoStore::Agent)));
     let sink = super::relabeling::with_tenant_relabeling(sink, &frontend);
+    let file = flags.agent_dir.join("tenant");
+    let tenant_name = super::tenant_name::AgentTenantName::open(file.clone())
+        .with_context(|| format!("failed to read {}", file.display()))?;
     let components = Components {
         settings,
+        tenant_name: Some(Arc::new(tenant_name)),
         frontend,
         federation,
         sink,

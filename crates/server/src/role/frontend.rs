@@ -89,6 +89,7 @@ pub(super) async fn run_frontend(mut flags: ServeFlags) -> Result<()> {
 
     let components = Components {
         settings,
+        tenant_name: None,
         frontend: frontend.clone(),
         federation: regions.shard_reader(),
         sink: store(),

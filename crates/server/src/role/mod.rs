@@ -24,6 +24,7 @@ mod scraping;
 mod standalone;
 mod start;
 mod systemd;
+mod tenant_name;
 mod ui;
 mod web;
 

@@ -48,6 +48,7 @@ pub(super) trait Mode: Send + Sync + 'static {
 /// The components that serve the HTTP API of an agent or a standalone query frontend.
 pub(super) struct Components {
     pub(super) settings: api::Settings,
+    pub(super) tenant_name: Option<Arc<dyn api::TenantNameRecord>>,
     pub(super) frontend: query::Frontend,
     pub(super) federation: Arc<query::Federation>,
     pub(super) sink: Arc<dyn SampleSink>,
@@ -168,6 +169,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
     } = startup;
     let Components {
         settings,
+        tenant_name,
         frontend,
         federation,
         sink,
@@ -255,6 +257,10 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         usage: None,
         saved_dashboards: None,
         saved_mappings: None,
+        single_tenant: api::SingleTenant::new(
+            build_getter_on_active_config(&running, |loaded| loaded.isobar.tenant_aliases.clone()),
+            tenant_name,
+        ),
         definitions: Some(definitions),
         ui: Some(super::ui::new_web_ui_content_provider(
             build_getter_on_active_config(&running, |loaded| loaded.isobar.ui.clone()),

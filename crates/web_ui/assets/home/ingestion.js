@@ -16,7 +16,7 @@ const LAG_WARN_SECONDS = 30;
 /** The sender retries these, so they matter only while they continue. */
 const RETRIED = ["unavailable", "too_slow", "internal"];
 const RETRIED_MS = 60e3;
-const LOSES_NO_SAMPLE = /exemplar|^interleaved$|^late_staleness_marker$|^tenant_ignored$/;
+const LOSES_NO_SAMPLE = /exemplar|^interleaved$|^late_staleness_marker$/;
 
 /**
  * @param {LimitUsage[]} usage

@@ -323,3 +323,21 @@ fn the_rule_api_honours_or_rejects_every_key() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn without_tenancy_all_nodes_accept_the_same_one_tenant() -> Result<()> {
+    let cluster = Cluster::start(Options::new(1))?;
+    let series = generate_series("m", 0..1, 1, now_ms());
+    let first = ApiClient::for_tenant(cluster.running_node(0)?, "a");
+    ensure!(first.write_with_retry(&series)?.is_empty());
+    for index in [1, 2, 0] {
+        let node = cluster.running_node(index)?;
+        let second = ApiClient::for_tenant(node, "b");
+        let (status, text) = second.write_without_retry(&series)?;
+        ensure!(status == 503, "{status} {text}");
+        let error = second.expect_status(503, "GET", "/api/v1/query?query=m", "")?;
+        ensure!(error.contains("--tenancy.enabled"), "{error}");
+        ensure!((ApiClient::for_tenant(node, "a").write_with_retry(&series)?).is_empty());
+    }
+    Ok(())
+}

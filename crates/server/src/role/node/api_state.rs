@@ -17,6 +17,7 @@ use crate::role::build_info;
 use crate::role::flag_options::flag_values;
 use crate::role::process::{AlertmanagerReloadMetrics, ProcessMetrics};
 use crate::role::saved_records::ReplicatedSavedRecords;
+use crate::role::tenant_name::ClusterTenantName;
 
 /// The components that the HTTP API needs in addition to those in [`RunningNode`].
 pub(super) struct ApiComponents {
@@ -197,6 +198,10 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         )),
         saved_dashboards: Some(Arc::new(ReplicatedSavedRecords::dashboards(&replication))),
         saved_mappings: Some(Arc::new(ReplicatedSavedRecords::mappings(&replication))),
+        single_tenant: api::SingleTenant::new(
+            build_active_config_getter(node, |loaded| loaded.isobar.tenant_aliases.clone()),
+            Some(Arc::new(ClusterTenantName(replication.coordinator()))),
+        ),
         definitions: Some(definitions),
         ui: Some(crate::role::ui::new_web_ui_content_provider(
             build_active_config_getter(node, |loaded| loaded.isobar.ui.clone()),
