@@ -694,7 +694,7 @@ pub(crate) fn build_test_server_with_exact_settings(
         saved_dashboards: None,
         saved_mappings: None,
         single_tenant: api::SingleTenant::new(
-            Arc::new(|| vec![model::TenantId::new("team-a").unwrap()]),
+            Arc::new(|| vec![TenantId::new("team-a").unwrap()]),
             None,
         ),
         definitions: None,
