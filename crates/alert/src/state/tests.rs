@@ -848,7 +848,11 @@ fn rule_alert_resolves_immediately_even_without_quorum() {
         vec![build_alert_resent_at_minute("Rule", Expiry::Held, 0, 4)],
         START,
     );
-    harness.resolve_alert(9, "alertname=Rule severity=critical", 0);
+    let resolved = Alert {
+        is_from_rule: true,
+        ..build_alert_resent_at_minute("Rule", Expiry::Unknown, 9, 0)
+    };
+    (harness.state).insert_alerts(&harness.config, vec![resolved], START + 9 * MINUTE);
     assert_eq!(harness.expire_and_list_firing_alerts(9, None), "");
 }
 

@@ -442,7 +442,7 @@ async fn users_are_restricted_to_their_tenants() {
     );
     set_web_settings(&off, restricted_to(&["anonymous"]));
     assert_eq!(
-        post_with_headers(&off, delete, &headers_for("a"))
+        post_with_headers(&off, delete, &headers_for("team-a"))
             .await
             .status,
         204
