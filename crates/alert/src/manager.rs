@@ -359,13 +359,10 @@ impl Alerting {
             .await
     }
 
-    /// Returns the owners of the firing alerts that clients have posted, except those with `names`.
-    pub async fn owners_of_posted_alerts(
-        &self,
-        names: &'static [&'static str],
-    ) -> std::collections::BTreeSet<Option<String>> {
+    /// Returns the owners of the firing alerts that clients have posted.
+    pub async fn owners_of_posted_alerts(&self) -> std::collections::BTreeSet<Option<String>> {
         self.shared
-            .with_locked_alerting_state(move |_, core, _| core.state.owners_of_posted_alerts(names))
+            .with_locked_alerting_state(|_, core, _| core.state.owners_of_posted_alerts())
             .await
     }
 

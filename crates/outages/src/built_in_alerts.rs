@@ -127,7 +127,7 @@ impl Watcher {
     }
 
     async fn note_senders_of_alerts(&self) {
-        for owner in self.alerting.owners_of_posted_alerts(&NAMES).await {
+        for owner in self.alerting.owners_of_posted_alerts().await {
             let tenant = owner.and_then(|name| TenantId::new(&name).ok());
             let tenant = tenant.unwrap_or_else(|| self.tracker.default_tenant.clone());
             let tracker = Arc::clone(&self.tracker);

@@ -303,14 +303,9 @@ impl State {
         self.alerts.values().filter(is_held).cloned().collect()
     }
 
-    pub(crate) fn owners_of_posted_alerts(&self, except: &[&str]) -> BTreeSet<Option<String>> {
-        let is_posted = |alert: &&crate::Alert| {
-            matches!(
-                alert.expiry,
-                crate::Expiry::Open(_) | crate::Expiry::Renewed
-            ) && !except.contains(&alert.labels.get("alertname").unwrap_or_default())
-        };
-        let posted = self.alerts.values().filter(is_posted);
+    pub(crate) fn owners_of_posted_alerts(&self) -> BTreeSet<Option<String>> {
+        let posted = self.alerts.values().filter(|it| !it.belongs_to_rule());
+        let posted = posted.filter(|it| it.expiry != crate::Expiry::Ended);
         posted.map(|alert| alert.owner.clone()).collect()
     }
 }
