@@ -3,12 +3,12 @@
 # upgraded again. The steps and the flag are those of docs/operate/upgrades.md.
 # A frontend of each version queries them as a region. The exit code is 1 if a query fails, a sample is lost, or nodes
 # of different versions report drift although they have the same configuration. In the last upgrade, the new nodes have
-# cold storage, which must move nothing until the last old node is gone.
+# cold storage, which must move nothing until all nodes have its data format.
 # Usage: scripts/upgrade.sh     RELEASED=COMMIT names another version, ISOBAR_BIN another new binary
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-released=${RELEASED:-26dc860b}
+released=${RELEASED:-d66c025c}
 target=${CARGO_TARGET_DIR:-target}/quick
 new=${ISOBAR_BIN:-$target/isobar}
 old=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/isobar-$released
@@ -173,21 +173,28 @@ roll "a b c $stateless" new "$new" "$rollback_flag"
 sleep 15
 roll "a b c $stateless" "$released again" "$old"
 
-# Without the flag, as after step 6. Cold storage is configured too early on purpose: node c must hold it back, by its
-# version or, if that has cold storage, by its flag.
+check_that_cold_storage_waits() { # upgrades all nodes but c, which must hold it back by its version or by its flag
+    [ "$old_format" -lt 4 ] || roll c "held at format 3" "$old" --storage.format=3
+    roll "$stateless a b" new "$new"
+    # Without day files, which came with format 3, no day is due yet.
+    if [ "$old_format" -ge 3 ]; then
+        await "cold storage waits for node c" grep -q 'must first run this version without --storage.format: c"' "$folder/b.log"
+    fi
+    # The empty marker only tests the credentials, and every version with cold storage takes it for its own.
+    if grep -x 'isobar-data [4-7]' "$folder"/{a,b,c}/NODE || find "$folder/bucket" -type f ! \( -name marker -empty \) | grep .; then
+        echo "cold storage has written although node c is old"
+        exit 1
+    fi
+    echo "cold storage moves nothing while node c is old"
+}
+
+# Without the flag, as after step 6. Cold storage is configured too early on purpose, unless the cluster has its format already.
 config=cold.yml
-[ "$old_format" -lt 4 ] || roll c "held at format 3" "$old" --storage.format=3
-roll "$stateless a b" new "$new"
-# Without day files, which came with format 3, no day is due yet.
-if [ "$old_format" -ge 3 ]; then
-    await "cold storage waits for node c" grep -q 'must first run this version without --storage.format: c"' "$folder/b.log"
+if [ "$old_format" -lt 7 ]; then
+    check_that_cold_storage_waits
+else
+    roll "$stateless a b" new "$new"
 fi
-# The empty marker only tests the credentials, and every version with cold storage takes it for its own.
-if grep -x 'isobar-data [4-7]' "$folder"/{a,b,c}/NODE || find "$folder/bucket" -type f ! \( -name marker -empty \) | grep .; then
-    echo "cold storage has written although node c is old"
-    exit 1
-fi
-echo "cold storage moves nothing while node c is old"
 roll c new "$new"
 for name in a b c; do await "node $name has a cold day" has_cold_files "$name"; done
 await "all nodes use format 7" use_format 7
