@@ -89,6 +89,7 @@ impl fmt::Display for Smarthost {
 }
 
 /// The SMTP defaults for email receivers: the `smtp_*` keys of the `global` section.
+#[derive(Clone)]
 pub(super) struct SmtpDefaults {
     from: String,
     hello: String,
@@ -103,6 +104,22 @@ pub(super) struct SmtpDefaults {
 }
 
 impl SmtpDefaults {
+    pub(super) fn without_credentials(&self) -> Self {
+        let without_certificate = |tls| TlsConfig {
+            cert: None,
+            key: None,
+            ..tls
+        };
+        Self {
+            username: String::new(),
+            password: None,
+            secret: None,
+            identity: String::new(),
+            tls: self.tls.clone().map(without_certificate),
+            ..self.clone()
+        }
+    }
+
     pub(super) fn read_from_yaml(fields: &mut MappingReader<'_>) -> Self {
         Self {
             from: fields.read_template("smtp_from").unwrap_or_default(),

@@ -112,12 +112,17 @@ impl Config {
 
     /// Parses a configuration; paths in it are relative to `dir`.
     pub fn parse(text: &str, dir: &Path) -> Result<Self, ConfigError> {
-        Self::from_yaml(&parse_yaml(text)?, dir)
+        Self::from_yaml(&parse_yaml(text)?, dir, &BTreeSet::new())
     }
 
-    fn from_yaml(root: &Node, dir: &Path) -> Result<Self, ConfigError> {
+    /// `untrusted` names the receivers that must not send the credentials in `global` anywhere else.
+    fn from_yaml(
+        root: &Node,
+        dir: &Path,
+        untrusted: &BTreeSet<String>,
+    ) -> Result<Self, ConfigError> {
         let reader = Reader::new(dir);
-        let config = read_config(&reader, root);
+        let config = read_config(&reader, root, untrusted);
         let mut inactive_settings = reader.take_settings_without_effect();
         let mut seen = BTreeSet::new();
         inactive_settings.retain(|setting| seen.insert(setting.clone()));
@@ -148,6 +153,9 @@ impl Config {
     /// Loads the file at `path`, if any, and merges the YAML `fragments` into it. Each fragment may
     /// add receivers, time intervals, inhibition rules and one `route`, which precedes the routes of
     /// the file. A fragment's `root_route` replaces the file's whole routing tree.
+    ///
+    /// Unless a fragment has the key `trusted`, its integrations that choose their destination
+    /// inherit no credentials from the file's `global`.
     pub fn load_with_fragments(
         path: Option<&Path>,
         fragments: &[String],
@@ -179,8 +187,21 @@ impl Config {
 
         let mut root = parse_yaml(&text)?;
         let mut routes = Vec::new();
+        let mut untrusted = BTreeSet::new();
         for part in fragments {
-            let Kind::Map(part) = parse_yaml(part)?.kind else {
+            let part = parse_yaml(part)?;
+            if let (None, Some(Kind::List(receivers))) = (
+                part.get("trusted"),
+                part.get("receivers").map(|it| &it.kind),
+            ) {
+                untrusted.extend(
+                    receivers
+                        .iter()
+                        .filter_map(receiver_name)
+                        .map(str::to_owned),
+                );
+            }
+            let Kind::Map(part) = part.kind else {
                 continue;
             };
             for (key, value) in part {
@@ -199,7 +220,7 @@ impl Config {
         if let Some(route) = mapping_value_mut(&mut root, "route") {
             get_or_insert_list(route, "routes").splice(..0, routes);
         }
-        Self::from_yaml(&root, dir)
+        Self::from_yaml(&root, dir, &untrusted)
     }
 }
 
@@ -253,7 +274,11 @@ fn get_or_insert_list<'n>(node: &'n mut Node, key: &str) -> &'n mut Vec<Node> {
     items
 }
 
-fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
+fn receiver_name(receiver: &Node) -> Option<&str> {
+    receiver.get("name")?.scalar_text()
+}
+
+fn read_config(reader: &Reader, root: &Node, untrusted: &BTreeSet<String>) -> Option<Config> {
     let mut top = reader.mapping_reader(root, "config.plain");
     // The `global` section has defaults even if it is absent.
     let null_node = Node {
@@ -265,10 +290,17 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
     let global =
         services::GlobalDefaults::read_from_yaml(reader.mapping_reader(global, "config.plain"));
 
+    let without_credentials = global.without_credentials();
+
     let mut receivers = BTreeMap::new();
     let mut receiver_names = Vec::new();
     for item in read_non_null_list_items(&mut top, "receivers") {
-        let receiver = Receiver::read_from_yaml(top.nested_reader(item, "config.plain"), &global);
+        let for_own_destination = match receiver_name(item) {
+            Some(name) if untrusted.contains(name) => &without_credentials,
+            _ => &global,
+        };
+        let fields = top.nested_reader(item, "config.plain");
+        let receiver = Receiver::read_from_yaml(fields, &global, for_own_destination);
         if receivers.contains_key(&receiver.name) {
             top.report_error_at(
                 item,

@@ -15,6 +15,7 @@ use super::services::{
 use crate::yaml_reader::{AUTHORIZATION_KEYS, MappingReader};
 
 /// The defaults in `global` for the less common integrations.
+#[derive(Clone)]
 pub(super) struct ReceiverGlobals {
     victorops_url: Option<String>,
     victorops_key: Option<Source>,
@@ -30,6 +31,17 @@ pub(super) struct ReceiverGlobals {
 }
 
 impl ReceiverGlobals {
+    pub(super) fn without_credentials(&self) -> Self {
+        Self {
+            victorops_key: None,
+            wechat_secret: None,
+            rocketchat_token: None,
+            rocketchat_user: None,
+            mattermost_url: None,
+            ..self.clone()
+        }
+    }
+
     pub(super) fn read_from_yaml(fields: &mut MappingReader<'_>) -> Self {
         Self {
             victorops_url: fields.read_url_or_default(

@@ -82,6 +82,32 @@ impl HttpConfigYaml {
         }
     }
 
+    /// Returns only the settings that say how to reach a server: the proxy, and what to trust.
+    pub(super) fn without_credentials(&self) -> Self {
+        const KEPT: [&str; 7] = [
+            "proxy_url",
+            "no_proxy",
+            "proxy_from_environment",
+            "proxy_connect_header",
+            "follow_redirects",
+            "enable_http2",
+            "tls_config",
+        ];
+        let mut pairs = self.parse_top_level_yaml_pairs().unwrap_or_default();
+        pairs.retain(|(key, _)| KEPT.contains(&key.scalar_text().unwrap_or_default()));
+        for (key, value) in &mut pairs {
+            if let (Some("tls_config"), Kind::Map(tls)) = (key.scalar_text(), &mut value.kind) {
+                let is_identity = |key: &str| key.starts_with("cert") || key.starts_with("key");
+                tls.retain(|(key, _)| !key.scalar_text().is_some_and(is_identity));
+            }
+        }
+        let mut kept = Self::default();
+        if !pairs.is_empty() {
+            kept.set_top_level_yaml_pairs(pairs);
+        }
+        kept
+    }
+
     /// Takes `proxy_url` from `global`, unless this configuration selects a proxy itself.
     pub(super) fn inherit_proxy(&mut self, global: &Self) {
         let is_set = |(key, value): &(Node, Node), name| {

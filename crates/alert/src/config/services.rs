@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use golang::yaml::Kind;
+use golang::yaml::{Kind, Node};
 use http_client::{Secret, Source};
 
 use super::email::{SmtpDefaults, read_email_config};
@@ -83,6 +83,7 @@ const OPSGENIE_TEXTS: [(&str, &str); 8] = [
 ];
 
 /// The `global` section: defaults for the settings that receivers omit.
+#[derive(Clone)]
 pub(super) struct GlobalDefaults {
     pub(super) resolve_timeout: i64,
     http: HttpConfigYaml,
@@ -144,6 +145,39 @@ impl GlobalDefaults {
         fields.report_unknown_keys();
         global
     }
+
+    /// Returns these defaults without anything that authenticates.
+    pub(super) fn without_credentials(&self) -> Self {
+        Self {
+            http: self.http.without_credentials(),
+            slack_url: None,
+            slack_token: None,
+            opsgenie_key: None,
+            telegram_token: None,
+            smtp: self.smtp.without_credentials(),
+            other_receivers: self.other_receivers.without_credentials(),
+            ..self.clone()
+        }
+    }
+}
+
+/// Whether the settings of an integration decide who gets or can read its requests.
+fn chooses_destination(integration: &Node) -> bool {
+    const KEYS: [&str; 9] = [
+        "url",
+        "url_file",
+        "api_url",
+        "api_url_file",
+        "app_url",
+        "webhook_url",
+        "webhook_url_file",
+        "smarthost",
+        "tls_config",
+    ];
+    let has_any = |node: &Node, keys: &[&str]| keys.iter().any(|key| node.get(key).is_some());
+    has_any(integration, &KEYS)
+        || (integration.get("http_config"))
+            .is_some_and(|http| has_any(http, &["proxy_url", "tls_config", "http_headers"]))
 }
 
 /// Reads the URL of a service's API: the receiver's own, or else the global one. Reports an error
@@ -289,7 +323,12 @@ const INTEGRATION_KINDS: [(&str, &str, bool, ReadService); 18] = [
 ];
 
 impl Receiver {
-    pub(super) fn read_from_yaml(mut fields: MappingReader<'_>, global: &GlobalDefaults) -> Self {
+    /// Reads a receiver. Its integrations that choose their destination inherit from `for_own_destination`.
+    pub(super) fn read_from_yaml(
+        mut fields: MappingReader<'_>,
+        global: &GlobalDefaults,
+        for_own_destination: &GlobalDefaults,
+    ) -> Self {
         let name = fields.read_string("name").unwrap_or_default();
         if name.is_empty() {
             fields.report_error("name", "missing name in receiver");
@@ -319,6 +358,10 @@ impl Receiver {
                     continue;
                 }
 
+                let global = match chooses_destination(node) {
+                    true => for_own_destination,
+                    false => global,
+                };
                 let mut inner = fields.nested_reader(node, go_type);
                 let mut options =
                     IntegrationOptions::read_from_yaml(&mut inner, global, send_resolved);

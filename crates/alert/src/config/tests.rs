@@ -337,7 +337,7 @@ fn custom_webhook_payloads_omit_non_string_keys() {
         panic!("a mapping")
     };
     pairs[1].0.kind = Kind::Bool(false, "n".into());
-    let config = Config::from_yaml(&root, Path::new("")).unwrap();
+    let config = Config::from_yaml(&root, Path::new(""), &BTreeSet::new()).unwrap();
     let Service::Webhook(webhook) = &config.receivers["a"].integrations[0].service else {
         panic!("a webhook")
     };
@@ -532,5 +532,73 @@ fn alertmanager_config_fragments_are_merged_with_the_main_file() {
     assert!(
         error.to_string().contains("undefined receiver \"b\""),
         "{error}"
+    );
+}
+
+#[test]
+fn a_fragment_cannot_send_global_credentials_to_a_destination_of_its_own() {
+    const FILE: &str = "
+global:
+  opsgenie_api_key_file: /platform/opsgenie
+  slack_api_url_file: /platform/slack
+  smtp_smarthost: mail:25
+  smtp_from: a@example.org
+  smtp_auth_password_file: /platform/smtp
+  http_config:
+    proxy_url: http://proxy
+    bearer_token_file: /platform/token
+    tls_config: {ca_file: /ca, cert_file: /platform/cert, key_file: /platform/key}
+route: {receiver: a}
+receivers: [{name: a}]";
+    let load = |keys: &str, integration: &str| {
+        let fragment = format!("{{{keys} receivers: [{{name: team, {integration}}}]}}");
+        let config =
+            Config::load_with_fragments(Some(Path::new("a")), &[fragment], |_| Ok(FILE.into()))?;
+        let integration = &config.receivers["team"].integrations[0];
+        Ok::<_, ConfigError>(format!(
+            "{integration:?} {}",
+            integration.http.http_config_yaml()
+        ))
+    };
+    for integration in [
+        "opsgenie_configs: [{}]",
+        "email_configs: [{to: b@example.org}]",
+    ] {
+        assert!(
+            load("", integration).unwrap().contains("/platform/"),
+            "{integration}"
+        );
+    }
+    for (integration, is_rejected) in [
+        ("webhook_configs: [{url: 'http://team'}]", false),
+        (
+            "email_configs: [{to: b@example.org, smarthost: 'team:25'}]",
+            false,
+        ),
+        (
+            "opsgenie_configs: [{api_url: 'http://team', api_key: own}]",
+            false,
+        ),
+        ("opsgenie_configs: [{api_url: 'http://team'}]", true),
+        (
+            "slack_configs: [{http_config: {proxy_url: 'http://team'}}]",
+            true,
+        ),
+    ] {
+        assert!(
+            load("trusted: true,", integration)
+                .unwrap()
+                .contains("/platform/"),
+            "{integration}"
+        );
+        match load("", integration) {
+            Ok(text) => assert!(!is_rejected && !text.contains("/platform/"), "{text}"),
+            Err(error) => assert!(is_rejected, "{error}"),
+        }
+    }
+    let webhook = load("", "webhook_configs: [{url: 'http://team'}]").unwrap();
+    assert!(
+        webhook.contains("http://proxy") && webhook.contains("/ca"),
+        "{webhook}"
     );
 }
