@@ -30,11 +30,15 @@ pub struct Overflow {
     pub ignored: Vec<Labels>,
 }
 
+/// The numbers of firing alerts by tenant, and by whether they are those of rules. Posted alerts are
+/// counted apart, so that no client can take the room that a rule needs to page.
+type FiringCounts = HashMap<(String, bool), usize>;
+
 /// The eviction candidates and the per-tenant counts of firing alerts in a full alert table.
 struct TableUsage {
     /// The fingerprints of the resolved alerts. The last one is evicted first.
     resolved: Vec<u64>,
-    firing_by_tenant: HashMap<String, usize>,
+    firing_by_tenant: FiringCounts,
 }
 
 fn alert_tenant(alert: &Alert) -> &str {
@@ -114,7 +118,7 @@ impl State {
         &self,
         config: &Config,
         alert: &Alert,
-        firing_counts: &mut HashMap<String, usize>,
+        firing_counts: &mut FiringCounts,
         now: i64,
     ) -> bool {
         let tenant = config.tenants.owning_tenant(alert);
@@ -124,10 +128,12 @@ impl State {
         }
 
         let is_firing_for_tenant = |other: &&Alert| {
-            !other.is_resolved(now) && config.tenants.owning_tenant(other) == tenant
+            !other.is_resolved(now)
+                && other.belongs_to_rule() == alert.belongs_to_rule()
+                && config.tenants.owning_tenant(other) == tenant
         };
         let count = firing_counts
-            .entry(tenant.to_owned())
+            .entry((tenant.to_owned(), alert.belongs_to_rule()))
             .or_insert_with(|| self.alerts.values().filter(is_firing_for_tenant).count());
         *count += 1;
         *count <= limit
@@ -136,14 +142,18 @@ impl State {
     fn compute_alert_table_usage(&self, now: i64) -> TableUsage {
         let notified = self.fingerprints_notified_as_firing();
         let mut resolved = Vec::new();
-        let mut by_tenant = HashMap::<&str, usize>::new();
+        let mut by_tenant = HashMap::<(&str, bool), usize>::new();
         for (fingerprint, alert) in &*self.alerts {
             match alert.is_resolved(now) {
                 // Alerts whose resolution has yet to be notified are evicted last.
                 true => {
                     resolved.push((notified.contains(fingerprint), alert.ends_at, *fingerprint))
                 }
-                false => *by_tenant.entry(alert_tenant(alert)).or_default() += 1,
+                false => {
+                    *by_tenant
+                        .entry((alert_tenant(alert), alert.belongs_to_rule()))
+                        .or_default() += 1
+                }
             }
         }
 
@@ -156,7 +166,7 @@ impl State {
                 .collect(),
             firing_by_tenant: by_tenant
                 .into_iter()
-                .map(|(tenant, count)| (tenant.to_owned(), count))
+                .map(|((tenant, of_rules), count)| ((tenant.to_owned(), of_rules), count))
                 .collect(),
         }
     }
@@ -173,7 +183,7 @@ impl State {
     ) -> bool {
         let count = usage
             .firing_by_tenant
-            .entry(alert_tenant(alert).to_owned())
+            .entry((alert_tenant(alert).to_owned(), alert.belongs_to_rule()))
             .or_default();
         *count += 1;
 

@@ -290,3 +290,19 @@ fn a_posted_alert_fires_before_and_after_that_of_a_rule() {
     assert_eq!(end_after(posted(4, 8), 4), 8);
     assert_eq!(end_after(posted(5, 5), 5), 5);
 }
+
+#[test]
+fn posted_alerts_do_not_take_the_room_of_rules() {
+    let mut harness = multi_tenant_harness(false);
+    let mut limits = model::LimitTable::default();
+    limits.defaults.max_alerts = Some(2);
+    harness.config.tenants.limits = Arc::new(limits);
+
+    let posted =
+        ["A", "B", "C"].map(|it| alert_owned_by_tenant(&format!("alertname={it}"), OPERATOR, 1, 9));
+    let of_rules = ["D", "E", "F"].map(|it| rule_alert(&format!("alertname={it}"), 1, 9));
+    let alerts = [posted, of_rules].concat();
+    let overflow = (harness.state).insert_alerts(&harness.config, alerts, START + MINUTE);
+    let dropped = overflow.over_limit.iter().map(|it| it.get("alertname"));
+    assert_eq!(Vec::from_iter(dropped), [Some("C"), Some("F")]);
+}
