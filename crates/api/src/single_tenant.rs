@@ -1,7 +1,7 @@
 //! Without multi-tenancy, rejects a second tenant name, so that two tenants never share series.
 //!
-//! The first write with a name records it. Reads record nothing, because then any reader could lock
-//! out the senders.
+//! The first write with a name and samples records that name. Other requests record nothing, because
+//! then any reader or probe could lock out the senders.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,9 +17,11 @@ use model::text::truncate_for_message;
 use crate::error::ApiError;
 use crate::http::access::{AccessScope, Caller};
 use crate::params::{TENANT_HEADERS, resolve_tenant_or_union};
-use crate::rejections::sender::record_write_failed_before_handler;
+use crate::rejections::sender::record_unauthorized_sender;
+use crate::rejections::unauthorized::SECOND_TENANT;
 use crate::restrictions::RestrictionPolicy;
 use crate::state::ApiState;
+use crate::write_protocol::Protocol;
 
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
@@ -43,11 +45,10 @@ pub(crate) async fn reject_second_tenant(
 ) -> Response {
     let (parts, body) = request.into_parts();
     if let Some(TenantNameCheck(state)) = parts.extensions.get()
-        && !state.settings.tenancy_enabled
-        && let Err(error) = check_tenant_name(state, &parts, stores_series).await
+        && let Err(error) = check_tenant_name(state, &parts, false).await
     {
-        if stores_series {
-            record_write_failed_before_handler(&parts, &error);
+        if let Some(protocol) = Protocol::from_path(parts.uri.path()).filter(|_| stores_series) {
+            record_unauthorized_sender(&parts, protocol, SECOND_TENANT, &error);
         }
         if let Some(caller) = parts.extensions.get::<Caller>() {
             caller.access_log.log_rejected_request(
@@ -61,6 +62,12 @@ pub(crate) async fn reject_second_tenant(
         return error.into_response();
     }
     next.run(Request::from_parts(parts, body)).await
+}
+
+/// Records the tenant name of a request that is about to store samples, unless there is one. Fails
+/// if that is another.
+pub(crate) async fn claim_tenant_name(state: &ApiState, request: &Parts) -> Result<(), ApiError> {
+    check_tenant_name(state, request, true).await
 }
 
 /// Returns the tenants that a request names. They select nothing, so they need not be valid.
@@ -77,8 +84,11 @@ fn named_tenants(request: &Parts) -> BTreeSet<String> {
 async fn check_tenant_name(
     state: &ApiState,
     request: &Parts,
-    stores_series: bool,
+    records_name: bool,
 ) -> Result<(), ApiError> {
+    if state.settings.tenancy_enabled {
+        return Ok(());
+    }
     let names = named_tenants(request);
     // A request that its handler rejects for its tenant must record no name.
     if names.is_empty() || resolve_tenant_or_union(request, state).is_err() {
@@ -89,14 +99,16 @@ async fn check_tenant_name(
     if !aliases.is_empty() {
         let is_unknown = |name: &&String| !aliases.iter().any(|it| it.as_str() == *name);
         let unknown = names.iter().find(is_unknown);
-        return unknown.map_or(Ok(()), |name| Err(second_tenant_error(name)));
+        return unknown.map_or(Ok(()), |name| {
+            Err(second_tenant_error(name, aliases[0].as_str()))
+        });
     }
 
     let name = Vec::from_iter(names).join("|");
     if single.recorded.get().is_none()
         && let Some(record) = &single.record
     {
-        let found = match stores_series {
+        let found = match records_name {
             true => record.record_first_name(&name).await.map(Some),
             false => record.read_name().await,
         };
@@ -109,17 +121,18 @@ async fn check_tenant_name(
         }
     }
     match single.recorded.get() {
-        Some(recorded) if *recorded != name => Err(second_tenant_error(&name)),
+        Some(recorded) if *recorded != name => Err(second_tenant_error(&name, recorded)),
         _ => Ok(()),
     }
 }
 
 /// The error is retryable, so that senders keep their samples until the setting is changed.
-fn second_tenant_error(name: &str) -> ApiError {
+fn second_tenant_error(name: &str, first: &str) -> ApiError {
     let message = format!(
-        "tenant {:?} would share its series with another tenant: keep them apart with --tenancy.enabled, \
+        "tenant {:?} would share its series with tenant {:?}: keep them apart with --tenancy.enabled, \
          or list all names of the one tenant in isobar.tenancy.aliases",
-        truncate_for_message(name)
+        truncate_for_message(name),
+        truncate_for_message(first)
     );
     ApiError::unavailable(message, RETRY_AFTER)
 }

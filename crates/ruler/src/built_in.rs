@@ -237,12 +237,12 @@ impl Problem {
         Self::new(SENDERS_MISSING, summary, description)
     }
 
-    /// Senders lack the role `write`. `rejections` has a sentence for each tenant.
+    /// Senders are rejected until a setting changes. `rejections` has a sentence for each tenant.
     pub fn senders_rejected(rejections: &[String], is_ongoing: bool) -> Self {
         let shown = &rejections[..rejections.len().min(NAMED_SENDERS)];
         let summary = format!("Isobar rejects samples or alerts: {}.", shown.join("; "));
         let description = "Rules do not see these samples, and these alerts page nobody. Senders retry for a limited time. \
-                           Set the flag that the summary names, or stop the sender if it is not yours.";
+                           Change the setting that the summary names, or stop the sender if it is not yours.";
         Self {
             is_recovering: !is_ongoing,
             ..Self::new(SENDERS_REJECTED, summary, description)

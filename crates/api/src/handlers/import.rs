@@ -25,6 +25,7 @@ use crate::http::memory_pool::Reservation;
 use crate::http::work_bounds::WorkBound;
 use crate::params::{Params, resolve_request_tenant};
 use crate::restrictions::writes::ExtraLabels;
+use crate::single_tenant::claim_tenant_name;
 use crate::state::{ApiState, SharedState};
 
 /// The approximate number of imported samples per write. They fit into one Raft log entry, so that
@@ -135,7 +136,12 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
 }
 
 async fn import_samples(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let request = Request::from_parts(parts.clone(), body);
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
+    if !series.is_empty() {
+        claim_tenant_name(&state, &parts).await?;
+    }
     let (series, skipped) = visit_stored_samples_of_imported_series(
         &state,
         &tenant,

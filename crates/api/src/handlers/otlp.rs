@@ -28,6 +28,7 @@ use crate::metrics::ReasonLabel;
 use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
 use crate::restrictions::writes::ExtraLabels;
+use crate::single_tenant::claim_tenant_name;
 use crate::state::SharedState;
 use crate::write_protocol::Protocol;
 
@@ -190,6 +191,9 @@ async fn store_otlp_message(
     } = translated.ok_or_else(|| ApiError::write_too_large(limits))?;
     reservation.grow(bytes as u64)?;
 
+    if !batch.series.is_empty() || !deltas.series.is_empty() {
+        claim_tenant_name(state, sender.request).await?;
+    }
     let write = |batch: WriteBatch| extra_labels.write(state, batch);
     // Both the regular and the delta write run to completion even if one fails, so that every
     // stored sample is also forwarded.

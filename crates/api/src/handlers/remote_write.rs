@@ -29,6 +29,7 @@ use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
 use crate::restrictions::writes::ExtraLabels;
+use crate::single_tenant::claim_tenant_name;
 use crate::state::{ApiState, SharedState};
 use crate::write_protocol::Protocol;
 
@@ -149,6 +150,9 @@ async fn decode_and_store_write(
     reservation.grow(bytes as u64)?;
 
     batch.is_remote_write = true;
+    if !batch.series.is_empty() {
+        claim_tenant_name(state, parts).await?;
+    }
     let mut report = extra_labels.write(state, batch).await?;
 
     for (reason, count) in [

@@ -27,6 +27,7 @@ use super::web::grants::{Grant, union_of_tenants};
 use crate::error::{ApiError, ErrorKind};
 use crate::params::{names_tenant, resolve_request_tenant, tenant_from_headers};
 use crate::rejections::sender::{record_unauthorized_sender, record_write_failed_before_handler};
+use crate::rejections::unauthorized::NO_ROLE;
 use crate::state::ApiState;
 use crate::write_protocol::{OTLP_GRPC_PATH, Protocol};
 
@@ -390,7 +391,7 @@ fn admit_or_reject_guest(
     }
     let protocol = protocol?;
     let error = guest.reject(Role::Write, Some(protocol));
-    record_unauthorized_sender(request, protocol, &error);
+    record_unauthorized_sender(request, protocol, NO_ROLE, &error);
     Some(match request.uri.path() {
         OTLP_GRPC_PATH => error.into_grpc_response(),
         _ => error.into_text_response(),

@@ -10,7 +10,6 @@ use model::seam::{RejectReason, WriteReport};
 use model::text::first_chars;
 
 use super::RejectionKey;
-use super::unauthorized::NO_ROLE;
 use crate::error::ApiError;
 use crate::http::access::Caller;
 use crate::http::listen::ClientAddress;
@@ -72,19 +71,22 @@ pub(crate) fn record_write_failed_before_handler(request: &Parts, error: &ApiErr
     }
 }
 
-/// Records that the samples or alerts of a client without credentials are rejected with `error`.
-pub(crate) fn record_unauthorized_sender(request: &Parts, protocol: Protocol, error: &ApiError) {
+/// Records that samples or alerts are rejected with `error` until the operator changes a setting.
+pub(crate) fn record_unauthorized_sender(
+    request: &Parts,
+    protocol: Protocol,
+    reason: &'static str,
+    error: &ApiError,
+) {
     if let Some(state) = request.extensions.get::<Arc<ApiState>>() {
         let failures = &state.metrics.authentication_failures;
-        failures
-            .get_or_create(&ReasonLabel { reason: NO_ROLE })
-            .inc();
+        failures.get_or_create(&ReasonLabel { reason }).inc();
         let sender = Sender {
             state,
             request,
             protocol,
         };
-        sender.record_and_log_rejection(NO_ROLE, 0, &error.message, false);
+        sender.record_and_log_rejection(reason, 0, &error.message, false);
     }
 }
 

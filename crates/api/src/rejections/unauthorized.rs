@@ -1,4 +1,4 @@
-//! The senders that this node rejects for lack of a role, and the notice that names them.
+//! The senders that this node rejects until a setting changes, and the notice that names them.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -9,15 +9,16 @@ use model::TenantId;
 use super::Rejections;
 use crate::state::ApiState;
 
-/// The reason under which their requests are listed and counted.
+/// The reasons under which their requests are listed and counted.
 pub(crate) const NO_ROLE: &str = "no_role";
+pub(crate) const SECOND_TENANT: &str = "second_tenant";
 /// For how long a sender counts as rejected, in ms. SDKs and Prometheus's notifier send every minute.
 pub const UNAUTHORIZED_FOR_MS: i64 = 150_000;
 /// The number of senders that have a notice each.
 const MAX_NOTICES: usize = 3;
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A sender whose samples or alerts were rejected lately, because it lacks the role `write`.
+/// A sender whose samples or alerts were rejected lately, for its roles or its tenant.
 #[derive(Clone, Debug)]
 pub struct UnauthorizedSender {
     /// The tenant that it writes to.
@@ -35,8 +36,10 @@ impl Rejections {
     /// at the beginning.
     pub fn unauthorized_senders(&self, now_ms: i64) -> Vec<UnauthorizedSender> {
         let entries = self.entries.lock();
-        let rejected = (entries.values())
-            .filter(|it| it.cause.reason == NO_ROLE && now_ms - it.last_ms < UNAUTHORIZED_FOR_MS);
+        let rejected = (entries.values()).filter(|it| {
+            [NO_ROLE, SECOND_TENANT].contains(&&*it.cause.reason)
+                && now_ms - it.last_ms < UNAUTHORIZED_FOR_MS
+        });
         let senders = rejected.filter_map(|entry| {
             let cause = &entry.cause;
             let sender = UnauthorizedSender {

@@ -68,7 +68,7 @@ const V1_HEADERS: &[(&str, &str)] = &[
     ("x-prometheus-remote-write-version", "0.1.0"),
 ];
 
-fn write_request_for_up_metric(value: f64) -> Vec<u8> {
+pub(crate) fn write_request_for_up_metric(value: f64) -> Vec<u8> {
     snappy_compress(&encode_write_request(
         &[("__name__", "up"), ("job", "x")],
         value,
