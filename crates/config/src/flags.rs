@@ -114,8 +114,8 @@ pub struct ServeFlags {
     #[arg(long = "web.probe-address", value_name = "ADDR", value_parser = parse_listen_address)]
     pub probe_address: Option<SocketAddr>,
     /// Roles that clients without credentials have in addition to `read`: any of write, silence,
-    /// rules, dashboards and admin. With ADDR= in front, they apply only to that listen address, and
-    /// replace what other flags grant there. May be repeated.
+    /// rules, dashboards and admin. With ADDR= in front, they apply only to that listen address, where
+    /// the lifecycle and admin flags then grant nothing. May be repeated.
     #[arg(long = "web.anonymous-roles", value_name = "[ADDR=]ROLES", value_parser = parse_anonymous_roles)]
     pub anonymous_roles: Vec<api::AnonymousRoles>,
     /// Accept remote write from clients without credentials on other machines.

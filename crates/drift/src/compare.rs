@@ -32,7 +32,7 @@ pub(super) struct NodeSettings {
     /// Whether the node's HTTP clients need credentials; `None` until it has said so.
     pub(super) requires_credentials: Option<bool>,
     /// Whether a flag admits clients without credentials, whatever the other nodes require.
-    pub(super) has_anonymous_roles: bool,
+    pub(super) is_open_on_purpose: bool,
     /// The node's roles, limited to `scrape`, `rule` and `alert` ([`WORK_ROLES`]).
     pub(super) roles: BTreeSet<String>,
     /// The roles among [`WORK_ROLES`] for which the node has something configured, such as scrape
@@ -298,7 +298,7 @@ fn check_credentials(members: &[Member], verdict: &mut ComparisonResult) {
     let is_open = |it: &&Member| {
         it.is_up
             && it.settings.requires_credentials == Some(false)
-            && !it.settings.has_anonymous_roles
+            && !it.settings.is_open_on_purpose
     };
     let open = Vec::from_iter(members.iter().filter(is_open));
     if open.is_empty() || !verdict.requires_credentials {
@@ -478,7 +478,7 @@ mod tests {
 
             members
                 .iter_mut()
-                .for_each(|it| it.settings.has_anonymous_roles = true);
+                .for_each(|it| it.settings.is_open_on_purpose = true);
             let verdict = compare_settings_with_all_members(&members[3], &members);
             assert!(verdict.banners.is_empty(), "{values:?}");
         }

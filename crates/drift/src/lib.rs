@@ -206,7 +206,7 @@ impl ConfigComparison {
             tenancy: settings.tenancy_enabled,
             default_tenant: settings.default_tenant.to_string(),
             default_tenant_since: clock.now_ms(),
-            has_anonymous_roles: !settings.anonymous_roles.is_empty(),
+            is_open_on_purpose: settings.is_open_on_purpose(),
             roles: selected_role_names([roles.scrape, roles.rule, roles.alert]),
             ..NodeSettings::default()
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use http::uri::Authority;
-use http::{HeaderName, header};
+use http::{HeaderName, Version, header};
 
 use super::listen::{ClientAddress, ListenAddress};
 use super::web::Role;
@@ -43,12 +43,20 @@ impl std::fmt::Display for AnonymousRoles {
     }
 }
 
+impl Settings {
+    /// Whether clients without credentials are admitted even if the rest of the cluster requires
+    /// them. No guide names the role `read` for another reason, because every client has it anyway.
+    pub fn is_open_on_purpose(&self) -> bool {
+        (self.anonymous_roles.iter()).any(|it| it.roles.contains(&Role::Read))
+    }
+}
+
 /// A client without credentials that is not a direct client on the same machine.
 #[derive(Clone, Debug)]
 pub(crate) struct Guest {
     /// Why the client does not count as local.
     cause: &'static str,
-    /// Its listen address, if that has roles of its own. Those replace what other flags grant.
+    /// Its listen address, if that has roles of its own.
     own_address: Option<SocketAddr>,
     /// Whether the rest of the cluster requires credentials, and no flag admits guests here.
     is_locked_out: bool,
@@ -76,19 +84,20 @@ pub(super) fn admit(state: &ApiState, request: &Request) -> (Vec<Role>, Option<G
     let own_address = listener.filter(|_| values.iter().any(|it| it.address == listener));
     let granted = values.iter().filter(|it| it.address == own_address);
     let mut roles = Vec::from_iter(granted.flat_map(|it| it.roles.iter().copied()));
+    roles.push(Role::Read);
 
-    let is_locked_out = roles.is_empty() && state.readiness.cluster_requires_credentials();
-    if !is_locked_out {
-        roles.push(Role::Read);
+    let is_locked_out =
+        state.readiness.cluster_requires_credentials() && !settings.is_open_on_purpose();
+    if is_locked_out {
+        roles.clear();
     }
-    let flags = match own_address.is_some() || is_locked_out {
-        true => PrometheusFlags::default(),
-        false => PrometheusFlags {
-            remote_write: settings.remote_write_receiver_enabled,
-            otlp: settings.otlp_receiver_enabled,
-            lifecycle: settings.lifecycle_enabled,
-            admin: settings.admin_enabled,
-        },
+    // An address with roles of its own may be published, so deletion and shutdown stay closed there.
+    let is_general = own_address.is_none() && !is_locked_out;
+    let flags = PrometheusFlags {
+        remote_write: settings.remote_write_receiver_enabled && !is_locked_out,
+        otlp: settings.otlp_receiver_enabled && !is_locked_out,
+        lifecycle: settings.lifecycle_enabled && is_general,
+        admin: settings.admin_enabled && is_general,
     };
     let guest = Guest {
         flags,
@@ -110,6 +119,9 @@ fn why_not_local(settings: &Settings, request: &Request) -> Option<&'static str>
         Some("it does not come over loopback")
     } else if request.headers().keys().any(is_set_by_proxies) {
         Some("a proxy has forwarded it")
+    } else if request.version() < Version::HTTP_11 {
+        // That is the only trace that nginx leaves by default.
+        Some("it uses HTTP/1.0, as proxies do")
     } else if !hosts.all(is_local_host) {
         Some("it is not addressed to localhost")
     } else if settings.is_published {
@@ -166,14 +178,14 @@ impl Guest {
         const RETRY_AFTER: Duration = Duration::from_secs(1);
         if self.is_locked_out {
             let message = "this node requires no credentials, but its cluster does: give it the \
-                           same --web.config.file, or admit clients with --web.anonymous-roles";
+                           same --web.config.file, or admit clients with --web.anonymous-roles=read";
             return ApiError::unavailable(message, RETRY_AFTER);
         }
         let role = role.as_str();
         let flag = match (self.own_address, protocol) {
+            (_, Some(Protocol::RemoteWrite)) => "--web.enable-remote-write-receiver".to_owned(),
+            (_, Some(Protocol::Otlp)) => "--web.enable-otlp-receiver".to_owned(),
             (Some(address), _) => format!("--web.anonymous-roles={address}={role}"),
-            (None, Some(Protocol::RemoteWrite)) => "--web.enable-remote-write-receiver".to_owned(),
-            (None, Some(Protocol::Otlp)) => "--web.enable-otlp-receiver".to_owned(),
             (None, _) => format!("--web.anonymous-roles={role}"),
         };
         let message = format!(

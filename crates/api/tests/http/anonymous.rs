@@ -195,6 +195,10 @@ async fn only_a_direct_local_client_can_change_anything() {
         assert_access(&server, Client { headers, ..LOCAL }, &[]).await;
     }
 
+    let mut from_nginx = request(LOCAL, "POST", "/api/v2/silences");
+    *from_nginx.version_mut() = http::Version::HTTP_10;
+    assert_eq!(server.send_request(from_nginx).await.status, 403);
+
     let published = self::server(Settings {
         is_published: true,
         ..Settings::default()
@@ -238,7 +242,7 @@ async fn a_granted_role_opens_only_its_own_paths() {
 }
 
 #[tokio::test]
-async fn the_roles_of_a_listen_address_replace_all_other_grants() {
+async fn the_roles_of_a_listen_address_leave_only_the_receivers_open() {
     const OUTSIDE: &str = "0.0.0.0:9091";
     let values = [(None, Role::Admin), (OUTSIDE.parse().ok(), Role::Read)];
     let server = server(Settings {
@@ -253,8 +257,8 @@ async fn the_roles_of_a_listen_address_replace_all_other_grants() {
         listener: OUTSIDE,
         ..REMOTE
     };
-    assert_access(&server, outsider, &[]).await;
-    let rejection = send(&server, outsider, "POST", "/api/v1/write").await;
+    assert_access(&server, outsider, &[REMOTE_WRITE, OTLP]).await;
+    let rejection = send(&server, outsider, "POST", "/api/v2/alerts").await;
     assert!(
         rejection
             .body_text()
@@ -264,7 +268,13 @@ async fn the_roles_of_a_listen_address_replace_all_other_grants() {
 
 #[tokio::test]
 async fn a_node_without_the_credentials_of_its_cluster_serves_only_local_clients() {
-    let server = server(with_prometheus_flags());
+    let server = server(Settings {
+        anonymous_roles: vec![AnonymousRoles {
+            address: None,
+            roles: vec![Role::Silence],
+        }],
+        ..with_prometheus_flags()
+    });
     server.readiness.set_cluster_requires_credentials(true);
     assert_administrator(&server, LOCAL).await;
     for (method, path) in all_routes().await {

@@ -70,20 +70,26 @@ impl Migration {
 
     /// Converts the fields that let the clients of Prometheus do more than read.
     fn convert_access(&mut self, source: &mut Source<'_>) {
-        let receivers =
-            ["enableRemoteWriteReceiver", "enableOTLPReceiver"].map(|it| source.take(it));
-        let is_receiver = |feature: &Value| {
-            matches!(
-                text(feature),
-                "remote-write-receiver" | "otlp-write-receiver"
-            )
-        };
-        let features = source.spec.get("enableFeatures");
-        if receivers.contains(&Value::Bool(true))
-            || !source.spec.get("otlp").is_none_or(Value::is_null)
-            || features.is_some_and(|it| items(it).any(is_receiver))
-        {
-            self.values["web"]["externalRoles"] = json!(["write"]);
+        let has_otlp_settings = !source.spec.get("otlp").is_none_or(Value::is_null);
+        for (field, feature, flag, is_implied) in [
+            (
+                "enableRemoteWriteReceiver",
+                "remote-write-receiver",
+                "--web.enable-remote-write-receiver",
+                false,
+            ),
+            (
+                "enableOTLPReceiver",
+                "otlp-write-receiver",
+                "--web.enable-otlp-receiver",
+                has_otlp_settings,
+            ),
+        ] {
+            let features = source.spec.get("enableFeatures");
+            let has_feature = features.is_some_and(|all| items(all).any(|it| text(it) == feature));
+            if source.take(field) == true || has_feature || is_implied {
+                push(&mut self.values["extraArgs"], flag.into());
+            }
         }
         if source.take("enableAdminAPI") == true {
             push(

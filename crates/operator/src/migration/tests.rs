@@ -172,14 +172,20 @@ fn an_alertmanager_keeps_its_global_configuration_and_its_service() {
 #[test]
 fn the_services_of_prometheus_take_samples_only_if_it_did() {
     let service = json!({"selector": {"app.kubernetes.io/name": "prometheus"}, "ports": [{"port": 9090, "targetPort": "web"}]});
-    for (spec, roles) in [
+    for (spec, flags) in [
         (json!({}), Value::Null),
         (json!({"enableRemoteWriteReceiver": false}), Value::Null),
-        (json!({"enableRemoteWriteReceiver": true}), json!(["write"])),
-        (json!({"enableOTLPReceiver": true}), json!(["write"])),
+        (
+            json!({"enableRemoteWriteReceiver": true}),
+            json!(["--web.enable-remote-write-receiver"]),
+        ),
+        (
+            json!({"enableOTLPReceiver": true}),
+            json!(["--web.enable-otlp-receiver"]),
+        ),
         (
             json!({"enableFeatures": ["remote-write-receiver"]}),
-            json!(["write"]),
+            json!(["--web.enable-remote-write-receiver"]),
         ),
     ] {
         let objects = [
@@ -187,7 +193,8 @@ fn the_services_of_prometheus_take_samples_only_if_it_did() {
             object("Service", "old", &service),
         ];
         let migration = migrate(&objects).unwrap();
-        assert_eq!(migration.values["web"]["externalRoles"], roles, "{spec}");
+        assert_eq!(migration.values["extraArgs"], flags, "{spec}");
+        assert_eq!(migration.values["web"]["externalRoles"], Value::Null);
         let alias = &migration.takeover_values["service"]["aliases"][0];
         assert_eq!(alias["access"], "external");
     }
