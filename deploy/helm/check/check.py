@@ -442,7 +442,8 @@ def check_access(program: str) -> None:
         "--set=frontends.enabled=true,ingress.enabled=true,ingress.host=a,ingress.frontends.host=b",
         "--set=httpRoute.enabled=true,httpRoute.parentRefs[0].name=a,httpRoute.hostnames={a},httpRoute.frontends.hostnames={b}",
     )
-    aliases = ["plain", {"name": "node", "type": "NodePort"}, {"name": "own"}, {"name": "alerts", "access": "alertmanager"}]
+    aliases = ["plain", {"name": "node", "type": "NodePort"}, {"name": "own", "access": "internal"}]
+    aliases.append({"name": "alerts", "access": "alertmanager"})
     balancer = "--set=service.type=LoadBalancer"
     everything = (*hosts, balancer, f"--set-json=service.aliases={json.dumps(aliases)}")
     for value, roles in (("null", ["read"]), ("{write}", ["read", "write"]), ("{admin}", ["read", "admin"])):
@@ -467,6 +468,9 @@ def check_access(program: str) -> None:
     credentials = "--set=web.configSecret=a,web.client.tokenSecret=a"
     assert paths_of_senders(credentials) == {"/"}
 
+    refused(program, "set the `access` of old", "--set=service.aliases[0].name=old")
+    render(program, "--set=service.aliases[0].name=old", credentials)
+
     with api_server() as there:
         service = {"apiVersion": "v1", "kind": "Service", "spec": {"type": "LoadBalancer"}}
         place(service | {"metadata": {"name": "isobar"}})
@@ -477,13 +481,13 @@ def check_access(program: str) -> None:
         place(service | {"metadata": {"name": "isobar-external"}})
         refused(program, "from the Service isobar-external to isobar", *there, balancer, credentials)
 
-        backend = {"service": {"name": "old", "port": {"number": 9090}}}
+        backend = {"service": {"name": "isobar", "port": {"number": 9090}}}
         kept = {"metadata": {"name": "kept"}, "spec": {"defaultBackend": backend}}
         listed = {"apiVersion": f"{NETWORKING}/v1", "kind": "IngressList", "items": [kept]}
         Server.objects[f"/apis/{NETWORKING}/v1/namespaces/{NAMESPACE}/ingresses"] = listed
-        refused(program, "the Ingress kept leads to old", *there, "--set=service.aliases[0].name=old")
-        render(program, *there, "--set=service.aliases[0].name=old,service.aliases[0].access=external")
-        render(program, *there, "--set=service.aliases[0].name=other")
+        refused(program, "the Ingress kept leads to the Service isobar", *there)
+        render(program, *there, credentials)
+        render(program, *there, "--set=web.externalRoles={admin}")
         Server.objects.clear()
 
 

@@ -228,8 +228,8 @@ service:
   annotations: {}
   loadBalancerSourceRanges: []
   # Further Services, for clients that expect another name. A plain name is for queries, and leads to the frontends if there are any.
-  # {name: alertmanager, port: 9093} leads to the storage pods, and may have portName, type, annotations and loadBalancerSourceRanges.
-  # Its `access` is internal (all roles; the default for ClusterIP), external (web.externalRoles) or alertmanager (read, write, silence).
+  # {name: am, port: 9093, access: alertmanager} leads to the storage pods, and may have portName, type, annotations and loadBalancerSourceRanges.
+  # Its `access` is internal (all roles), external (web.externalRoles) or alertmanager (read, write, silence).
   aliases: []
 
 ingress:

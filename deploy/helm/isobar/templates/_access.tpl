@@ -86,7 +86,7 @@ protect, the host of the storage pods must not offer the same queries without an
 {{- end }}
 {{- end }}
 
-{{/* Rejects an upgrade that would replace a load balancer, or leave full access behind an Ingress. Needs access to the cluster. */}}
+{{/* Rejects an upgrade that would replace a load balancer, or leave full access behind an Ingress. The lookups need access to the cluster. */}}
 {{- define "isobar.checkAccess" -}}
 {{- $name := include "isobar.fullname" . }}
 {{- $aliases := include "isobar.aliases" . | fromYamlArray }}
@@ -105,11 +105,20 @@ protect, the host of the storage pods must not offer the same queries without an
 {{- end }}
 
 {{- if not (include "isobar.web" . | fromYaml).authenticates }}
-{{- range $alias := $aliases }}
+{{- range $aliases }}
 {{- if and (eq .access "internal") (not .choosesAccess) }}
-{{- range (lookup "networking.k8s.io/v1" "Ingress" $.Release.Namespace "").items }}
-{{- if contains (printf `"service":{"name":%q` $alias.name) (toJson .spec) }}
-{{- fail (printf "service.aliases: the Ingress %s leads to %s, where anyone could change samples and rules. Set the `access` of that alias to external for a Prometheus, or to alertmanager for an Alertmanager" .metadata.name $alias.name) }}
+{{- fail (printf "service.aliases: set the `access` of %s. Use internal if only pods reach it, and external or alertmanager if an Ingress or route leads to it" .name) }}
+{{- end }}
+{{- end }}
+{{- if not (has "admin" ((.Values.web).externalRoles | default list)) }}
+{{- range $ingress := (lookup "networking.k8s.io/v1" "Ingress" $.Release.Namespace "").items }}
+{{- if ne (dig "metadata" "labels" "app.kubernetes.io/instance" "" $ingress) $.Release.Name }}
+{{- range $service := list $name (print $name "-query") }}
+{{- range list (dict "name" "http") (dict "number" (int $.Values.service.port)) }}
+{{- if contains (toJson (dict "name" $service "port" .)) (toJson $ingress.spec) }}
+{{- fail (printf "the Ingress %s leads to the Service %s, where anyone could change samples and rules. Lead it to an item of service.aliases with the access external, or set web.externalRoles={admin} if it authenticates its clients" $ingress.metadata.name $service) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

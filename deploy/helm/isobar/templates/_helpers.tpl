@@ -142,7 +142,10 @@ annotations:
 {{- define "isobar.check" -}}
 {{- range .Values.extraArgs }}
 {{- $flag := (splitList "=" .) | first }}
-{{- if has $flag (list "--role" "--region" "--config.file" "--storage.tsdb.path" "--web.listen-address" "--web.anonymous-roles" "--web.external-url" "--web.route-prefix" "--web.probe-address" "--node.name" "--node.zone" "--cluster.name" "--cluster.secret-file" "--cluster.listen-address" "--cluster.advertise-address" "--cluster.join" "--cluster.bootstrap-expect" "--cluster.shards" "--cluster.replication-factor" "--cluster.statefulset") }}
+{{- if eq $flag "--web.anonymous-roles" }}
+{{- fail "extraArgs: the chart sets --web.anonymous-roles itself; use web.externalRoles" }}
+{{- end }}
+{{- if has $flag (list "--role" "--region" "--config.file" "--storage.tsdb.path" "--web.listen-address" "--web.external-url" "--web.route-prefix" "--web.probe-address" "--node.name" "--node.zone" "--cluster.name" "--cluster.secret-file" "--cluster.listen-address" "--cluster.advertise-address" "--cluster.join" "--cluster.bootstrap-expect" "--cluster.shards" "--cluster.replication-factor" "--cluster.statefulset") }}
 {{- fail (printf "extraArgs: the chart sets %s itself; use the value for it" $flag) }}
 {{- end }}
 {{- if eq $flag "--web.config.file" }}
