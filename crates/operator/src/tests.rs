@@ -312,6 +312,7 @@ fn alertmanager_config_crd_routes_are_restricted_to_their_namespace() {
     assert_eq!(
         converted,
         json!({
+            "trusted": true,
             "route": {
                 "receiver": "shop/cart/pager", "group_by": ["job"], "repeat_interval": "1h", "continue": true,
                 "matchers": ["severity!=\"a\\\"b\"", namespace_matcher],
@@ -546,9 +547,11 @@ fn the_matcher_strategy_and_the_global_object_decide_which_alerts_a_config_gets(
         assert_eq!(&parts["route"]["matchers"], matchers);
         assert_eq!(&parts["inhibit_rules"][0]["target_matchers"], matchers);
         assert_eq!(parts["route"]["continue"], true);
+        assert!(parts["trusted"].is_null());
     }
 
     let parts = convert(None, &object.name);
+    assert_eq!(parts["trusted"], true);
     assert_eq!(parts["inhibit_rules"][0]["source_matchers"], json!([]));
     assert_eq!(parts["root_route"]["matchers"], json!([]));
     assert!(parts["route"].is_null() && parts["root_route"]["continue"].is_null());

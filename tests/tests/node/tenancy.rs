@@ -370,6 +370,11 @@ fn without_tenancy_one_name_is_accepted_until_aliases_are_listed() -> Result<()>
     let node = start("{}")?;
     // A reader must not be able to lock out the senders.
     ensure!(request_as_tenant(&node, Some("blue"), "GET", query, &[])?.0 == 200);
+    // Nor may a write without samples.
+    for (body, expected) in [(&[][..], 400), (&[0][..], 204)] {
+        let (status, text) = request_as_tenant(&node, Some("blue"), "POST", "/api/v1/write", body)?;
+        ensure!(status == expected, "{status} {text}");
+    }
     let accepted = [Some("red"), None, Some("anonymous")];
     check(&node, &accepted, &["blue", "red|blue", ".."])?;
     node.stop()?;
