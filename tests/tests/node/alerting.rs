@@ -617,7 +617,8 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
         "--config.file={}",
         directory.path().join("prometheus.yml").display()
     );
-    let (nodes, _) = three_nodes::start_cluster(directory.path(), &[&config])?;
+    let flags = [&config, "--web.anonymous-roles=silence"];
+    let (nodes, _) = three_nodes::start_cluster(directory.path(), &flags)?;
     let node = &nodes[(eventually("a node holds the lease", || {
         find_lease_holder(&nodes)?.context("no holder")
     })? + 1)
