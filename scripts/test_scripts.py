@@ -36,7 +36,7 @@ class DepsTest(unittest.TestCase):
             return subprocess.run(command, env={"PATH": directory}, capture_output=True, text=True, check=False)
 
     def test_tools_of_optional_tiers_are_only_reported(self) -> None:
-        result = self.run_as_ordinary_user(["zstd"])
+        result = self.run_as_ordinary_user(["zstd", "openssl"])
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertIn("chromium", result.stderr)
         self.assertNotEqual("e2fsprogs" in result.stderr, Path("/sbin/mkfs.ext4").exists())

@@ -287,7 +287,7 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
     history.verify_query_results_unchanged(&restored_node, &history.run_range_queries(&node)?)?;
     ensure_error_message_contains(
         run_tsdb_command(&["backup", &format_server_url_flag(&restored_node), &location]),
-        "--web.enable-admin-api",
+        "--token-file",
     )
 }
 
