@@ -7,7 +7,7 @@ extraVolumeMounts: [{name: ca, mountPath: /etc/internal-ca}]
 extraContainers: [{name: log-shipper, image: registry.example.org/log-shipper}]
 commonLabels: {team: observability}
 nodeSelector: {pool: general}
-service: {type: LoadBalancer, loadBalancerSourceRanges: [10.0.0.0/8], aliases: [{name: alertmanager, port: 9093, portName: web, access: alertmanager}]}
+service: {type: LoadBalancer, loadBalancerSourceRanges: [10.0.0.0/8], aliases: [{name: alertmanager, port: 9093, portName: web, access: internal}]}
 storage:
   nodeSelector: {pool: nvme}
   # For hostPath volumes, which ignore fsGroup.
