@@ -100,6 +100,8 @@ def upgrade_with_a_sender_outside() -> None:
     headers = {"Content-Type": "application/json"}
     assert request(OUTSIDE, "/api/v2/silences", body, headers)[0] == 403
     eventually("a pod can silence", lambda: request(SERVICE, "/api/v2/silences", body, headers)[0] == 200)
+    forwarded = headers | {"X-Forwarded-For": "203.0.113.1", "X-Forwarded-Proto": "https"}
+    assert request(SERVICE, "/api/v2/silences", body, forwarded)[0] == 403
 
 
 def pod_deletion() -> None:

@@ -3,6 +3,8 @@
 /// The path of the gRPC method that receives OTLP metrics.
 pub(crate) const OTLP_GRPC_PATH: &str =
     "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
+/// The end of the paths that receive alerts.
+pub(crate) const ALERTS_PATH: &str = "/api/v2/alerts";
 
 /// The protocol of a write request.
 #[derive(Clone, Copy, Debug)]

@@ -113,9 +113,10 @@ pub struct ServeFlags {
     /// Additional address that serves only /-/healthy and /-/ready, without TLS or authentication.
     #[arg(long = "web.probe-address", value_name = "ADDR", value_parser = parse_listen_address)]
     pub probe_address: Option<SocketAddr>,
-    /// Roles that clients without credentials have in addition to `read`: any of write, silence,
-    /// rules, dashboards and admin. With ADDR= in front, they apply only to that listen address, where
-    /// the lifecycle and admin flags then grant nothing. May be repeated.
+    /// Roles that clients without credentials have in addition to `read`: any of write, alerts,
+    /// silence, rules, dashboards and admin. With ADDR= in front, they apply only to that listen address,
+    /// where the lifecycle and admin flags then grant nothing. With @internal at the end, they do not
+    /// apply to requests that a gateway has forwarded. May be repeated.
     #[arg(long = "web.anonymous-roles", value_name = "[ADDR=]ROLES", value_parser = parse_anonymous_roles)]
     pub anonymous_roles: Vec<api::AnonymousRoles>,
     /// Accept remote write from clients without credentials on other machines.
@@ -303,8 +304,10 @@ fn parse_positive_number(text: &str) -> Result<usize, String> {
         .ok_or_else(|| format!("{text:?} is not a positive number"))
 }
 
-/// Parses `write,silence` or `:9091=write`.
+/// Parses `write,silence`, `:9091=write` or `admin@internal`.
 fn parse_anonymous_roles(text: &str) -> Result<api::AnonymousRoles, String> {
+    let internal = text.strip_suffix(api::AnonymousRoles::INTERNAL_SUFFIX);
+    let text = internal.unwrap_or(text);
     let (address, names) = match text.rsplit_once('=') {
         Some((address, names)) => (Some(parse_listen_address(address)?), names),
         None => (None, text),
@@ -314,7 +317,11 @@ fn parse_anonymous_roles(text: &str) -> Result<api::AnonymousRoles, String> {
             .ok_or_else(|| format!("{name:?} is not one of the roles {ROLE_NAMES}"))
     };
     let roles = names.split(',').map(parse_role).collect::<Result<_, _>>()?;
-    Ok(api::AnonymousRoles { address, roles })
+    Ok(api::AnonymousRoles {
+        address,
+        roles,
+        is_internal: internal.is_some(),
+    })
 }
 
 /// Parses `0.0.0.0:9090`, `:9090`, `localhost:9090` or `[::1]:9090`, and resolves other host names.
@@ -444,7 +451,19 @@ mod tests {
         assert_eq!(parse("write, silence").unwrap(), "write,silence");
         assert_eq!(parse(":9091=read").unwrap(), "0.0.0.0:9091=read");
         assert_eq!(parse("[::1]:9091=admin").unwrap(), "[::1]:9091=admin");
-        for bad in ["", "root", ":9091=", "write=:9091", "9091=write"] {
+        assert_eq!(
+            parse("rules,admin@internal").unwrap(),
+            "rules,admin@internal"
+        );
+        for bad in [
+            "",
+            "root",
+            "@internal",
+            "admin@other",
+            ":9091=",
+            "write=:9091",
+            "9091=write",
+        ] {
             assert!(parse(bad).is_err(), "{bad}");
         }
     }

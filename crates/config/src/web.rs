@@ -27,7 +27,7 @@ const CLIENT_AUTH_TYPES: [&str; 6] = [
     "RequireAndVerifyClientCert",
 ];
 
-pub(crate) const ROLE_NAMES: &str = "read, write, silence, rules, dashboards and admin";
+pub(crate) const ROLE_NAMES: &str = "read, write, alerts, silence, rules, dashboards and admin";
 
 const TLS_VERSIONS: [&str; 4] = ["TLS10", "TLS11", "TLS12", "TLS13"];
 

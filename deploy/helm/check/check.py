@@ -30,7 +30,6 @@ CUSTOM = {"ServiceMonitor", "PrometheusRule", "HTTPRoute", "BackendTLSPolicy", "
 VALIDATED = set()
 NAMESPACE = "monitoring"
 RBAC = "rbac.authorization.k8s.io"
-NETWORKING = "networking.k8s.io"
 
 
 class Refused(Exception):
@@ -230,12 +229,10 @@ class Server(http.server.BaseHTTPRequestHandler):
         path = self.path.partition("?")[0]
         resources = {
             "/api/v1": ("v1", [(f"{kind.lower()}s", kind) for kind in ("Pod", "Secret", "Service", "PersistentVolumeClaim")]),
-            f"/apis/{NETWORKING}/v1": (f"{NETWORKING}/v1", [("ingresses", "Ingress")]),
             "/apis/apps/v1": ("apps/v1", [("statefulsets", "StatefulSet")]),
             f"/apis/{RBAC}/v1": (f"{RBAC}/v1", [("clusterroles", "ClusterRole")]),
         }
-        names = ("apps", RBAC, NETWORKING)
-        groups = [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in names]
+        groups = [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in ("apps", RBAC)]
         answers = {
             "/version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},
             "/api": {"kind": "APIVersions", "versions": ["v1"]},
@@ -405,8 +402,8 @@ def check_routes(program):
     refused(program, "need frontends.enabled", frontends, "--set=ingress.enabled=true")
 
 
-def roles_behind(things: list[Any], name: str, port: int | str = "http") -> list[str]:
-    """The roles of a client without credentials that comes through a port of a Service."""
+def roles_behind(things: list[Any], name: str, port: int | str = "http", *, is_forwarded: bool = False) -> list[str]:
+    """The roles of a client without credentials that comes through a port of a Service, and perhaps a gateway before it."""
     service = only(things, "Service", name)["spec"]
     (target,) = [one["targetPort"] for one in service["ports"] if port in (one["name"], one["port"])]
     (workload,) = [one for one in workloads(things) if one["spec"]["selector"]["matchLabels"] == service["selector"]]
@@ -415,8 +412,9 @@ def roles_behind(things: list[Any], name: str, port: int | str = "http") -> list
     assert f"--web.listen-address=:{number}" in container["args"]
     (policy,) = [t for t in things if t["kind"] == "NetworkPolicy" and t["spec"]["podSelector"]["matchLabels"] == service["selector"]]
     assert {"port": target} in policy["spec"]["ingress"][1]["ports"], f"no client reaches {name}"
-    (flag,) = [word for word in container["args"] if word.startswith(f"--web.anonymous-roles=:{number}=")]
-    return str(flag).rpartition("=")[2].split(",")
+    values = [word.rpartition("=")[2] for word in container["args"] if word.startswith(f"--web.anonymous-roles=:{number}=")]
+    granted = [value.removesuffix("@internal") for value in values if not (is_forwarded and value.endswith("@internal"))]
+    return ",".join(granted).split(",")
 
 
 def entrances(things: list[Any]) -> list[tuple[str, int | str, str]]:
@@ -455,8 +453,10 @@ def check_access(program: str) -> None:
             assert roles_behind(things, name, port) == roles, (name, port)
             # A pod with a single listener has it under this name, and must stay an endpoint during an upgrade.
             assert "'targetPort': 'http'" in str(only(things, "Service", name)), name
-        assert all("admin" in roles_behind(things, name) for name in ("isobar", "isobar-query", "own"))
-        assert roles_behind(things, "alerts") == ["read", "write", "silence"]
+        for name in ("isobar", "isobar-query", "own"):
+            assert "admin" in roles_behind(things, name), name
+            assert roles_behind(things, name, is_forwarded=True) == roles, name
+        assert roles_behind(things, "alerts") == ["read", "alerts", "silence"]
 
     def paths_of_senders(*flags: str) -> set[str]:
         return {path for name, _, path in entrances(render(program, *hosts, *flags)) if name == "isobar"}
@@ -480,14 +480,6 @@ def check_access(program: str) -> None:
         Server.objects.clear()
         place(service | {"metadata": {"name": "isobar-external"}})
         refused(program, "from the Service isobar-external to isobar", *there, balancer, credentials)
-
-        backend = {"service": {"name": "isobar", "port": {"number": 9090}}}
-        kept = {"metadata": {"name": "kept"}, "spec": {"defaultBackend": backend}}
-        listed = {"apiVersion": f"{NETWORKING}/v1", "kind": "IngressList", "items": [kept]}
-        Server.objects[f"/apis/{NETWORKING}/v1/namespaces/{NAMESPACE}/ingresses"] = listed
-        refused(program, "the Ingress kept leads to the Service isobar", *there)
-        render(program, *there, credentials)
-        render(program, *there, "--set=web.externalRoles={admin}")
         Server.objects.clear()
 
 

@@ -215,7 +215,7 @@ web:
     # A Secret with tls.crt and tls.key, if web.yml requires client certificates.
     certificateSecret: ""
   # Without credentials, clients that come through an Ingress, HTTPRoute, NodePort or LoadBalancer can only read. These are their
-  # further roles: write, silence, rules, dashboards, or admin for all of them.
+  # further roles: write, alerts, silence, rules, dashboards, or admin for all of them.
   externalRoles: []
   # Allows --web.enable-admin-api although those clients have the role admin without credentials.
   allowUnauthenticatedAdminApi: false
@@ -229,7 +229,7 @@ service:
   loadBalancerSourceRanges: []
   # Further Services, for clients that expect another name. A plain name is for queries, and leads to the frontends if there are any.
   # {name: am, port: 9093, access: alertmanager} leads to the storage pods, and may have portName, type, annotations and loadBalancerSourceRanges.
-  # Its `access` is internal (all roles), external (web.externalRoles) or alertmanager (read, write, silence).
+  # Its `access` is internal (all roles), external (web.externalRoles) or alertmanager (read, alerts, silence).
   aliases: []
 
 ingress:

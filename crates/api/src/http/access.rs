@@ -29,7 +29,7 @@ use crate::params::{names_tenant, resolve_request_tenant, tenant_from_headers};
 use crate::rejections::sender::{record_unauthorized_sender, record_write_failed_before_handler};
 use crate::rejections::unauthorized::NO_ROLE;
 use crate::state::ApiState;
-use crate::write_protocol::{OTLP_GRPC_PATH, Protocol};
+use crate::write_protocol::{ALERTS_PATH, OTLP_GRPC_PATH, Protocol};
 
 /// The kind of access that an endpoint gives. It determines the authorization checks that follow
 /// authentication.
@@ -255,6 +255,7 @@ fn accepted_roles(scope: AccessScope, request: &Parts) -> Option<&'static [Role]
         (AccessScope::Rules, true) => &[Role::Read, Role::Rules],
         (AccessScope::Dashboards, true) => &[Role::Read, Role::Dashboards],
         (_, true) | (AccessScope::TenantRead, _) => &[Role::Read],
+        (AccessScope::TenantWrite, false) if path.ends_with(ALERTS_PATH) => &[Role::Alerts],
         (AccessScope::TenantWrite, false) => &[Role::Write],
         (AccessScope::Silences, false) => &[Role::Silence],
         (AccessScope::Rules, false) => &[Role::Rules],
@@ -309,7 +310,12 @@ fn require_one_of_roles(request: &mut Parts, roles: &[Role]) -> Result<(), ApiEr
     if restricted.tenants == caller.tenants {
         return Ok(());
     }
-    if !names_tenant && matches!(roles, [Role::Write | Role::Rules | Role::Admin]) {
+    if !names_tenant
+        && matches!(
+            roles,
+            [Role::Write | Role::Alerts | Role::Rules | Role::Admin]
+        )
+    {
         let error = http_forbidden_error(format!(
             "user {name:?} has this role for only some of their tenants: select one with the X-Scope-OrgID header"
         ));
@@ -366,7 +372,7 @@ pub(crate) async fn authorize_request(
 fn protocol_of_sender(scope: AccessScope, request: &Parts) -> Option<Protocol> {
     let path = request.uri.path();
     let protocol = Protocol::from_path(path)
-        .or_else(|| path.ends_with("/api/v2/alerts").then_some(Protocol::Alerts));
+        .or_else(|| path.ends_with(ALERTS_PATH).then_some(Protocol::Alerts));
     protocol.filter(|_| scope == AccessScope::TenantWrite && request.method == Method::POST)
 }
 
@@ -390,7 +396,7 @@ fn admit_or_reject_guest(
         return None;
     }
     let protocol = protocol?;
-    let error = guest.reject(Role::Write, Some(protocol));
+    let error = guest.reject(*roles.first()?, Some(protocol));
     record_unauthorized_sender(request, protocol, NO_ROLE, &error);
     Some(match request.uri.path() {
         OTLP_GRPC_PATH => error.into_grpc_response(),

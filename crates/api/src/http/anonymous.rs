@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use http::uri::Authority;
-use http::{HeaderName, Version, header};
+use http::{HeaderMap, HeaderName, Version, header};
 
 use super::listen::{ClientAddress, ListenAddress};
 use super::web::Role;
@@ -32,6 +32,13 @@ pub struct AnonymousRoles {
     pub address: Option<SocketAddr>,
     /// The roles in addition to `read`.
     pub roles: Vec<Role>,
+    /// Whether a request that has come through a gateway lacks them.
+    pub is_internal: bool,
+}
+
+impl AnonymousRoles {
+    /// The end of a value whose roles are internal.
+    pub const INTERNAL_SUFFIX: &str = "@internal";
 }
 
 impl std::fmt::Display for AnonymousRoles {
@@ -39,7 +46,11 @@ impl std::fmt::Display for AnonymousRoles {
         if let Some(address) = self.address {
             write!(f, "{address}=")?;
         }
-        f.write_str(&Vec::from_iter(self.roles.iter().map(|it| it.as_str())).join(","))
+        f.write_str(&Vec::from_iter(self.roles.iter().map(|it| it.as_str())).join(","))?;
+        match self.is_internal {
+            true => f.write_str(Self::INTERNAL_SUFFIX),
+            false => Ok(()),
+        }
     }
 }
 
@@ -82,7 +93,9 @@ pub(super) fn admit(state: &ApiState, request: &Request) -> (Vec<Role>, Option<G
     let values = &settings.anonymous_roles;
     let listener = request.extensions().get::<ListenAddress>().map(|it| it.0);
     let own_address = listener.filter(|_| values.iter().any(|it| it.address == listener));
-    let granted = values.iter().filter(|it| it.address == own_address);
+    let is_external = is_from_gateway(request.headers());
+    let granted =
+        (values.iter()).filter(|it| it.address == own_address && !(it.is_internal && is_external));
     let mut roles = Vec::from_iter(granted.flat_map(|it| it.roles.iter().copied()));
     roles.push(Role::Read);
 
@@ -115,7 +128,9 @@ fn why_not_local(settings: &Settings, request: &Request) -> Option<&'static str>
     let mut hosts = (request.headers().get_all(header::HOST).iter())
         .map(|value| value.to_str().unwrap_or("?"))
         .chain(request.uri().authority().map(Authority::as_str));
-    if !peer.is_some_and(|it| it.0.ip().is_loopback()) {
+    if is_from_gateway(request.headers()) {
+        Some("a gateway has forwarded it")
+    } else if !peer.is_some_and(|it| it.0.ip().is_loopback()) {
         Some("it does not come over loopback")
     } else if request.headers().keys().any(is_set_by_proxies) {
         Some("a proxy has forwarded it")
@@ -129,6 +144,12 @@ fn why_not_local(settings: &Settings, request: &Request) -> Option<&'static str>
     } else {
         None
     }
+}
+
+/// Ingress controllers, gateways and load balancers report both the client and its protocol. The
+/// proxy of Grafana's data sources reports only the client, and a service mesh only the protocol.
+fn is_from_gateway(headers: &HeaderMap) -> bool {
+    headers.contains_key("x-forwarded-for") && headers.contains_key("x-forwarded-proto")
 }
 
 fn is_set_by_proxies(name: &HeaderName) -> bool {

@@ -86,6 +86,8 @@ pub enum Role {
     Read,
     /// The user may send samples and alerts.
     Write,
+    /// The user may send alerts, but no samples.
+    Alerts,
     /// The user may view, create, update and expire silences.
     Silence,
     /// The user may view, store and delete rule groups through the rule group API.
@@ -98,9 +100,10 @@ pub enum Role {
 
 impl Role {
     /// Every role that a user can be given in the web configuration.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Read,
         Self::Write,
+        Self::Alerts,
         Self::Silence,
         Self::Rules,
         Self::Dashboards,
@@ -114,7 +117,15 @@ impl Role {
 
     /// Returns the name of the role in the web configuration file.
     pub fn as_str(self) -> &'static str {
-        ["read", "write", "silence", "rules", "dashboards", "admin"][self as usize]
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Alerts => "alerts",
+            Self::Silence => "silence",
+            Self::Rules => "rules",
+            Self::Dashboards => "dashboards",
+            Self::Admin => "admin",
+        }
     }
 }
 

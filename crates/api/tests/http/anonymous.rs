@@ -30,7 +30,8 @@ const READS: &str = "
 const SECRETS: [&str; 3] = ["/debug/x", "/api/v1/status/reload", "/mimir/api/v1/alerts"];
 const REMOTE_WRITE: &str = "/api/v1/write /api/v1/push /api/prom/push /api/v1/receive";
 const OTLP: &str = "/api/v1/otlp/v1/metrics /otlp/v1/metrics /v1/metrics /opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
-const OF_ROLES: [(Role, &[&str]); 4] = [
+const OF_ROLES: [(Role, &[&str]); 5] = [
+    (Role::Alerts, &["/api/v2/alerts"]),
     (
         Role::Write,
         &[REMOTE_WRITE, OTLP, "/api/v2/alerts /api/v1/import/samples"],
@@ -73,6 +74,14 @@ const REMOTE: Client = Client {
 
 fn server(settings: Settings) -> Server {
     build_test_server_with_exact_settings(settings, Default::default())
+}
+
+fn grant(address: Option<SocketAddr>, role: Role) -> AnonymousRoles {
+    AnonymousRoles {
+        address,
+        roles: vec![role],
+        is_internal: false,
+    }
 }
 
 fn with_prometheus_flags() -> Settings {
@@ -228,10 +237,7 @@ async fn each_flag_of_prometheus_opens_only_its_own_paths() {
 async fn a_granted_role_opens_only_its_own_paths() {
     let with_role = |role| {
         server(Settings {
-            anonymous_roles: vec![AnonymousRoles {
-                address: None,
-                roles: vec![role],
-            }],
+            anonymous_roles: vec![grant(None, role)],
             ..Settings::default()
         })
     };
@@ -246,10 +252,7 @@ async fn the_roles_of_a_listen_address_leave_only_the_receivers_open() {
     const OUTSIDE: &str = "0.0.0.0:9091";
     let values = [(None, Role::Admin), (OUTSIDE.parse().ok(), Role::Read)];
     let server = server(Settings {
-        anonymous_roles: Vec::from(values.map(|(address, role)| AnonymousRoles {
-            address,
-            roles: vec![role],
-        })),
+        anonymous_roles: Vec::from(values.map(|(address, role)| grant(address, role))),
         ..with_prometheus_flags()
     });
     assert_administrator(&server, REMOTE).await;
@@ -262,17 +265,40 @@ async fn the_roles_of_a_listen_address_leave_only_the_receivers_open() {
     assert!(
         rejection
             .body_text()
-            .contains("--web.anonymous-roles=0.0.0.0:9091=write")
+            .contains("--web.anonymous-roles=0.0.0.0:9091=alerts")
     );
+}
+
+#[tokio::test]
+async fn internal_roles_do_not_reach_through_a_gateway() {
+    const CLIENT: (&str, &str) = ("x-forwarded-for", "203.0.113.1");
+    const PROTOCOL: (&str, &str) = ("x-forwarded-proto", "https");
+    let address = LISTENER.parse().ok();
+    let internal = AnonymousRoles {
+        is_internal: true,
+        ..grant(address, Role::Admin)
+    };
+    let server = server(Settings {
+        anonymous_roles: vec![grant(address, Role::Alerts), internal],
+        lifecycle_enabled: true,
+        admin_enabled: true,
+        ..Settings::default()
+    });
+    let pod_grafana_and_mesh: [&[(&str, &str)]; 3] = [&[], &[CLIENT], &[PROTOCOL]];
+    for headers in pod_grafana_and_mesh {
+        assert_administrator(&server, Client { headers, ..REMOTE }).await;
+    }
+    let outsider = Client {
+        headers: &[CLIENT, PROTOCOL],
+        ..REMOTE
+    };
+    assert_access(&server, outsider, &["/api/v2/alerts"]).await;
 }
 
 #[tokio::test]
 async fn a_node_without_the_credentials_of_its_cluster_serves_only_local_clients() {
     let server = server(Settings {
-        anonymous_roles: vec![AnonymousRoles {
-            address: None,
-            roles: vec![Role::Silence],
-        }],
+        anonymous_roles: vec![grant(None, Role::Silence)],
         ..with_prometheus_flags()
     });
     server.readiness.set_cluster_requires_credentials(true);
@@ -290,7 +316,7 @@ async fn unauthorized_senders_retry_and_are_told_the_flag() {
     for (path, flag) in [
         ("/api/v1/write", "--web.enable-remote-write-receiver"),
         ("/v1/metrics", "--web.enable-otlp-receiver"),
-        ("/api/v2/alerts", "--web.anonymous-roles=write"),
+        ("/api/v2/alerts", "--web.anonymous-roles=alerts"),
     ] {
         let response = send(&server, REMOTE, "POST", path).await;
         assert_eq!(

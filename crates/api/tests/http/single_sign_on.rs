@@ -349,7 +349,7 @@ async fn each_role_allows_only_its_own_endpoints() {
         ("GET /api/v1/query?query=1", "read"),
         ("GET /prometheus/api/v1/query?query=1", "read"),
         ("POST /mimir/api/v1/push", "write"),
-        ("POST /api/v2/alerts", "write"),
+        ("POST /api/v2/alerts", "write alerts"),
         ("GET /api/v2/silences", "read silence"),
         ("POST /api/v2/silences", "silence"),
         ("DELETE /mimir/alertmanager/api/v2/silence/1", "silence"),
@@ -403,7 +403,7 @@ async fn a_role_applies_only_to_the_tenants_of_its_mapping() {
     }
     let user = send("GET /api/v1/status/user", None).await.body_json();
     let roles = json!({
-        "read": null, "write": ["a"], "silence": ["a"], "rules": ["a"], "dashboards": ["a"], "admin": ["a"],
+        "read": null, "write": ["a"], "alerts": ["a"], "silence": ["a"], "rules": ["a"], "dashboards": ["a"], "admin": ["a"],
     });
     let tenancy = json!({"default": "anonymous", "named": null});
     let expected = json!({"name": "alice", "roles": roles, "tenancy": tenancy});

@@ -1,13 +1,15 @@
 {{/*
-The HTTP listeners of a pod, as YAML: the port, its name, and the roles of clients without credentials.
+The HTTP listeners of a pod, as YAML: the port, its name, and the roles of clients without credentials. A request that a
+gateway has forwarded lacks the `internalRoles`, so an Ingress or route that the chart does not know is no way around the external ones.
 
 A Service resolves a port's name for each pod. What leads in from outside goes to the name `http`, and so reaches all pods during an
 upgrade, including those that have only one listener, under that name. Everything else goes to a number.
 */}}
 {{- define "isobar.listeners" -}}
-- {name: internal, port: 9090, roles: [admin]}
-- {name: http, port: 9092, roles: {{ prepend ((.Values.web).externalRoles | default list) "read" | uniq | toJson }}}
-- {name: alertmanager, port: 9093, roles: [read, write, silence]}
+{{- $external := prepend ((.Values.web).externalRoles | default list) "read" | uniq | toJson -}}
+- {name: internal, port: 9090, roles: {{ $external }}, internalRoles: [admin]}
+- {name: http, port: 9092, roles: {{ $external }}}
+- {name: alertmanager, port: 9093, roles: [read, alerts, silence]}
 {{- end }}
 
 {{/* An HTTP port of a Service: (list $ name number access). The access is internal, external or alertmanager. */}}
@@ -86,7 +88,7 @@ protect, the host of the storage pods must not offer the same queries without an
 {{- end }}
 {{- end }}
 
-{{/* Rejects an upgrade that would replace a load balancer, or leave full access behind an Ingress. The lookups need access to the cluster. */}}
+{{/* Rejects an upgrade that would replace a load balancer, and an alias whose access is unclear. The lookup needs access to the cluster. */}}
 {{- define "isobar.checkAccess" -}}
 {{- $name := include "isobar.fullname" . }}
 {{- $aliases := include "isobar.aliases" . | fromYamlArray }}
@@ -108,19 +110,6 @@ protect, the host of the storage pods must not offer the same queries without an
 {{- range $aliases }}
 {{- if and (eq .access "internal") (not .choosesAccess) }}
 {{- fail (printf "service.aliases: set the `access` of %s. Use internal if only pods reach it, and external or alertmanager if an Ingress or route leads to it" .name) }}
-{{- end }}
-{{- end }}
-{{- if not (has "admin" ((.Values.web).externalRoles | default list)) }}
-{{- range $ingress := (lookup "networking.k8s.io/v1" "Ingress" $.Release.Namespace "").items }}
-{{- if ne (dig "metadata" "labels" "app.kubernetes.io/instance" "" $ingress) $.Release.Name }}
-{{- range $service := list $name (print $name "-query") }}
-{{- range list (dict "name" "http") (dict "number" (int $.Values.service.port)) }}
-{{- if contains (toJson (dict "name" $service "port" .)) (toJson $ingress.spec) }}
-{{- fail (printf "the Ingress %s leads to the Service %s, where anyone could change samples and rules. Lead it to an item of service.aliases with the access external, or set web.externalRoles={admin} if it authenticates its clients" $ingress.metadata.name $service) }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -40,6 +40,9 @@ spec:
     {{- range $listeners }}
     - --web.listen-address=:{{ .port }}
     - --web.anonymous-roles=:{{ .port }}={{ join "," .roles }}
+    {{- if .internalRoles }}
+    - --web.anonymous-roles=:{{ .port }}={{ join "," .internalRoles }}@internal
+    {{- end }}
     {{- end }}
     {{- if $web.configSecret }}
     - --web.config.file=/etc/isobar/web/web.yml

@@ -29,7 +29,8 @@ pub(crate) struct Grant {
 
 impl Grant {
     pub(crate) fn includes_role(&self, role: Role) -> bool {
-        self.roles.contains(&role) || self.roles.contains(&Role::Admin)
+        let has = |role| self.roles.contains(&role);
+        has(role) || has(Role::Admin) || role == Role::Alerts && has(Role::Write)
     }
 }
 
