@@ -359,13 +359,6 @@ impl Alerting {
             .await
     }
 
-    /// Returns the owners of the firing alerts that clients have posted.
-    pub async fn owners_of_posted_alerts(&self) -> std::collections::BTreeSet<Option<String>> {
-        self.shared
-            .with_locked_alerting_state(|_, core, _| core.state.owners_of_posted_alerts())
-            .await
-    }
-
     /// Returns the root of the routing tree.
     pub fn root_route(&self) -> crate::Route {
         self.with_tenant_visible_config(|config| config.route.clone())

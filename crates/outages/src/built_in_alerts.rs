@@ -120,19 +120,6 @@ impl Watcher {
             self.report_progress(&quorum);
             self.keep_alerts_firing(&quorum, has_quorum).await;
             self.report_problems(&quorum).await;
-            if has_quorum && self.checks % COPY_AFTER_CHECKS == 1 && self.alerting.holds_lease() {
-                self.note_senders_of_alerts().await;
-            }
-        }
-    }
-
-    async fn note_senders_of_alerts(&self) {
-        for owner in self.alerting.owners_of_posted_alerts().await {
-            let tenant = owner.and_then(|name| TenantId::new(&name).ok());
-            let tenant = tenant.unwrap_or_else(|| self.tracker.default_tenant.clone());
-            let tracker = Arc::clone(&self.tracker);
-            // The checks must not wait for a write.
-            tokio::spawn(async move { tracker.record_alert_sender(&tenant).await });
         }
     }
 

@@ -6,8 +6,8 @@
 //! | `scraping-outages` | the start and the end of each recent period in which no node scraped |
 //! | `senders/TENANT` | a recent time at which the tenant received remote write |
 //! | `other-senders/TENANT` | the same for the other protocols |
-//! | `alert-senders/TENANT` | a time at which the tenant had a posted alert |
 //! | `unauthorized/TENANT` | when a sender was last rejected for lack of a role, and a sentence about it |
+//! | `unauthorized/` | the same for alerts of any tenant that had no senders of samples |
 //! | `backlog/TENANT` | a [`Backlog`] |
 
 use model::seam::KeyValueStore;

@@ -1,7 +1,7 @@
 //! Shares which senders the nodes reject for lack of a role, so that one node can page for them.
 //!
-//! Only a tenant that had senders before counts. Its senders may have been locked out by a change,
-//! while for any other tenant a stranger could page. Times are in ms.
+//! Samples count only if their tenant had senders before, which a change may have locked out. Alerts
+//! always count: each is a lost page, and their sender may have been silent for months. Times are in ms.
 
 use std::collections::BTreeMap;
 
@@ -19,37 +19,32 @@ const RECORD_INTERVAL: i64 = 5_000;
 /// The time of a tenant's last rejection, and a sentence about it.
 type Rejection = (i64, String);
 
-fn alert_senders_key(tenant: &TenantId) -> String {
-    format!("alert-senders/{tenant}")
-}
-
 impl Tracker {
-    /// Records that `tenant` has a sender of alerts.
-    pub(crate) async fn record_alert_sender(&self, tenant: &TenantId) {
-        let (records, key) = (&*self.records, alert_senders_key(tenant));
-        if records::read::<i64>(records, &key, None).is_none() {
-            records::write(records, &key, &self.clock.now_ms()).await;
-        }
-    }
-
-    fn had_senders(&self, tenant: &TenantId) -> bool {
-        self.read_tenant_facts(tenant).had_senders_at.is_some()
-            || records::read(&*self.records, &alert_senders_key(tenant), Some(0_i64)).is_some()
-    }
-
     /// Records the sender of each tenant that this node has rejected last.
     pub(crate) async fn record_unauthorized_senders(&self) {
         let mut senders = self.rejections.unauthorized_senders(self.clock.now_ms());
         senders.sort_by_key(|it| it.last_ms);
-        let latest = BTreeMap::from_iter(senders.iter().map(|it| (&it.tenant, it)));
-        for (tenant, sender) in latest {
-            let (records, key) = (&*self.records, format!("{UNAUTHORIZED_PREFIX}{tenant}"));
+        let latest = BTreeMap::from_iter(senders.iter().filter_map(|sender| {
+            let had_senders = self
+                .read_tenant_facts(&sender.tenant)
+                .had_senders_at
+                .is_some();
+            // Any client can name new tenants, so those share one record.
+            let name = if had_senders {
+                sender.tenant.as_str()
+            } else {
+                ""
+            };
+            (had_senders || sender.sends_alerts).then_some((name, sender))
+        }));
+        for (name, sender) in latest {
+            let (records, key) = (&*self.records, format!("{UNAUTHORIZED_PREFIX}{name}"));
             let is_recorded = records::read(records, &key, None)
                 .is_some_and(|(at, _): Rejection| sender.last_ms < at + RECORD_INTERVAL);
-            if is_recorded || !self.had_senders(tenant) {
+            if is_recorded {
                 continue;
             }
-            let of_tenant = match tenant.as_str() {
+            let of_tenant = match sender.tenant.as_str() {
                 TenantId::ANONYMOUS => String::new(),
                 name => format!(" of tenant {name}"),
             };

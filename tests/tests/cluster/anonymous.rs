@@ -29,7 +29,8 @@ fn write_flag(flag: &str, file: &Path, content: &Value) -> Result<String> {
 }
 
 #[test]
-fn a_unauthorized_sender_pages_from_any_node_if_its_tenant_had_senders() -> Result<()> {
+fn a_rejected_sender_pages_from_any_node_if_it_sends_alerts_or_its_tenant_had_senders() -> Result<()>
+{
     let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
     let hook = json!({"url": format!("http://{}/pager", receivers.address)});
     let routes = json!({
@@ -72,6 +73,15 @@ fn a_unauthorized_sender_pages_from_any_node_if_its_tenant_had_senders() -> Resu
     eventually("a notice names the sender", || {
         let notices = node.get_api_data("/api/v1/notifications")?.to_string();
         ensure!(notices.contains(SENDER), "{notices}");
+        Ok(())
+    })?;
+
+    eventually("the first alert of a tenant pages", || {
+        let (status, text) = send(node, "logs", "POST /api/v2/alerts", "[]")?;
+        ensure!(status == 503, "{status} {text}");
+        let alerts = node.http_get("/api/v2/alerts")?.1;
+        let parts = ["tenant logs", "--web.anonymous-roles=alerts"];
+        ensure!(parts.iter().all(|it| alerts.contains(it)), "{alerts}");
         Ok(())
     })
 }

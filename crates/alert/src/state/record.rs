@@ -302,12 +302,6 @@ impl State {
         let is_held = |alert: &&crate::Alert| alert.expiry == crate::Expiry::Held;
         self.alerts.values().filter(is_held).cloned().collect()
     }
-
-    pub(crate) fn owners_of_posted_alerts(&self) -> BTreeSet<Option<String>> {
-        let posted = self.alerts.values().filter(|it| !it.belongs_to_rule());
-        let posted = posted.filter(|it| it.expiry != crate::Expiry::Ended);
-        posted.map(|alert| alert.owner.clone()).collect()
-    }
 }
 
 /// Returns the firing alerts of rules among the persisted `records`.

@@ -8,6 +8,7 @@ use model::TenantId;
 
 use super::Rejections;
 use crate::state::ApiState;
+use crate::write_protocol::Protocol;
 
 /// The reasons under which their requests are listed and counted.
 pub(crate) const NO_ROLE: &str = "no_role";
@@ -25,6 +26,8 @@ pub struct UnauthorizedSender {
     pub tenant: TenantId,
     /// Its address and user agent.
     pub name: String,
+    /// Whether it sends alerts instead of samples.
+    pub sends_alerts: bool,
     /// The time of its last request, in ms.
     pub last_ms: i64,
     /// The error that it got, which names the flag to set.
@@ -48,6 +51,7 @@ impl Rejections {
                     "" => cause.address.clone(),
                     agent => format!("{} ({agent})", cause.address),
                 },
+                sends_alerts: cause.protocol == Protocol::Alerts.name(),
                 last_ms: entry.last_ms,
                 error: entry.example.clone(),
             };

@@ -429,6 +429,24 @@ tests:
         runbook_url: docs/operate/runbooks.md#isobarrestoreskippeddays
   - eval_time: 27h
     alertname: IsobarRestoreSkippedDays
+# An agent rejects one request, and later a sender. A member of a cluster has a built-in alert for that.
+- interval: 1m
+  input_series:
+  - {series: 'isobar_http_authentication_failures_total{job="isobar", instance="agent:9090", reason="no_role"}', values: '0 1x18 1+1x10'}
+  - {series: 'isobar_http_authentication_failures_total{job="isobar", instance="a:9090", reason="no_role"}', values: '0+1x30'}
+  - {series: 'isobar_remote_queue_samples{job="isobar", instance="agent:9090"}', values: '0x30'}
+  - {series: 'isobar_remote_queue_samples{job="isobar", instance="a:9090"}', values: '0x30'}
+  - {series: 'isobar_cluster_settings_drift{job="isobar", instance="a:9090"}', values: '0x30'}
+  alert_rule_test:
+  - eval_time: 7m
+    alertname: IsobarAgentRejectsSenders
+  - eval_time: 28m
+    alertname: IsobarAgentRejectsSenders
+    exp_alerts:
+    - exp_labels: {job: isobar, instance: 'agent:9090', reason: no_role, severity: page}
+      exp_annotations:
+        summary: Agent agent:9090 rejects samples from a sender without credentials
+        runbook_url: docs/operate/runbooks.md#isobaragentrejectssenders
 # An issuer is unreachable for five minutes, and later for half an hour.
 - interval: 1m
   input_series:
