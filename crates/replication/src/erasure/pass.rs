@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use model::size::format_byte_size;
@@ -101,6 +102,10 @@ impl Pass {
             // Followers need these entries even if this node's own pass has ended.
             propose_entries_of_leaders(local).await?;
             while !matches!(self.stage, Stage::Done) {
+                // A shutdown waits for this thread, and most stages never await.
+                if context.stopping.load(Ordering::Relaxed) {
+                    return Err(waiting("it is stopping"));
+                }
                 report(Some(self.stage.describe().to_owned()));
                 self.stage = self.run_stage(local, is_idle).await?;
             }
