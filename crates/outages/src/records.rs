@@ -7,7 +7,7 @@
 //! | `senders/TENANT` | a recent time at which the tenant received remote write |
 //! | `other-senders/TENANT` | the same for the other protocols |
 //! | `unauthorized/TENANT` | when a sender was last rejected for lack of a role, and a sentence about it |
-//! | `unauthorized/` | the same for alerts of any tenant that had no senders of samples |
+//! | `unauthorized/` | the same for the alerts of all tenants |
 //! | `backlog/TENANT` | a [`Backlog`] |
 
 use model::seam::KeyValueStore;

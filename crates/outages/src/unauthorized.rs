@@ -13,6 +13,8 @@ use crate::Tracker;
 use crate::records;
 
 const UNAUTHORIZED_PREFIX: &str = "unauthorized/";
+/// Any client can name new tenants, so all senders of alerts share one record.
+const ALERTS_KEY: &str = UNAUTHORIZED_PREFIX;
 /// How old the record of a rejection that continues gets.
 const RECORD_INTERVAL: i64 = 5_000;
 
@@ -25,20 +27,14 @@ impl Tracker {
         let mut senders = self.rejections.unauthorized_senders(self.clock.now_ms());
         senders.sort_by_key(|it| it.last_ms);
         let latest = BTreeMap::from_iter(senders.iter().filter_map(|sender| {
-            let had_senders = self
-                .read_tenant_facts(&sender.tenant)
-                .had_senders_at
-                .is_some();
-            // Any client can name new tenants, so those share one record.
-            let name = if had_senders {
-                sender.tenant.as_str()
-            } else {
-                ""
-            };
-            (had_senders || sender.sends_alerts).then_some((name, sender))
+            if sender.sends_alerts {
+                return Some((ALERTS_KEY.to_owned(), sender));
+            }
+            self.read_tenant_facts(&sender.tenant).had_senders_at?;
+            Some((format!("{UNAUTHORIZED_PREFIX}{}", sender.tenant), sender))
         }));
-        for (name, sender) in latest {
-            let (records, key) = (&*self.records, format!("{UNAUTHORIZED_PREFIX}{name}"));
+        for (key, sender) in latest {
+            let records = &*self.records;
             let is_recorded = records::read(records, &key, None)
                 .is_some_and(|(at, _): Rejection| sender.last_ms < at + RECORD_INTERVAL);
             if is_recorded {
@@ -53,14 +49,14 @@ impl Tracker {
         }
     }
 
-    /// Returns the problem if any node has rejected a sender lately. One rejection alone is over
-    /// before the alert is due.
+    /// Returns the problem if any node has rejected a sender lately. Senders of samples retry, so
+    /// one rejection of those is over before the alert is due. A script posts its alert only once.
     pub(crate) fn find_unauthorized_senders(&self, now: i64) -> Result<Option<Problem>, Failure> {
         let (mut sentences, mut is_ongoing) = (Vec::new(), false);
         for (key, value) in self.records.list_prefix(UNAUTHORIZED_PREFIX)? {
             let (at, sentence): Rejection = records::decode(&key, &value)?;
             if now - at < UNAUTHORIZED_FOR_MS {
-                is_ongoing |= now - at < 3 * RECORD_INTERVAL;
+                is_ongoing |= key == ALERTS_KEY || now - at < 3 * RECORD_INTERVAL;
                 sentences.push(sentence);
             }
         }

@@ -76,9 +76,9 @@ fn a_rejected_sender_pages_from_any_node_if_it_sends_alerts_or_its_tenant_had_se
         Ok(())
     })?;
 
+    let (status, text) = send(node, "logs", "POST /api/v2/alerts", "[]")?;
+    ensure!(status == 503, "{status} {text}");
     eventually("the first alert of a tenant pages", || {
-        let (status, text) = send(node, "logs", "POST /api/v2/alerts", "[]")?;
-        ensure!(status == 503, "{status} {text}");
         let alerts = node.http_get("/api/v2/alerts")?.1;
         let parts = ["tenant logs", "--web.anonymous-roles=alerts"];
         ensure!(parts.iter().all(|it| alerts.contains(it)), "{alerts}");

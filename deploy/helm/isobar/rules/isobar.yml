@@ -597,11 +597,11 @@ groups:
       runbook_url: docs/operate/runbooks.md#isobarnoalertmanagers
   # An agent has no built-in alerts. Only the members of a cluster report drift.
   - alert: IsobarAgentRejectsSenders
-    expr: increase(isobar_http_authentication_failures_total{reason="no_role"}[3m]) > 0 and on (job, instance) isobar_remote_queue_samples unless on (job, instance) isobar_cluster_settings_drift
+    expr: increase(isobar_http_authentication_failures_total{reason=~"no_role|second_tenant"}[3m]) > 0 and on (job, instance) isobar_remote_queue_samples unless on (job, instance) isobar_cluster_settings_drift
     for: 5m
     labels: {severity: page}
     annotations:
-      summary: Agent {{ $labels.instance }} rejects samples from a sender without credentials
+      summary: Agent {{ $labels.instance }} rejects the samples of a sender ({{ $labels.reason }})
       runbook_url: docs/operate/runbooks.md#isobaragentrejectssenders
   - alert: IsobarJwtIssuerUnreachable
     expr: increase(isobar_jwt_key_fetch_failures_total[5m]) > 0

@@ -445,7 +445,7 @@ tests:
     exp_alerts:
     - exp_labels: {job: isobar, instance: 'agent:9090', reason: no_role, severity: page}
       exp_annotations:
-        summary: Agent agent:9090 rejects samples from a sender without credentials
+        summary: Agent agent:9090 rejects the samples of a sender (no_role)
         runbook_url: docs/operate/runbooks.md#isobaragentrejectssenders
 # An issuer is unreachable for five minutes, and later for half an hour.
 - interval: 1m
