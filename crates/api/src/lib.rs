@@ -48,7 +48,7 @@ mod single_tenant;
 mod state;
 mod write_protocol;
 
-pub use self::http::anonymous::{AnonymousRoles, is_local_host};
+pub use self::http::anonymous::{AnonymousRoles, Qualifier, is_local_host};
 pub use self::http::listen::{ClientAddress, ListenAddress, ListenLimits, serve_listeners};
 pub use self::http::operator_token::OperatorToken;
 pub use self::http::work_bounds::WorkBound;

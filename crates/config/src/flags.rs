@@ -116,7 +116,7 @@ pub struct ServeFlags {
     /// Roles that clients without credentials have in addition to `read`: any of write, alerts,
     /// silence, rules, dashboards and admin. With ADDR= in front, they apply only to that listen address,
     /// where the lifecycle and admin flags then grant nothing. With @internal at the end, they do not
-    /// apply to requests that a gateway has forwarded. May be repeated.
+    /// apply to requests that a gateway has forwarded; with @only, no other flag grants more. May be repeated.
     #[arg(long = "web.anonymous-roles", value_name = "[ADDR=]ROLES", value_parser = parse_anonymous_roles)]
     pub anonymous_roles: Vec<api::AnonymousRoles>,
     /// Accept remote write from clients without credentials on other machines.
@@ -306,8 +306,8 @@ fn parse_positive_number(text: &str) -> Result<usize, String> {
 
 /// Parses `write,silence`, `:9091=write` or `admin@internal`.
 fn parse_anonymous_roles(text: &str) -> Result<api::AnonymousRoles, String> {
-    let internal = text.strip_suffix(api::AnonymousRoles::INTERNAL_SUFFIX);
-    let text = internal.unwrap_or(text);
+    let qualifier = (api::Qualifier::ALL.into_iter()).find(|it| text.ends_with(it.suffix()));
+    let text = &text[..text.len() - qualifier.map_or(0, |it| it.suffix().len())];
     let (address, names) = match text.rsplit_once('=') {
         Some((address, names)) => (Some(parse_listen_address(address)?), names),
         None => (None, text),
@@ -320,7 +320,7 @@ fn parse_anonymous_roles(text: &str) -> Result<api::AnonymousRoles, String> {
     Ok(api::AnonymousRoles {
         address,
         roles,
-        is_internal: internal.is_some(),
+        qualifier,
     })
 }
 
@@ -450,6 +450,7 @@ mod tests {
         };
         assert_eq!(parse("write, silence").unwrap(), "write,silence");
         assert_eq!(parse(":9091=read").unwrap(), "0.0.0.0:9091=read");
+        assert_eq!(parse(":1=alerts@only").unwrap(), "0.0.0.0:1=alerts@only");
         assert_eq!(parse("[::1]:9091=admin").unwrap(), "[::1]:9091=admin");
         assert_eq!(
             parse("rules,admin@internal").unwrap(),

@@ -456,7 +456,7 @@ def check_access(program: str) -> None:
         for name in ("isobar", "isobar-query", "own"):
             assert "admin" in roles_behind(things, name), name
             assert roles_behind(things, name, is_forwarded=True) == roles, name
-        assert roles_behind(things, "alerts") == ["read", "alerts", "silence"]
+        assert roles_behind(things, "alerts") == ["read", "alerts", "silence@only"]
 
     def paths_of_senders(*flags: str) -> set[str]:
         return {path for name, _, path in entrances(render(program, *hosts, *flags)) if name == "isobar"}

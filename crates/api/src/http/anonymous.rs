@@ -32,13 +32,30 @@ pub struct AnonymousRoles {
     pub address: Option<SocketAddr>,
     /// The roles in addition to `read`.
     pub roles: Vec<Role>,
-    /// Whether a request that has come through a gateway lacks them.
-    pub is_internal: bool,
+    /// What follows the roles.
+    pub qualifier: Option<Qualifier>,
 }
 
-impl AnonymousRoles {
-    /// The end of a value whose roles are internal.
-    pub const INTERNAL_SUFFIX: &str = "@internal";
+/// Narrows a value of `--web.anonymous-roles`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Qualifier {
+    /// A request that has come through a gateway lacks the roles.
+    Internal,
+    /// None of Prometheus's flags grants more.
+    Only,
+}
+
+impl Qualifier {
+    /// Every qualifier.
+    pub const ALL: [Self; 2] = [Self::Internal, Self::Only];
+
+    /// Returns how it is written after the roles.
+    pub fn suffix(self) -> &'static str {
+        match self {
+            Self::Internal => "@internal",
+            Self::Only => "@only",
+        }
+    }
 }
 
 impl std::fmt::Display for AnonymousRoles {
@@ -47,10 +64,7 @@ impl std::fmt::Display for AnonymousRoles {
             write!(f, "{address}=")?;
         }
         f.write_str(&Vec::from_iter(self.roles.iter().map(|it| it.as_str())).join(","))?;
-        match self.is_internal {
-            true => f.write_str(Self::INTERNAL_SUFFIX),
-            false => Ok(()),
-        }
+        f.write_str(self.qualifier.map_or("", Qualifier::suffix))
     }
 }
 
@@ -71,6 +85,8 @@ pub(crate) struct Guest {
     own_address: Option<SocketAddr>,
     /// Whether the rest of the cluster requires credentials, and no flag admits guests here.
     is_locked_out: bool,
+    /// Whether the receiver flags can admit it.
+    has_flags: bool,
     /// Those of Prometheus's flags that apply to it.
     flags: PrometheusFlags,
 }
@@ -94,21 +110,23 @@ pub(super) fn admit(state: &ApiState, request: &Request) -> (Vec<Role>, Option<G
     let listener = request.extensions().get::<ListenAddress>().map(|it| it.0);
     let own_address = listener.filter(|_| values.iter().any(|it| it.address == listener));
     let is_external = is_from_gateway(request.headers());
+    let of_address = || values.iter().filter(|it| it.address == own_address);
     let granted =
-        (values.iter()).filter(|it| it.address == own_address && !(it.is_internal && is_external));
+        of_address().filter(|it| !is_external || it.qualifier != Some(Qualifier::Internal));
     let mut roles = Vec::from_iter(granted.flat_map(|it| it.roles.iter().copied()));
-    roles.push(Role::Read);
 
     let is_locked_out =
-        state.readiness.cluster_requires_credentials() && !settings.is_open_on_purpose();
+        state.readiness.cluster_requires_credentials() && !roles.contains(&Role::Read);
+    roles.push(Role::Read);
     if is_locked_out {
         roles.clear();
     }
+    let has_flags = !is_locked_out && !of_address().any(|it| it.qualifier == Some(Qualifier::Only));
     // An address with roles of its own may be published, so deletion and shutdown stay closed there.
-    let is_general = own_address.is_none() && !is_locked_out;
+    let is_general = has_flags && own_address.is_none();
     let flags = PrometheusFlags {
-        remote_write: settings.remote_write_receiver_enabled && !is_locked_out,
-        otlp: settings.otlp_receiver_enabled && !is_locked_out,
+        remote_write: settings.remote_write_receiver_enabled && has_flags,
+        otlp: settings.otlp_receiver_enabled && has_flags,
         lifecycle: settings.lifecycle_enabled && is_general,
         admin: settings.admin_enabled && is_general,
     };
@@ -117,6 +135,7 @@ pub(super) fn admit(state: &ApiState, request: &Request) -> (Vec<Role>, Option<G
         cause,
         own_address,
         is_locked_out,
+        has_flags,
     };
     (roles, Some(guest))
 }
@@ -146,10 +165,12 @@ fn why_not_local(settings: &Settings, request: &Request) -> Option<&'static str>
     }
 }
 
-/// Ingress controllers, gateways and load balancers report both the client and its protocol. The
+/// Ingress controllers, gateways and load balancers report the client and what it has asked for. The
 /// proxy of Grafana's data sources reports only the client, and a service mesh only the protocol.
 fn is_from_gateway(headers: &HeaderMap) -> bool {
-    headers.contains_key("x-forwarded-for") && headers.contains_key("x-forwarded-proto")
+    let has = |name| headers.contains_key(name);
+    has("forwarded")
+        || has("x-forwarded-for") && (has("x-forwarded-proto") || has("x-forwarded-host"))
 }
 
 fn is_set_by_proxies(name: &HeaderName) -> bool {
@@ -203,7 +224,7 @@ impl Guest {
             return ApiError::unavailable(message, RETRY_AFTER);
         }
         let role = role.as_str();
-        let flag = match (self.own_address, protocol) {
+        let flag = match (self.own_address, protocol.filter(|_| self.has_flags)) {
             (_, Some(Protocol::RemoteWrite)) => "--web.enable-remote-write-receiver".to_owned(),
             (_, Some(Protocol::Otlp)) => "--web.enable-otlp-receiver".to_owned(),
             (Some(address), _) => format!("--web.anonymous-roles={address}={role}"),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use api::web::Role;
-use api::{AnonymousRoles, ClientAddress, ListenAddress, Settings, all_http_endpoints};
+use api::{AnonymousRoles, ClientAddress, ListenAddress, Qualifier, Settings, all_http_endpoints};
 use axum::body::Body;
 use http::Request;
 use tokio::sync::OnceCell;
@@ -80,7 +80,7 @@ fn grant(address: Option<SocketAddr>, role: Role) -> AnonymousRoles {
     AnonymousRoles {
         address,
         roles: vec![role],
-        is_internal: false,
+        qualifier: None,
     }
 }
 
@@ -275,7 +275,7 @@ async fn internal_roles_do_not_reach_through_a_gateway() {
     const PROTOCOL: (&str, &str) = ("x-forwarded-proto", "https");
     let address = LISTENER.parse().ok();
     let internal = AnonymousRoles {
-        is_internal: true,
+        qualifier: Some(Qualifier::Internal),
         ..grant(address, Role::Admin)
     };
     let server = server(Settings {
@@ -288,17 +288,42 @@ async fn internal_roles_do_not_reach_through_a_gateway() {
     for headers in pod_grafana_and_mesh {
         assert_administrator(&server, Client { headers, ..REMOTE }).await;
     }
-    let outsider = Client {
-        headers: &[CLIENT, PROTOCOL],
-        ..REMOTE
+    let gateways: [&[(&str, &str)]; 3] = [
+        &[CLIENT, PROTOCOL],
+        &[CLIENT, ("x-forwarded-host", "isobar.example")],
+        &[("forwarded", "for=203.0.113.1;proto=https")],
+    ];
+    for headers in gateways {
+        assert_access(&server, Client { headers, ..REMOTE }, &["/api/v2/alerts"]).await;
+    }
+}
+
+#[tokio::test]
+async fn no_flag_adds_to_the_only_roles_of_an_address() {
+    let only = AnonymousRoles {
+        qualifier: Some(Qualifier::Only),
+        ..grant(LISTENER.parse().ok(), Role::Alerts)
     };
-    assert_access(&server, outsider, &["/api/v2/alerts"]).await;
+    let server = server(Settings {
+        anonymous_roles: vec![only],
+        ..with_prometheus_flags()
+    });
+    assert_access(&server, REMOTE, &["/api/v2/alerts"]).await;
+    let rejection = send(&server, REMOTE, "POST", "/api/v1/write").await;
+    assert!(
+        rejection
+            .body_text()
+            .contains("--web.anonymous-roles=0.0.0.0:9090=write")
+    );
 }
 
 #[tokio::test]
 async fn a_node_without_the_credentials_of_its_cluster_serves_only_local_clients() {
     let server = server(Settings {
-        anonymous_roles: vec![grant(None, Role::Silence)],
+        anonymous_roles: vec![
+            grant(None, Role::Silence),
+            grant("0.0.0.0:1".parse().ok(), Role::Read),
+        ],
         ..with_prometheus_flags()
     });
     server.readiness.set_cluster_requires_credentials(true);

@@ -608,7 +608,7 @@ pub(crate) fn build_test_server_with_settings(settings: Settings, config: query:
     let anonymous_roles = vec![api::AnonymousRoles {
         address: None,
         roles: vec![api::web::Role::Admin],
-        is_internal: false,
+        qualifier: None,
     }];
     let settings = Settings {
         anonymous_roles,

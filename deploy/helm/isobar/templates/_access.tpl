@@ -9,7 +9,7 @@ upgrade, including those that have only one listener, under that name. Everythin
 {{- $external := prepend ((.Values.web).externalRoles | default list) "read" | uniq | toJson -}}
 - {name: internal, port: 9090, roles: {{ $external }}, internalRoles: [admin]}
 - {name: http, port: 9092, roles: {{ $external }}}
-- {name: alertmanager, port: 9093, roles: [read, alerts, silence]}
+- {name: alertmanager, port: 9093, roles: [read, alerts, silence], qualifier: "@only"}
 {{- end }}
 
 {{/* An HTTP port of a Service: (list $ name number access). The access is internal, external or alertmanager. */}}

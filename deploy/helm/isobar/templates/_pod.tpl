@@ -39,7 +39,7 @@ spec:
     - --storage.tsdb.path=/var/lib/isobar/data
     {{- range $listeners }}
     - --web.listen-address=:{{ .port }}
-    - --web.anonymous-roles=:{{ .port }}={{ join "," .roles }}
+    - --web.anonymous-roles=:{{ .port }}={{ join "," .roles }}{{ .qualifier | default "" }}
     {{- if .internalRoles }}
     - --web.anonymous-roles=:{{ .port }}={{ join "," .internalRoles }}@internal
     {{- end }}
