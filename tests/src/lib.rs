@@ -18,6 +18,7 @@
 //!   bodies as third-party clients do. `block_writer` writes Prometheus blocks, and `endpoints`
 //!   lists a node's HTTP endpoints.
 //! - `production` runs six nodes with all features enabled, secured by `tls`.
+//! - `stored_state` is the installation whose archives in `tests/stored` have every kind of state.
 //!
 //! Tests that need root or a tool declare it through [`testkit::has_test_prerequisites`]. They
 //! print why they are skipped, or fail if `REQUIRE_TIERS` names their tier.
@@ -48,6 +49,7 @@ pub mod scenario;
 pub mod scrape_targets;
 pub mod simulated_cluster;
 pub mod sink;
+pub mod stored_state;
 pub mod three_nodes;
 pub mod tls;
 pub mod trace;

@@ -21,3 +21,4 @@ mod scrape_shards;
 mod security_guides;
 mod slos;
 mod statefulset;
+mod stored_state;
