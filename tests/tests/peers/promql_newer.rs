@@ -195,78 +195,76 @@ fn is_approximately_equal(a: f64, b: f64) -> bool {
     (a - b).abs() <= 1e-9 * a.abs().max(b.abs()).max(1e-3)
 }
 
-/// Returns the known reason, if any, why Prometheus 3.14 differs from 3.16 or from Isobar for
-/// `query` in the way described by `difference`. All reasons are explained in
-/// `docs/reference/promql.md`.
-fn reason_for_known_difference_from_prometheus(
-    query: &str,
-    difference: &str,
-) -> Option<&'static str> {
-    let query_contains_any = |names: &[&str]| names.iter().any(|name| query.contains(name));
-    let lacks_error =
-        difference.starts_with("error: ours None") && is_error_about_duplicates(difference);
-    if (lacks_error || difference.starts_with("notes: only ours []")) && may_leave_out_series(query)
-    {
-        return Some("series without a partner are not read");
-    }
-    if difference.starts_with("notes") {
-        return match () {
-            () if difference.contains("sort is ineffective") => {
-                Some("whether sorting is ineffective")
-            }
-            () if difference.contains("(1:1)") => Some("the position of a subquery"),
-            () if difference.contains("custom buckets") => {
-                Some("custom buckets of which only count and sum are used")
-            }
-            () if difference.contains("quantile value should be") => {
-                Some("which of many annotations are shown")
-            }
-            () if difference.contains("incompatible sample types") => {
-                Some("all kinds of a step, or the last")
-            }
-            () if query_contains_any(&["histogram_quantiles"]) => {
-                Some("annotations of histogram_quantiles")
-            }
-            () => None,
+/// The difference between the responses to a query.
+struct Difference<'a> {
+    query: &'a str,
+    text: &'a str,
+    ours: &'a QueryResponse,
+    theirs: &'a QueryResponse,
+}
+
+/// A known difference, and whether it explains the one that was found.
+type Excuse = (&'static str, fn(&Difference<'_>) -> bool);
+
+/// The default queries must need each of these.
+const EXCUSES: [Excuse; 7] = [
+    ("series without a partner are not read", |it| {
+        let lacks_error =
+            it.text.starts_with("error: ours None") && is_error_about_duplicates(it.text);
+        (lacks_error || it.text.starts_with("notes: only ours []"))
+            && may_leave_out_series(it.query)
+    }),
+    ("whether sorting is ineffective", |it| {
+        it.are_all_annotations_about("sort is ineffective")
+    }),
+    (
+        "custom buckets of which only count and sum are used",
+        |it| it.are_all_annotations_about("custom buckets"),
+    ),
+    ("the position of a subquery", |it| {
+        let without_positions = |response: &QueryResponse| {
+            let annotations = response.annotations.iter();
+            BTreeSet::from_iter(
+                annotations.map(|it| it.rsplit_once(" (").map_or(&**it, |it| it.0).to_owned()),
+            )
         };
+        it.text.starts_with("notes")
+            && it.text.contains("(1:1)")
+            && without_positions(it.ours) == without_positions(it.theirs)
+    }),
+    ("which of equal values is taken", |it| {
+        let selects = ["topk", "bottomk"];
+        // Behind another operator, the values no longer show whether there was a tie.
+        let is_outermost = selects.iter().any(|name| it.query.starts_with(name));
+        it.is_of_values_in(&selects)
+            && (!is_outermost || sorted_values(it.ours) == sorted_values(it.theirs))
+    }),
+    ("which series limitk takes", |it| {
+        it.is_of_values_in(&["limitk"])
+    }),
+    ("the last digit of a label", |it| {
+        it.is_of_values_in(&["count_values"]) && it.query.contains('^')
+    }),
+];
+
+impl Difference<'_> {
+    fn are_all_annotations_about(&self, topic: &str) -> bool {
+        let mut different = (self.ours.annotations).symmetric_difference(&self.theirs.annotations);
+        self.text.starts_with("notes") && different.all(|it| it.contains(topic))
     }
 
-    match () {
-        () if difference.ends_with("(more than its count)") => {
-            Some("a bucket that is counted twice")
-        }
-        () if query_contains_any(&["topk", "bottomk", "limitk"]) => {
-            Some("which of equal values is taken")
-        }
-        () if query_contains_any(&["info("]) => Some("info() of series without identifying labels"),
-        () if query_contains_any(&["histogram_fraction"]) => Some("fractions of custom buckets"),
-        () if query_contains_any(&["quantile", "mad_over_time"]) => {
-            Some("quantiles beside infinities and NaN")
-        }
-        () if query_contains_any(&["clamp"]) => Some("clamp with NaN"),
-        () if query_contains_any(&["count_values"])
-            && query_contains_any(&["^", "avg", "stddev"]) =>
-        {
-            Some("the last digit of a label")
-        }
-        () => None,
+    fn is_of_values_in(&self, names: &[&str]) -> bool {
+        self.text.starts_with("value") && names.iter().any(|name| self.query.contains(name))
     }
 }
 
-/// Whether the buckets of the histogram at `timestamp` add up to more than its count.
-fn buckets_exceed_count(points: &BTreeMap<(i64, String), f64>, timestamp: i64) -> bool {
-    let components = |bucket: bool| {
-        let at_timestamp = points.iter().filter(|((at, _), _)| *at == timestamp);
-        at_timestamp.filter(move |((_, name), _)| {
-            if bucket {
-                name.contains(' ')
-            } else {
-                name == "count"
-            }
-        })
-    };
-    let count: f64 = components(false).map(|(_, count)| count).sum();
-    components(true).map(|(_, bucket)| bucket).sum::<f64>() > count * (1.0 + 1e-9)
+/// Returns the timestamps and rounded values of all points, without their series.
+fn sorted_values(response: &QueryResponse) -> Vec<(i64, String)> {
+    let points = response.points.values().flatten();
+    let mut values =
+        Vec::from_iter(points.map(|((time, _), value)| (*time, format!("{:.8e}", value + 0.0))));
+    values.sort();
+    values
 }
 
 /// Describes the first difference between two responses, if any.
@@ -298,13 +296,8 @@ fn first_difference_between_query_responses(
             match (a.get(point), b.get(point)) {
                 (Some(a), Some(b)) if is_approximately_equal(*a, *b) => {}
                 (x, y) => {
-                    let suffix = if buckets_exceed_count(b, point.0) {
-                        " (more than its count)"
-                    } else {
-                        ""
-                    };
                     return Some(format!(
-                        "value: {labels} {point:?}: ours {x:?}, theirs {y:?}{suffix}"
+                        "value: {labels} {point:?}: ours {x:?}, theirs {y:?}"
                     ));
                 }
             }
@@ -417,8 +410,14 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             if let Some(difference) =
                 first_difference_between_query_responses(&our_response, &their_response)
             {
-                match reason_for_known_difference_from_prometheus(&text, &difference) {
-                    Some(reason) => *explained.entry(reason).or_default() += 1,
+                let found = Difference {
+                    query: &text,
+                    text: &difference,
+                    ours: &our_response,
+                    theirs: &their_response,
+                };
+                match EXCUSES.iter().find(|(_, explains)| explains(&found)) {
+                    Some((reason, _)) => *explained.entry(reason).or_default() += 1,
                     None => {
                         different.push(format!("{text}   (seed {seed}, {times})\n    {difference}"))
                     }
@@ -437,6 +436,13 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             different.len(),
             different.join("\n")
         );
+    }
+    let mut unused = EXCUSES
+        .iter()
+        .map(|it| it.0)
+        .filter(|it| !explained.contains_key(it));
+    if let Some(reason) = unused.next().filter(|_| (count, first_seed) == (400, 1)) {
+        bail!("no query needs the excuse {reason:?}");
     }
     ensure!(
         (failed + empty) * 2 < usize::try_from(count)?,
