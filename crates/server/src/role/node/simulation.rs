@@ -46,8 +46,8 @@ const SIMULATION: Simulation = Simulation {
     package: "isobar",
     test: "role::node::simulation::no_page_is_lost_or_false",
     seeds: 8,
-    // The last three have each kind of slow disk.
-    regression_seeds: &[300, 18, 114, 242],
+    // All but the first have the kinds of fault that the usual seeds lack.
+    regression_seeds: &[300, 18, 114, 242, 10, 35],
     simulate,
 };
 
@@ -91,7 +91,7 @@ fn no_page_is_lost_or_false() {
     let Some(events) = SIMULATION.run_seeds() else {
         return;
     };
-    let faults = [Fault::StopAll, Fault::RollingRestart].map(|fault| format!("{fault:?}"));
+    let faults = Fault::ALL.map(|fault| format!("{fault:?}"));
     for event in faults.iter().map(String::as_str).chain(checks::EVENTS) {
         assert!(events.get(event) > Some(&0), "no run had: {event}");
     }

@@ -99,7 +99,9 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
         let fault_end = period.end;
         let period = &match fault {
             // The others take over, and the node's return disturbs nothing.
-            Fault::OneSlowDisk | Fault::OneHungDisk => period.start..period.start + DETECTION_TIME,
+            Fault::OneSlowDisk | Fault::OneHungDisk | Fault::CrashOne | Fault::OneWrongClock => {
+                period.start..period.start + DETECTION_TIME
+            }
             _ => period.clone(),
         };
         let recovered_at = period.end + RECOVERY_TIME;

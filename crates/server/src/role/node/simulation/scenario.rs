@@ -58,6 +58,26 @@ pub(super) enum Fault {
 }
 
 impl Fault {
+    pub(super) const ALL: [Self; 17] = [
+        Self::StopAll,
+        Self::CrashAll,
+        Self::Suspend,
+        Self::ClockBack,
+        Self::RollingRestart,
+        Self::CrashOne,
+        Self::OneWrongClock,
+        Self::QuorumLost,
+        Self::StorageAway,
+        Self::DisksFull,
+        Self::ScrapersDie,
+        Self::ScrapersCutOff,
+        Self::RuleNodeDies,
+        Self::OneSlowDisk,
+        Self::OneHungDisk,
+        Self::AllDisksSlow,
+        Self::DisksHang,
+    ];
+
     fn possible_in(topology: &[&str], has_slow_disks: bool) -> Vec<Self> {
         let mut faults = vec![Self::StopAll, Self::CrashAll, Self::DisksFull];
         faults.extend([Self::AllDisksSlow, Self::DisksHang]);
