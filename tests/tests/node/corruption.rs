@@ -359,8 +359,8 @@ fn salvage_leaves_intact_data_alone_and_creates_no_directory() -> Result<()> {
     Ok(())
 }
 
-/// Returns a write request for 250 series with 200 samples each up to `now`. The values are
-/// incompressible, so that the database has many blocks.
+/// Returns a write request for 250 series with 200 samples each in the second before `now`. The
+/// values are incompressible, so that the database has many blocks.
 fn incompressible_write_request(name: &str, now: i64) -> Vec<u8> {
     let mut random = Random::new(7);
     let mut batch = Vec::new();
@@ -371,34 +371,33 @@ fn incompressible_write_request(name: &str, now: i64) -> Vec<u8> {
             ("instance", &instance.to_string()),
         ]);
         for step in 0..200 {
-            series = series.with_float(now - 3_000_000 + step * 15_000, random.next_u53() as f64);
+            series = series.with_float(now - now % 1000 - 1000 + step, random.next_u53() as f64);
         }
         batch.push(series);
     }
     encode_remote_write_v2(&batch)
 }
 
-#[test]
-fn a_database_that_detects_corruption_rejects_writes_and_reports_it() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let data = dir.path().join("data");
+/// Stores the metric `m`, corrupts a block of its samples, and returns their time. A start reads the
+/// first block of each shard and day, so there is only one of each.
+fn create_data_dir_with_corrupt_samples(data: &Path) -> Result<i64> {
     let now = SystemClock::new().now_ms();
-    let node = Node::start(&data, NO_CONFIG)?;
-    ensure!(
-        send_write_request(
-            &mut node.client(),
-            Version::V2,
-            None,
-            &incompressible_write_request("m", now)
-        )?
-        .status
-            == 204
-    );
+    let node = Node::start(data, &[NO_CONFIG, &["--cluster.shards=1"]].concat())?;
+    let body = incompressible_write_request("m", now);
+    ensure!(send_write_request(&mut node.client(), Version::V2, None, &body)?.status == 204);
     ensure!(node.stop()?.0.success());
     flip_bit(
         &largest_file(&data.join("db"), |name| name.ends_with(".sst"))?,
         |bytes| bytes.len() / 2,
     )?;
+    Ok(now)
+}
+
+#[test]
+fn a_database_that_detects_corruption_rejects_writes_and_reports_it() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
+    let now = create_data_dir_with_corrupt_samples(&data)?;
 
     // Keep writing new SST files until a compaction includes the corrupt file.
     let mut node = Node::start(&data, &[NO_CONFIG, &["--web.enable-admin-api"]].concat())?;
@@ -476,23 +475,7 @@ fn a_database_that_detects_corruption_rejects_writes_and_reports_it() -> Result<
 fn salvage_skips_unreadable_parts_of_the_database() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
-    let node = Node::start(&data, NO_CONFIG)?;
-    let now = SystemClock::new().now_ms();
-    ensure!(
-        send_write_request(
-            &mut node.client(),
-            Version::V2,
-            None,
-            &incompressible_write_request("m", now)
-        )?
-        .status
-            == 204
-    );
-    ensure!(node.stop()?.0.success());
-    flip_bit(
-        &largest_file(&data.join("db"), |name| name.ends_with(".sst"))?,
-        |bytes| bytes.len() / 2,
-    )?;
+    let now = create_data_dir_with_corrupt_samples(&data)?;
 
     let count_samples =
         |node: &Node| node.query_value("sum(count_over_time(m[1h]))", Some(now as f64 / 1e3));
