@@ -239,6 +239,12 @@ impl RaftLogStorage<Types> for GroupLog {
             voted_for: leader.voted_for,
             committed: vote.is_committed(),
         };
+        debug_assert!(
+            self.durable_vote.is_none_or(|(term, _)| term <= vote.term),
+            "{:?}: the term falls from {:?} to {vote:?}",
+            self.group,
+            self.durable_vote
+        );
         let (callback, wait) = new_flush_callback();
         self.log
             .save_vote(self.group, vote, callback)
@@ -295,13 +301,19 @@ impl RaftLogStorage<Types> for GroupLog {
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {
+        let from = last.map_or(0, |last| last.index() + 1);
+        debug_assert!(
+            !self.log.group_state(self.group).is_ok_and(|state| {
+                [state.committed, state.last]
+                    .iter()
+                    .all(|id| id.is_some_and(|it| it.index >= from))
+            }),
+            "{:?}: the committed entry {from} is truncated",
+            self.group
+        );
         let (callback, wait) = new_flush_callback();
         self.log
-            .truncate(
-                self.group,
-                last.map_or(0, |last| last.index() + 1),
-                callback,
-            )
+            .truncate(self.group, from, callback)
             .map_err(to_io_error)?;
         wait.await
     }

@@ -63,20 +63,23 @@ impl Group {
             self.state_machine(),
         );
 
+        // The log is read first, because the durable state only grows.
+        let first = self.log.group_state(self.id).ok().map(|state| state.first);
         let durable = self.state_machine().durable_applied_state()?;
         let Some(durable) = durable.last else {
             return Ok(());
         };
+        debug_assert!(
+            first <= Some(durable.index() + 1),
+            "{}: the log begins at {first:?}, but only {durable} is durable",
+            self.name
+        );
         let upto = match self.min_matched_index() {
             _ if force => durable.index(),
             Some(matched) => durable.index().min(matched),
             None => return Ok(()),
         };
-        if self
-            .log
-            .group_state(self.id)
-            .is_ok_and(|state| state.first > upto)
-        {
+        if first > Some(upto) {
             return Ok(());
         }
 

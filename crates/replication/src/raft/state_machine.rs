@@ -107,6 +107,22 @@ impl RaftStateMachine<Types> for StateMachine {
                 }
             }
 
+            // A fetched snapshot may be ahead of what openraft has applied, so entries can repeat.
+            debug_assert!(
+                matches!(self.target, Target::Meta(_))
+                    || chunk.front().is_none_or(|(entry, _)| {
+                        entry.log_id().index() <= self.mark.last.map_or(0, |it| it.index() + 1)
+                    }),
+                "group {}: entries after {:?} are skipped",
+                self.group_id,
+                self.mark.last
+            );
+            debug_assert!(
+                (chunk.iter()).is_sorted_by(|(a, _), (b, _)| a.log_id() < b.log_id()),
+                "group {}: entries are applied out of order",
+                self.group_id
+            );
+
             let is_durable = |(entry, _): &EntryResponder<Types>| {
                 (self.log).is_entry_durable(GroupId(self.group_id), to_wal_log_id(&entry.log_id()))
             };
