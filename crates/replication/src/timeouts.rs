@@ -10,6 +10,8 @@ use std::time::Duration;
 /// The minimum and maximum supported round-trip time.
 pub(crate) const ROUND_TRIP_RANGE: (Duration, Duration) =
     (Duration::from_millis(15), Duration::from_secs(2));
+/// How long a vote may take: a voter is hung after an fsync of half as long, and may need two.
+pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The intervals and timeouts of a cluster. The values in the field comments are the defaults, for
 /// round trips of up to 150 ms.
@@ -20,8 +22,8 @@ pub(crate) struct Timeouts {
     /// How long the response to a heartbeat may take: 550 ms. An overloaded node responds late, and
     /// its leaders could accept no writes if late responses did not count.
     pub(crate) heartbeat_timeout: Duration,
-    /// The minimum and maximum time that a member waits for its leader before it campaigns: 0.6 to
-    /// 1 s. The maximum is also how long a leader relies on a quorum's acknowledgement.
+    /// The minimum and maximum time that a member waits before it campaigns, once its leader's
+    /// lease has expired: 0.6 to 1 s. The maximum is also the length of that lease.
     pub(crate) election: (Duration, Duration),
     /// A member counts as alive if it has responded to its leader within this time: 1 s.
     pub(crate) liveness_window: Duration,

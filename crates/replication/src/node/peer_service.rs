@@ -96,23 +96,10 @@ impl LocalShards {
                 let is_deferred = group
                     .lazy_commit
                     .try_defer_commit_notification(&mut request);
-                let (is_heartbeat, vote, previous) = (
-                    request.entries.is_empty(),
-                    request.vote,
-                    request.prev_log_id,
-                );
                 let last = request.last_log_id();
-                let is_delayed_by_disk = async {
-                    tokio::time::sleep(self.context.raft.timeouts.heartbeat / 2).await;
-                    self.context.log.sync_progress().1
-                        && !self.context.health().of(self.context.node).is_hung()
-                        && group.can_acknowledge_heartbeat(&vote, previous.as_ref())
-                };
-                let response = tokio::select! {
-                    biased;
-                    response = raft.append_entries(request) => AppendResponse::from_result(&response.map_err(|error| failed(&error))?, last),
-                    true = is_delayed_by_disk, if is_heartbeat => AppendResponse::Success,
-                };
+                let response = raft.append_entries(request).await;
+                let response =
+                    AppendResponse::from_result(&response.map_err(|it| failed(&it))?, last);
                 // If this follower defers applying the leader's commit index, do not record that
                 // index. Bounded-staleness reads wait until the recorded index is applied, so they
                 // would hang if the leader were never heard from again.
@@ -206,10 +193,7 @@ impl PeerService for PeerHandler {
     ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let parts = self.node_components_unless_stopping()?;
-            let is_term_check = message.first() == Some(&term_check::REQUEST_TAG);
-            #[cfg(test)]
-            let is_term_check = is_term_check && !parts.context.config.is_previous_version;
-            if is_term_check {
+            if message.first() == Some(&term_check::REQUEST_TAG) {
                 return term_check::respond_to_term_check(
                     &parts.context.log,
                     &message,

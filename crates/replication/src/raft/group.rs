@@ -132,10 +132,11 @@ pub(crate) fn raft_config(
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: name.to_owned(),
-        // `raft::heartbeat` sends the heartbeats. openraft still derives their timeout from this
-        // interval.
+        // `raft::heartbeat` triggers the heartbeats of all groups at once.
         enable_heartbeat: false,
-        heartbeat_interval: ms(timeouts.heartbeat_timeout),
+        heartbeat_interval: ms(timeouts.heartbeat),
+        // Slightly less than an interval, so that the previous heartbeat itself does not count.
+        heartbeat_min_interval: Some(ms(timeouts.heartbeat * 7 / 8)),
         election_timeout_min: ms(timeouts.election.0),
         election_timeout_max: ms(timeouts.election.1),
         // Disable openraft's automatic snapshots, which carry no data here. Isobar triggers

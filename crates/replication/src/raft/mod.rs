@@ -24,7 +24,6 @@ pub(crate) mod log_store;
 pub(crate) mod network;
 pub(crate) mod participation;
 pub(crate) mod purge;
-mod runtime;
 #[cfg(feature = "seeded_bugs")]
 pub(crate) mod seeded_bugs;
 pub(crate) mod state_machine;

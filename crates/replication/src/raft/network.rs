@@ -28,7 +28,6 @@ use tokio::time::Instant;
 use super::commit_announcement::CommitAnnouncements;
 use super::lazy_replication::LazyReplication;
 use super::participation::Participation;
-use super::runtime::VOTE_TIMEOUT;
 use crate::health::Health;
 use crate::peer_calls::PeerCalls;
 use crate::raft::full_disks::FullDisks;
@@ -36,7 +35,7 @@ use crate::raft::purge::ForcedPurges;
 use crate::raft::state_machine::VirtualSnapshot;
 use crate::raft::types::{Peer, RaftLogId, RaftVote, Types};
 use crate::raft::wire::{self, Message, RaftResponse};
-use crate::timeouts::Timeouts;
+use crate::timeouts::{Timeouts, VOTE_TIMEOUT};
 
 /// The minimum assumed throughput to a peer's disk, in bytes per second. Append timeouts grow with
 /// the size at this rate, so that entries still get across a slow link. Heartbeats distinguish a
@@ -191,7 +190,7 @@ impl RaftNetworkV2<Types> for Connection {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> AppendOutcome {
         let (previous, last) = (request.prev_log_id, request.last_log_id());
         let has_entries = !request.entries.is_empty();
@@ -226,7 +225,7 @@ impl RaftNetworkV2<Types> for Connection {
             0 if !self.is_for_entries => (
                 Lane::Control,
                 self.record_heartbeat_and_check_if_periodic(),
-                option.hard_ttl(),
+                self.network.timeouts.heartbeat_timeout,
             ),
             0..=MAX_CONTROL_LANE_BYTES => (Lane::Control, false, self.append_timeout(bytes)),
             _ => (Lane::Data, false, self.append_timeout(bytes)),

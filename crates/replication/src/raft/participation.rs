@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::runtime::VOTE_TIMEOUT;
+use crate::timeouts::VOTE_TIMEOUT;
 
 #[derive(Debug, Default)]
 pub(crate) struct Participation {

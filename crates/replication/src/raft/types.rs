@@ -51,7 +51,6 @@ openraft::declare_raft_types!(
         Node = Peer,
         Term = u64,
         LeaderId = leader_id_std::LeaderId<Self::Term, Self::NodeId>,
-        AsyncRuntime = super::runtime::RaftRuntime,
 );
 
 pub(crate) type RaftLogId = openraft::type_config::alias::LogIdOf<Types>;
