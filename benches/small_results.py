@@ -214,14 +214,14 @@ def short_lived_pods(day: int, rng: random.Random) -> Iterator[bytes]:
 def days() -> None:
     start, rng = MIDNIGHT - 30 * DAY, random.Random(3)
     sealing = "--storage.seal-delay=10s"
-    with isobar(sealing) as own, isobar(f"{sealing} --storage.format=6") as old, victoria() as peer:
+    with isobar(sealing) as own, victoria() as peer:
         for day in range(start, MIDNIGHT, DAY):
             hourly = b"".join(encode_sample(it, 1) for it in range(day, day + DAY, HOUR))
-            write([own, old, peer], [encode_labels({"__name__": "up", "job": "db", "instance": "db"}) + hourly])
-            write([own, old, peer], short_lived_pods(day, rng))
+            write([own, peer], [encode_labels({"__name__": "up", "job": "db", "instance": "db"}) + hourly])
+            write([own, peer], short_lived_pods(day, rng))
         peer.request("/internal/force_flush")
-        wait_until("the days are sealed", lambda: all(is_sealed(it, 30) for it in (own, old)))
-        for server in (own, old, peer):
+        wait_until("the days are sealed", lambda: is_sealed(own, 30))
+        for server in (own, peer):
             server.wait_until_idle()
 
         month = {"start": start // 1000, "end": MIDNIGHT // 1000}
@@ -230,14 +230,6 @@ def days() -> None:
             sys.exit(f"the series is missing: {graphs}")
         name = "one series over 30 days among 50,000 a day, first request: CPU ms"
         report(name, graphs[0][0], "VictoriaMetrics", graphs[1][0])
-
-        for server in (own, old):
-            server.measure("labels", **month)
-        # The graph has loaded some of what the names need, so its bytes are included.
-        loaded = [it.metric("isobar_storage_loaded_index_bytes_total") / 1e6 for it in (own, old)]
-        report("that series and the label names of these days: MB of indexes read", loaded[0], "data format 6", loaded[1])
-        sizes = [it.metric("isobar_storage_day_file_bytes") / 1e6 for it in (own, old)]
-        report("the files of these days, with two samples per series: MB", sizes[0], "data format 6", sizes[1])
 
 
 def is_sealed(server: Server, day_count: int) -> bool:

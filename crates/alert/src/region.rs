@@ -5,8 +5,7 @@ pub trait RegionName: Send + Sync {
     /// Returns the name by which links select this cluster's alerts.
     fn for_links(&self) -> Option<String>;
 
-    /// Returns the name for the keys of new incidents. It must be `None` while the lease can move to
-    /// a node that would end them under Alertmanager's keys.
+    /// Returns the name for the keys of new incidents.
     fn for_incident_keys(&self) -> Option<String>;
 }
 

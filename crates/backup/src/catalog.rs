@@ -86,7 +86,7 @@ impl Catalog {
     }
 
     fn sort_oldest_first(&mut self) {
-        // Backups written by earlier versions have no sequence number. Each is ordered before the
+        // A backup without a sequence number is ordered before the
         // first numbered backup that lists it as a predecessor.
         let mut successors = BTreeMap::new();
         for CatalogEntry { header, .. } in &self.backups {

@@ -17,9 +17,7 @@ use serde::{Deserialize, Serialize};
 use storage::FileId;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The version of a manifest whose groups share day files.
-const SHARED_FILES_VERSION: u32 = 2;
-/// The newest version of manifests, which marks a backup of data format 7.
+/// The version of the manifests that are written.
 pub(crate) const VERSION: u32 = 3;
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const GROUPS: &str = "groups";
@@ -30,8 +28,7 @@ pub(crate) const PART_BYTES: u64 = 16 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     version: u32,
-    /// The checksum of the manifest's text, computed with this field empty. Earlier Isobar versions
-    /// did not write a checksum.
+    /// The checksum of the manifest's text, computed with this field empty. It may be missing.
     #[serde(default)]
     checksum: String,
     #[serde(flatten)]
@@ -39,7 +36,7 @@ pub(crate) struct Manifest {
     pub(crate) groups: Vec<GroupManifest>,
 }
 
-/// The manifest fields that order a backup relative to other backups. Earlier Isobar versions wrote
+/// The manifest fields that order a backup relative to other backups. A stored manifest may have
 /// only the cluster id.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header {
@@ -51,7 +48,7 @@ pub(crate) struct Header {
     /// the same sequence number.
     #[serde(default)]
     pub(crate) running_predecessors: usize,
-    /// The names of the backups without a sequence number (written by earlier versions) that
+    /// The names of the backups without a sequence number that
     /// existed when this backup began.
     #[serde(default)]
     pub(crate) unnumbered_predecessors: Vec<String>,
@@ -282,21 +279,11 @@ impl GroupManifest {
 impl Manifest {
     pub(crate) fn new(header: Header) -> Self {
         Self {
-            version: 1,
+            version: VERSION,
             checksum: String::new(),
             header,
             groups: Vec::new(),
         }
-    }
-
-    /// Makes versions before data format 7 reject the backup, if it `has_series_times`.
-    pub(crate) fn with_series_times(self, has_series_times: bool) -> Self {
-        let version = if has_series_times {
-            VERSION
-        } else {
-            self.version
-        };
-        Self { version, ..self }
     }
 
     /// Returns each content once.
@@ -307,9 +294,6 @@ impl Manifest {
     }
 
     pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {
-        if (self.groups.iter()).any(|group| !group.stored_with.is_empty()) {
-            self.version = self.version.max(SHARED_FILES_VERSION);
-        }
         self.checksum.clear();
         self.checksum = compute_manifest_checksum(&serde_json::to_string_pretty(&self)?);
         serde_json::to_vec_pretty(&self)

@@ -37,14 +37,12 @@ const EXPIRED_SUFFIX: &str = ".expired";
 const FINISHED_SUFFIX: &str = ".finished";
 /// Ends the key of an object whose modification time reveals the time of the storage's clock.
 const CLOCK_PROBE_SUFFIX: &str = "clock-probe";
-/// The key suffix of marker objects. Earlier Isobar versions delete no objects while any key has
-/// this suffix.
+/// The key suffix of marker objects.
 const MARKER_SUFFIX: &str = ".running";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
-    /// The process is backing up the cluster with this id. Earlier Isobar versions do not record
-    /// the id.
+    /// The process is backing up the cluster with this id, if the marker names one.
     Backup(Option<String>),
     /// The process is restoring the backup with this name.
     Restore(String),

@@ -128,8 +128,8 @@ impl Repository {
                     used.extend(manifest.day_files_and_snapshot_records());
                 }
                 // Delete no objects, because a corrupt backup manifest may reference any of them
-                // and may still be recoverable: the read may have been faulty, or an intact earlier
-                // version may exist.
+                // and may still be recoverable: the read may have been faulty, or the bucket may keep
+                // an intact version of the object.
                 StoredManifest::Corrupt { reason, .. } => {
                     tracing::warn!(
                         key = backup_manifest_key(&name),

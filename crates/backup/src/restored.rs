@@ -18,8 +18,8 @@ pub(crate) fn record_backup_name(dir: &Path, name: &str) -> Result<(), Failure> 
         .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))
 }
 
-/// Returns the start of the backup from which `dir` was restored, in ms. Snapshots and directories
-/// that earlier versions restored have none.
+/// Returns the start of the backup from which `dir` was restored, in ms. Returns `None` if `dir`
+/// does not name one, as a snapshot does not.
 pub fn read_start_of_restored_backup(dir: &Path) -> io::Result<Option<i64>> {
     let name = match std::fs::read_to_string(dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

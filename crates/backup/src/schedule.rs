@@ -216,7 +216,7 @@ impl BackupScheduler {
             .unwrap_or(0);
         let last = match self.replication.backup_destination()? {
             Some(recorded) if recorded == identity => return Ok(last),
-            // Earlier Isobar versions recorded the time of the last backup but not its destination.
+            // The time of the last backup may be recorded without its destination.
             // Trust that time only if the current destination contains backups.
             None if last != 0
                 && !Repository::open_or_create(destination)?

@@ -125,8 +125,6 @@ impl BackupSource for MockCluster {
             Ok(BackupPlan {
                 cluster_id: self.id.to_owned(),
                 groups: vec![0],
-                may_share_day_files: true,
-                may_have_series_times: false,
             })
         })
     }
@@ -302,7 +300,7 @@ async fn backup_repository_rejects_another_cluster_even_if_its_only_manifest_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn backups_are_ordered_despite_wrong_clocks_and_earlier_versions() {
+async fn backups_are_ordered_despite_wrong_clocks_and_missing_sequence_numbers() {
     let repository = new_test_repository(0);
     let mut names = Vec::new();
     for (now_ms, unnumbered) in [

@@ -65,12 +65,7 @@ pub async fn create_backup(
     verify_fraction: f64,
     on_progress: &mut OnProgress<'_>,
 ) -> Result<CompleteBackup, Failure> {
-    let BackupPlan {
-        cluster_id,
-        groups,
-        may_share_day_files,
-        may_have_series_times,
-    } = source.fetch_cluster_identity_and_raft_groups().await?;
+    let BackupPlan { cluster_id, groups } = source.fetch_cluster_identity_and_raft_groups().await?;
     let name = format!(
         "{}-{:08x}",
         manifest::backup_name_prefix(now_ms),
@@ -105,7 +100,7 @@ pub async fn create_backup(
             marker: &marker,
             verifier,
             corrupt: HashSet::new(),
-            shared: may_share_day_files.then(HashMap::new),
+            shared: HashMap::new(),
             requests: JoinSet::new(),
             progress: BackupProgress {
                 name,
@@ -115,10 +110,7 @@ pub async fn create_backup(
             on_progress,
         };
         upload
-            .upload_raft_groups_and_manifest(
-                Manifest::new(header).with_series_times(may_have_series_times),
-                groups,
-            )
+            .upload_raft_groups_and_manifest(Manifest::new(header), groups)
             .await?;
         Ok(CompleteBackup {
             progress: upload.progress,
@@ -172,7 +164,7 @@ struct Upload<'a, 'p> {
     corrupt: HashSet<Content>,
     /// The day files that any group has stored, each with that group. After a split, several shards
     /// have the same file. `None` if each group must have its own copies.
-    shared: Option<HashMap<FileId, u64>>,
+    shared: HashMap<FileId, u64>,
     /// The uploads in flight. Each returns the number of bytes written.
     requests: JoinSet<Result<u64, Failure>>,
     progress: BackupProgress,
@@ -250,18 +242,15 @@ impl Upload<'_, '_> {
         Ok(())
     }
 
-    /// Of several copies, which earlier versions have made, it takes that of the lowest group, so that
+    /// Of several copies, it takes that of the lowest group, so that
     /// pruning deletes the others.
     async fn find_shared_day_files(&mut self) -> Result<(), Failure> {
-        let Some(shared) = &mut self.shared else {
-            return Ok(());
-        };
         let stored = self.repository.list_objects(GROUPS).await?;
         for key in stored.keys() {
             if let Some((content @ Content::DayFile(group, id), 0)) = Content::from_object_key(key)
                 && content.is_completely_stored(&stored)
             {
-                let lowest = shared.entry(id).or_insert(group);
+                let lowest = self.shared.entry(id).or_insert(group);
                 *lowest = group.min(*lowest);
             }
         }
@@ -270,7 +259,7 @@ impl Upload<'_, '_> {
 
     /// Returns the group in whose directory the day file `id` of `group` is, or is to be.
     fn directory_of(&self, group: u64, id: FileId) -> u64 {
-        let other = self.shared.as_ref().and_then(|shared| shared.get(&id));
+        let other = self.shared.get(&id);
         other.copied().unwrap_or(group)
     }
 
@@ -405,7 +394,7 @@ impl Upload<'_, '_> {
                 }
                 (uploaded, _) => {
                     let uploaded = uploaded?;
-                    (self.shared.iter_mut()).for_each(|shared| shared.extend(uploaded.day_files()));
+                    self.shared.extend(uploaded.day_files());
                     return Ok(uploaded);
                 }
             }
@@ -434,7 +423,7 @@ impl Upload<'_, '_> {
                 Some(offset) => Some(partially_received_file_hash(content.content_hash(), offset)),
             }
         });
-        let shared = self.shared.iter().flatten().filter(|(id, other)| {
+        let shared = self.shared.iter().filter(|(id, other)| {
             **other != group && !self.corrupt.contains(&Content::DayFile(**other, **id))
         });
         let shared = shared.filter(|_| group != Subject::Meta.raft_group_number());

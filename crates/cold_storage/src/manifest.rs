@@ -207,8 +207,7 @@ async fn query_inventories(
         }
     }
     let take = |shard| {
-        let reason =
-            || format!("the leader of shard {shard} is unreachable, or runs an earlier version");
+        let reason = || format!("the leader of shard {shard} is unreachable");
         found.remove(shard).ok_or_else(|| unavailable(reason()))
     };
     outline.shards.iter().map(take).collect()

@@ -70,7 +70,6 @@ async fn move_files(
         return Ok(0);
     }
     if let Some(objects) = replication.restored_cold_objects()? {
-        replication.upgrade_to_cold_data_format().await?;
         catalog.add_objects(&objects).await?;
         return replication.forget_restored_cold_objects().map(|()| 0);
     }
@@ -187,10 +186,9 @@ impl Mover<'_> {
         failures.into_iter().next().map_or(Ok(moved), Err)
     }
 
-    /// Checks the data format and the bucket, once per pass.
+    /// Checks the bucket, once per pass.
     async fn prepare_for_uploads(&self) -> Result<(), Failure> {
         let prepare = || async {
-            self.cold.replication.upgrade_to_cold_data_format().await?;
             marker::read_or_create_marker(&self.catalog, self.client)
                 .await
                 .map(drop)

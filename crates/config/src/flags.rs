@@ -91,9 +91,8 @@ pub struct ServeFlags {
     /// move to cold storage scale with it.
     #[arg(long = "storage.maintenance-interval", value_name = "DURATION", default_value = "10s", value_parser = parse_maintenance_interval)]
     pub maintenance_interval: Millis,
-    /// Newest data format that this node agrees to. While any node has that of an earlier version,
-    /// an upgraded cluster can be rolled back to it.
-    #[arg(long = "storage.format", value_name = "N", default_value = "7", value_parser = clap::value_parser!(u32).range(2..=7))]
+    /// Data format that this node writes. Only 7 is accepted.
+    #[arg(long = "storage.format", value_name = "N", default_value = "7", value_parser = parse_storage_format)]
     pub storage_format: u32,
     /// Caches, buffers and thread pools.
     #[command(flatten)]
@@ -269,6 +268,11 @@ fn parse_timer_flag(text: &str) -> Result<Millis, String> {
         Millis(..1000) => Err("must be at least 1s".to_owned()),
         period => Ok(period),
     }
+}
+
+fn parse_storage_format(text: &str) -> Result<u32, &'static str> {
+    (text.parse().ok().filter(|format| *format == 7))
+        .ok_or("only format 7 is written; read docs/operate/upgrades.md, and remove this flag")
 }
 
 /// Retention relies on frequent checks to notice a full disk or a jump of the clock.

@@ -37,7 +37,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    async fn new(name: &str) -> (Self, TcpListener) {
+    pub(crate) async fn new(name: &str) -> (Self, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         (
@@ -50,7 +50,11 @@ impl Site {
         )
     }
 
-    fn node_config(&self, join: &[String], bootstrap_expect: usize) -> ReplicationConfig {
+    pub(crate) fn node_config(
+        &self,
+        join: &[String],
+        bootstrap_expect: usize,
+    ) -> ReplicationConfig {
         ReplicationConfig {
             node_name: self.name.clone(),
             join: join.to_vec(),
@@ -64,6 +68,13 @@ impl Site {
         listener: TcpListener,
         config: ReplicationConfig,
     ) -> Arc<Replication> {
+        Self::try_start_node(listener, config).await.unwrap()
+    }
+
+    pub(crate) async fn try_start_node(
+        listener: TcpListener,
+        config: ReplicationConfig,
+    ) -> Result<Arc<Replication>, crate::ReplicationError> {
         let advertise = listener.local_addr().unwrap().to_string();
         let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
         let peering = Peering {
@@ -75,9 +86,7 @@ impl Site {
             replace: false,
         };
         let clock = Arc::new(SystemClock::new());
-        Replication::open(config, peering, clock, &mut Registry::default())
-            .await
-            .unwrap()
+        Replication::open(config, peering, clock, &mut Registry::default()).await
     }
 
     /// Starts the node again from its data directory, listening on a new port.
@@ -92,7 +101,7 @@ impl Site {
     }
 }
 
-async fn wait_until_ready(nodes: &[&Arc<Replication>]) {
+pub(crate) async fn wait_until_ready(nodes: &[&Arc<Replication>]) {
     for node in nodes {
         eventually_async("a node is ready", async || node.is_caught_up()).await;
     }
@@ -273,52 +282,44 @@ fn three_nodes_bootstrap_once_and_all_accept_writes() {
 }
 
 #[test]
-fn reads_of_many_shards_share_their_confirmation_unless_peers_are_of_the_previous_version() {
+fn reads_of_many_shards_share_their_confirmation() {
     use model::seam::{ReadLevel, ShardReader as _};
     const SHARDS: u32 = 24;
-    for has_old_peers in [false, true] {
-        run_async_test(async move {
-            let (_sites, _, nodes) = start_three_nodes_with(3, |config| ReplicationConfig {
-                shards: SHARDS,
-                is_previous_version: has_old_peers,
-                ..config
-            })
-            .await;
-            let shards = nodes[0].shard_map().load().all_shards();
-            for shard in &shards {
-                write_test_batch_with_retry(&nodes[0], *shard, 2, 0).await;
-                let samples = read_shard_samples_with_retry(&nodes[1], *shard).await;
-                assert_eq!(samples, expected_samples(2, 1));
-            }
+    run_async_test(async {
+        let (_sites, _, nodes) = start_three_nodes_with(3, |config| ReplicationConfig {
+            shards: SHARDS,
+            ..config
+        })
+        .await;
+        let shards = nodes[0].shard_map().load().all_shards();
+        for shard in &shards {
+            write_test_batch_with_retry(&nodes[0], *shard, 2, 0).await;
+            let samples = read_shard_samples_with_retry(&nodes[1], *shard).await;
+            assert_eq!(samples, expected_samples(2, 1));
+        }
 
-            let probes = || -> u64 {
-                let metrics = nodes.iter().map(|node| &node.parts.context.metrics);
-                metrics.map(|metrics| metrics.read_probes.get()).sum()
-            };
-            // An election or a slow response adds probes, so the read is repeated.
-            eventually_async(
-                "a read of all shards takes the expected probes",
-                async || {
-                    let before = probes();
-                    let reads = shards
-                        .iter()
-                        .map(|shard| nodes[1].snapshot(*shard, ReadLevel::Linearizable));
-                    let is_read = futures::future::try_join_all(reads).await.is_ok();
-                    let expected = if has_old_peers {
-                        u64::from(SHARDS)..=u64::MAX
-                    } else {
-                        1..=6
-                    };
-                    is_read && expected.contains(&(probes() - before))
-                },
-            )
-            .await;
+        let probes = || -> u64 {
+            let metrics = nodes.iter().map(|node| &node.parts.context.metrics);
+            metrics.map(|metrics| metrics.read_probes.get()).sum()
+        };
+        // An election or a slow response adds probes, so the read is repeated.
+        eventually_async(
+            "a read of all shards takes the expected probes",
+            async || {
+                let before = probes();
+                let reads = shards
+                    .iter()
+                    .map(|shard| nodes[1].snapshot(*shard, ReadLevel::Linearizable));
+                let is_read = futures::future::try_join_all(reads).await.is_ok();
+                is_read && (1..=6).contains(&(probes() - before))
+            },
+        )
+        .await;
 
-            for node in nodes {
-                node.shutdown().await.unwrap();
-            }
-        });
-    }
+        for node in nodes {
+            node.shutdown().await.unwrap();
+        }
+    });
 }
 
 #[test]

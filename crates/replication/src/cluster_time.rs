@@ -116,8 +116,7 @@ impl AgreedClock {
             }
             let sent = self.monotonic_ms();
             let timeout = context.raft.timeouts.rpc_timeout;
-            // An unreachable member is reported elsewhere, and one of an earlier version knows
-            // only the request for its wall clock.
+            // An unreachable member is reported elsewhere.
             let Ok(Response::Clock(time)) = context.send_request(node, request, timeout).await
             else {
                 return None;

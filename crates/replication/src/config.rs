@@ -8,20 +8,8 @@ use std::time::Duration;
 use storage::log::LogConfig;
 use storage::{SelectorTable, StoreConfig};
 
-/// The format that adds day files, the retirement of sources (the series of one target) and
-/// retention rules to format 2.
-pub const DAY_FILE_DATA_FORMAT: u32 = 3;
-/// The format with skeletons of day files. A cluster needs it only when it uses cold storage.
-pub const COLD_DATA_FORMAT: u32 = 4;
-/// The format with shards that were split. A cluster needs it from its first split on.
-pub const SPLIT_DATA_FORMAT: u32 = 5;
-/// The format with pending day files and adopted objects. Only a cluster that was restored in the
-/// background, or recovered from its bucket, needs it.
-pub const RESTORE_DATA_FORMAT: u32 = 6;
-/// The format whose indexes have the times of each series, and are stored in blocks or segments.
-pub const SERIES_TIMES_DATA_FORMAT: u32 = 7;
-/// The newest format that this version reads.
-pub const NEWEST_DATA_FORMAT: u32 = SERIES_TIMES_DATA_FORMAT;
+/// The format of data directories, backups and messages that this binary writes.
+pub const DATA_FORMAT: u32 = 7;
 
 /// The source of the shared secret with which nodes prove that they belong to the cluster.
 #[derive(Clone, Default)]
@@ -178,9 +166,6 @@ pub struct ReplicationConfig {
     /// Whether the WAL size limit `log_bytes` is lowered to 5 % of the file system, though not
     /// below its default value. Default false.
     pub log_follows_disk: bool,
-    /// `--storage.format`: the newest data format that this node accepts. Default
-    /// [`NEWEST_DATA_FORMAT`].
-    pub format: u32,
     /// Whether cold storage is enabled at the start, so that `retention-size` deletes nothing.
     /// Default false.
     pub uses_cold_storage: bool,
@@ -200,9 +185,6 @@ pub struct ReplicationConfig {
     pub log: LogConfig,
     /// The settings of the `storage` crate's store.
     pub store: StoreConfig,
-    /// Whether the node simulates the previous release of Isobar, for tests of upgrades.
-    #[cfg(test)]
-    pub(crate) is_previous_version: bool,
     /// The size of a simulated disk in bytes; 0 = the real file system.
     #[cfg(test)]
     pub(crate) simulated_disk: std::sync::Arc<std::sync::atomic::AtomicU64>,
@@ -246,7 +228,6 @@ impl Default for ReplicationConfig {
             flush_bytes: 64 << 20,
             log_bytes: 512 << 20,
             log_follows_disk: false,
-            format: NEWEST_DATA_FORMAT,
             uses_cold_storage: false,
             retention_rules: SelectorTable::default(),
             settings: BTreeMap::new(),
@@ -254,8 +235,6 @@ impl Default for ReplicationConfig {
             apply_threads: 2,
             log: LogConfig::default(),
             store: StoreConfig::default(),
-            #[cfg(test)]
-            is_previous_version: false,
             #[cfg(test)]
             simulated_disk: std::sync::Arc::default(),
         }

@@ -108,6 +108,7 @@ mod erasure;
 #[doc(hidden)]
 pub mod fuzz;
 mod health;
+mod legacy;
 mod maintenance;
 mod membership;
 mod memory;

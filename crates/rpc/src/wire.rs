@@ -14,7 +14,7 @@ pub struct Call {
     /// How long the caller waits for the response.
     #[prost(uint32, tag = "5")]
     pub limit_ms: u32,
-    /// The origin of the batch of a write. It is not in `body`, which older nodes would then fail to decode.
+    /// The origin of the batch of a write.
     #[prost(uint32, tag = "6")]
     pub origin: u32,
 }

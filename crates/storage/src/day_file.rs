@@ -66,11 +66,11 @@ pub(crate) use write::DayWriter;
 /// The file name suffix of a complete day file.
 pub(crate) const SUFFIX: &str = ".day";
 const VERSION: u8 = 1;
-/// The version of the file record of a skeleton, which exists from data format 4 on.
+/// The version of the file record of a skeleton.
 const COLD_RECORD_VERSION: u8 = 2;
-/// The version of the record of an inherited file, which exists from data format 5 on.
+/// The version of the record of an inherited file.
 const INHERITED_RECORD_VERSION: u8 = 3;
-/// The version of the record of a pending file, which exists from data format 6 on.
+/// The version of the record of a pending file.
 const PENDING_RECORD_VERSION: u8 = 4;
 
 /// Locates a series within a shard: the id of its source (usually a scrape target), its slot

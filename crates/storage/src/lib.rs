@@ -68,6 +68,7 @@ pub mod head;
 mod histogram_sum;
 pub mod index;
 pub mod kv;
+pub mod legacy;
 pub mod log;
 mod memory_charge;
 pub mod meta;

@@ -170,6 +170,11 @@ pub struct Store {
 }
 
 impl Store {
+    #[cfg(test)]
+    pub(crate) fn enable_day_files(&self) {
+        self.shared.compaction.test_writes.set_day_files(true);
+    }
+
     /// Opens or creates the database in `dir`, which the caller has locked.
     pub fn open(
         dir: &Path,
@@ -231,21 +236,6 @@ impl Store {
 
     fn shard_load_lock(&self, shard: ShardId) -> Arc<Mutex<()>> {
         Arc::clone(self.load_locks.lock().entry(shard).or_default())
-    }
-
-    /// Enables writing completed days to day files. Versions before data format 3 cannot read such
-    /// files.
-    pub fn enable_day_files(&self) {
-        self.shared
-            .compaction
-            .writes_day_files
-            .store(true, Ordering::Relaxed);
-    }
-
-    /// Enables storing the times of each series in indexes, and the indexes of day files in blocks.
-    /// Versions before data format 7 can read neither.
-    pub fn enable_series_times(&self) {
-        (self.shared.compaction.writes_series_times).store(true, Ordering::Relaxed);
     }
 
     /// Returns the bucket and the cache from which cold day files are read.

@@ -181,8 +181,7 @@ impl<'a> Packer<'a> {
         Ok(())
     }
 
-    /// Sends the list of the snapshot's day files. Sends nothing if there are none, which keeps the
-    /// transfer compatible with data format 2.
+    /// Sends the list of the snapshot's day files. Sends nothing if there are none.
     pub(crate) fn send_day_file_list(&mut self, files: &[FileId]) {
         if self.wants_more && !files.is_empty() {
             let mut body = vec![FILES];
@@ -280,11 +279,6 @@ impl IncomingState {
     /// can skip.
     pub fn hashes_of_received_snapshot_data(&self) -> Vec<u128> {
         self.staged.iter().chain(&self.files).copied().collect()
-    }
-
-    /// Whether the snapshot staging directory holds any day file (a file with samples of one day).
-    pub fn has_day_files(&self) -> bool {
-        !self.files.is_empty()
     }
 
     /// Resets the progress so that a new snapshot transfer can begin. The staged pieces are kept

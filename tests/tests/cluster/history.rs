@@ -1,5 +1,4 @@
-//! Tests real processes with several days of samples: sealing into day files, the switch of the
-//! storage format, retention rules, backups and cold storage.
+//! Tests real processes with several days of samples: sealing into day files, retention rules, backups and cold storage.
 
 mod backup;
 mod cold;
@@ -16,7 +15,7 @@ use anyhow::{Result, ensure};
 use support::*;
 use testkit::node::Node;
 use testkit::power::{self, Disk};
-use tests::cluster::{self, poll_healthy};
+use tests::cluster;
 use tests::three_nodes;
 
 #[test]
@@ -28,12 +27,12 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
     let mut disk = Disk::new(1024)?;
     let history = History::new(8);
     let data = disk.mount_point().join("data");
-    let node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
+    let node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     history.write_samples(&node)?;
     history.delete_ten_minutes_of_samples(&node, 3)?;
     let before = history.run_range_queries(&node)?;
     node.stop()?;
-    ensure!(day_file_names(&data).is_empty() && data_format_of_dir(&data)? == 2);
+    ensure!(day_file_names(&data).is_empty());
 
     for cut in 0..4 {
         let mut node = Node::spawn(&data, &[NO_CONFIG, TWO_SHARDS])?;
@@ -41,10 +40,7 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
         disk.cut_power(node.pid())?;
         drop(node);
         disk.remount()?;
-        ensure!(
-            data_format_of_dir(&data)? == 7 && !day_file_names(&data).is_empty(),
-            "after cut {cut}"
-        );
+        ensure!(!day_file_names(&data).is_empty(), "after cut {cut}");
     }
 
     let mut node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
@@ -66,37 +62,14 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
 }
 
 #[test]
-fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result<()> {
+fn replicas_write_identical_day_files_and_get_a_lost_one_back() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let (mut nodes, mut address) =
-        three_nodes::start_cluster(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
+    let flags = [TWO_SHARDS, QUICK_SEALING, QUICK_MAINTENANCE];
+    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &flags)?;
     history.write_samples(&nodes[0])?;
     let before = history.run_range_queries(&nodes[0])?;
     let data = ["a", "b", "c"].map(|name| dir.path().join(name));
-
-    for name in ["c", "b", "a"] {
-        ensure!(
-            cluster::run_cluster_command(&nodes[0], &["status"])?.contains("--storage.format=2")
-        );
-        for data in &data {
-            ensure!(
-                day_file_names(data).is_empty() && data_format_of_dir(data)? == 2,
-                "before {name} was upgraded"
-            );
-        }
-        nodes.remove(2).stop()?;
-        let (mut node, peer_address) = three_nodes::spawn_node_of_three_node_cluster(
-            dir.path(),
-            name,
-            Some(&address),
-            &[TWO_SHARDS, QUICK_SEALING, QUICK_MAINTENANCE],
-        )?;
-        node.wait_until_ready()?;
-        node.wait_for_some("the cluster is healthy", poll_healthy)?;
-        nodes.insert(0, node);
-        address = peer_address;
-    }
 
     for (node, data) in nodes.iter_mut().zip(&data) {
         wait_for_day_file_count(node, data, 6)?;
@@ -108,13 +81,8 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
     // A replica that has lost a day file is rebuilt from the other replicas.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
-    let mut node = three_nodes::spawn_node_of_three_node_cluster(
-        dir.path(),
-        "c",
-        Some(&address),
-        &[TWO_SHARDS, QUICK_SEALING, QUICK_MAINTENANCE],
-    )?
-    .0;
+    let mut node =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &flags)?.0;
     node.wait_until_ready()?;
     node.wait_for_some("the file is back", |_| {
         Ok((day_file_names(&data[2]) == files).then_some(()))
@@ -123,87 +91,6 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
         history
             .verify_query_results_unchanged(node, &before)
             .map(Some)
-    })?;
-
-    // The flag cannot undo the switch, so it must not keep a new node out.
-    for (name, roles) in [
-        ("stateless", Some("--role=scrape,rule,alert")),
-        ("new", None),
-    ] {
-        let flags = Vec::from_iter(roles.into_iter().chain([OLD_FORMAT]));
-        let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(
-            dir.path(),
-            name,
-            Some(&address),
-            &flags,
-        )?;
-        node.wait_until_ready()?;
-        nodes.push(node);
-    }
-    Ok(())
-}
-
-#[test]
-fn replicas_that_seal_on_both_sides_of_the_switch_to_format_7_agree_and_repair() -> Result<()> {
-    const HELD: &str = "--storage.format=6";
-    let (dir, history) = (tempfile::tempdir()?, History::new(3));
-    let (mut nodes, mut address) = three_nodes::start_cluster(dir.path(), &[TWO_SHARDS, HELD])?;
-    let data = ["a", "b", "c"].map(|name| dir.path().join(name));
-    let mut start = |name: &str, flags: &[&str]| {
-        let flags = [flags, &[TWO_SHARDS, QUICK_MAINTENANCE]].concat();
-        let (mut node, peer_address) = three_nodes::spawn_node_of_three_node_cluster(
-            dir.path(),
-            name,
-            Some(&address),
-            &flags,
-        )?;
-        node.wait_until_ready()?;
-        node.wait_for_some("the cluster is healthy", poll_healthy)?;
-        if name == "b" {
-            address = peer_address;
-        }
-        anyhow::Ok(node)
-    };
-
-    for name in ["a", "b"] {
-        nodes.remove(0).stop()?;
-        nodes.push(start(name, &[QUICK_SEALING])?);
-    }
-    let status = cluster::run_cluster_command(&nodes[0], &["status"])?;
-    ensure!(status.contains("accept data format 7: c"), "{status}");
-    nodes.remove(0).stop()?;
-    history.write_samples(&nodes[0])?;
-    let before = history.run_range_queries(&nodes[0])?;
-    for (node, data) in nodes.iter_mut().zip(&data) {
-        wait_for_day_file_count(node, data, 6)?;
-        ensure!(data_format_of_dir(data)? == 3);
-    }
-
-    // With the default delay, it does not seal the last day yet.
-    let mut last = start("c", &[])?;
-    last.wait_for_some("the format is switched", |_| {
-        Ok((data_format_of_dir(&data[2])? == 7).then_some(()))
-    })?;
-    last.stop()?;
-    let mut last = start("c", &[QUICK_SEALING])?;
-    wait_for_day_file_count(&mut last, &data[2], 6)?;
-    let [old, also_old, new] = data.each_ref().map(|data| {
-        let mut names = day_file_names(data).into_iter();
-        names
-            .find(|name| name.contains(&history.date(2)))
-            .unwrap_or_default()
-    });
-    ensure!(old == also_old && old != new, "{old} {also_old} {new}");
-    for node in nodes.iter().chain([&last]) {
-        history.verify_query_results_unchanged(node, &before)?;
-    }
-
-    // No other replica has this file, so the whole replica is rebuilt from theirs.
-    last.stop()?;
-    std::fs::remove_file(data[2].join("db/days").join(&new))?;
-    start("c", &[QUICK_SEALING])?.wait_for_some("the day is back", |node| {
-        ensure!(day_file_names(&data[2]).contains(&old));
-        (history.verify_query_results_unchanged(node, &before)).map(Some)
     })
 }
 

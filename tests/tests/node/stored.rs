@@ -1,4 +1,4 @@
-//! Data directories of earlier versions open without loss: the same queries return the same results
+//! Data directories of every format open without loss: the same queries return the same results
 //! after a start, after a flush and another start, and from every node of a cluster.
 //!
 //! The directories are in `tests/stored`, whose README describes them. `ISOBAR_STORED_DIR` may name
@@ -183,7 +183,7 @@ fn past_days_are_converted_to_day_files_in_the_background() -> Result<()> {
 }
 
 #[test]
-fn backups_of_earlier_versions_restore() -> Result<()> {
+fn backups_of_every_format_restore() -> Result<()> {
     let mut restored = 0;
     for results in recorded_query_result_files_of_all_versions()? {
         if !data_dir_archive_path(&results, "backup")?.try_exists()? {

@@ -76,8 +76,9 @@ async fn serve_raft_groups_to_back_up(
         *out += &serde_json::json!({
             "clusterId": plan.cluster_id,
             "groups": plan.groups,
-            "mayShareDayFiles": plan.may_share_day_files,
-            "mayHaveSeriesTimes": plan.may_have_series_times,
+            // The backup command of d66c025c chooses the version of the manifest by these.
+            "mayShareDayFiles": true,
+            "mayHaveSeriesTimes": true,
         })
         .to_string()
     }))

@@ -266,8 +266,6 @@ impl model::seam::BackupSource for Storage {
             Ok(model::seam::BackupPlan {
                 cluster_id: "1".into(),
                 groups: vec![0],
-                may_share_day_files: true,
-                may_have_series_times: false,
             })
         })
     }

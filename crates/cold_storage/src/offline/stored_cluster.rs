@@ -190,7 +190,7 @@ fn describe_manifest(id: u64, manifest: &Manifest) -> String {
 
 fn no_manifest_error(client: &BucketClient, key: &str) -> Failure {
     Failure::invalid(format!(
-        "{} has no {key}. Check the bucket and the prefix. A cluster writes it while it has cold days, but versions before data format 6 did not",
+        "{} has no {key}. Check the bucket and the prefix. A cluster writes it while it has cold days",
         client.name()
     ))
 }

@@ -11,10 +11,6 @@ pub struct BackupPlan {
     pub cluster_id: String,
     /// The Raft groups: 0 is the meta group, n + 1 is shard n.
     pub groups: Vec<u64>,
-    /// Whether all members can read a backup whose shards share day files.
-    pub may_share_day_files: bool,
-    /// Whether the data may have format 7, which earlier versions would take for corrupt.
-    pub may_have_series_times: bool,
 }
 
 /// A stream of the pieces of a snapshot transfer, in the encoding that the storage format

@@ -3,7 +3,7 @@
 //! Every node stores every entry, and each evaluation of a rule group changes a record twice. Beyond
 //! a rate, the leader therefore collects such commands and proposes them as one. It decides each
 //! against its own table, on condition that the table is unchanged when the entry is applied. The
-//! entry is an ordinary command, so nodes of all versions apply it.
+//! entry is an ordinary command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

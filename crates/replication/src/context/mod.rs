@@ -22,8 +22,8 @@ use crate::data_dir::{DataDir, random_nonzero_id};
 use crate::disk_guard::DiskGuard;
 use crate::error::RETRY_AFTER;
 use crate::health::Health;
+use crate::legacy::MemberFormats;
 use crate::memory::NodeMemory;
-use crate::messages::legacy_status::request_status;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::members::{
@@ -104,6 +104,7 @@ pub(crate) struct Context {
     /// The entries that this node publishes in its member record: the cluster settings that its
     /// flags request, its role and its capabilities.
     pub(crate) published_settings: Mutex<BTreeMap<String, String>>,
+    pub(crate) member_formats: MemberFormats,
     /// The retention rules in this node's configuration.
     pub(crate) retention_rules: Mutex<storage::SelectorTable>,
     /// The warnings of the last retention check.
@@ -154,12 +155,6 @@ impl Context {
             build_node_config_for_member_record(&config, config.settings.clone());
         published_settings.extend(retention_rules_fingerprint_setting(&config.retention_rules));
         published_settings.extend(crate::node::cold::published_entry(config.uses_cold_storage));
-        #[cfg(test)]
-        let published_settings = if config.is_previous_version {
-            config.settings.clone()
-        } else {
-            published_settings
-        };
 
         let name = match &config.node_name {
             name if name.is_empty() => format!("{:016x}", node.0),
@@ -205,6 +200,7 @@ impl Context {
             cluster: ArcSwapOption::empty(),
             shard_map: Arc::new(ArcSwap::from_pointee(placeholder_map)),
             published_settings: Mutex::new(published_settings),
+            member_formats: MemberFormats::default(),
             config_mismatches: Mutex::default(),
             notes: Mutex::default(),
             waiting_reason: Mutex::new("starting".to_owned()),
@@ -430,9 +426,7 @@ impl Context {
             .filter(|meta| meta.participation.is_bypassed())?;
         for node in self.reachable_members() {
             let timeout = self.raft.timeouts.rpc_timeout;
-            let send =
-                |request: Request| async move { self.send_request(node, &request, timeout).await };
-            if let Ok(response) = request_status(send).await
+            if let Ok(response) = self.send_request(node, &Request::Status, timeout).await
                 && let Some((status, member)) =
                     response.node_status().zip(cluster.members.get(&node))
                 && status
@@ -593,12 +587,12 @@ impl Context {
         kind: AdmissionKind,
     ) -> Result<(), Failure> {
         let cluster = self.cluster.load();
-        let Some(cluster) = cluster
-            .as_ref()
-            .filter(|cluster| !cluster.members.contains_key(&from))
-        else {
+        let Some(cluster) = cluster.as_ref() else {
             return Ok(());
         };
+        if let Some(member) = cluster.members.get(&from) {
+            return self.member_formats.admit(from, member);
+        }
 
         if let Some(name) = cluster.removed.get(&from) {
             let reason = format!("node {name} ({from}) was removed from the cluster or replaced");

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use model::{Code, Failure, NodeId, Reason};
+use model::{Code, Failure, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::state::CoordinationState;
@@ -108,9 +108,7 @@ impl Coordinator {
             pending.clear();
             for (node, failure) in outcomes.into_iter().flatten() {
                 let name = context.node_name(node);
-                // An earlier version cannot confirm, and loads the change in the background.
-                let is_earlier_version = failure.reason == Some(Reason::NoHandler);
-                if is_earlier_version || !required.contains(&node) {
+                if !required.contains(&node) {
                     context.metrics.unconfirmed_changes.inc();
                     tracing::info!(node = %name, handler, error = %failure, "a node has not confirmed a change, and loads it later");
                 } else if failure.code == Code::Invalid || Instant::now() >= deadline {

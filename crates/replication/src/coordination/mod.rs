@@ -20,7 +20,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::message_markers::{NO_LEASE_HOLDER, NO_RESPONDER};
 use model::seam::{BoxFuture, Clock as _};
 use model::{Failure, NodeId, Reason};
 use parking_lot::{Mutex, RwLock};
@@ -588,8 +587,11 @@ impl Coordinator {
         request: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
         let no_holder = || {
-            Failure::unavailable(format!("{NO_LEASE_HOLDER} {name:?}"), RETRY_AFTER)
-                .with_reason(Reason::NoLeaseHolder)
+            Failure::unavailable(
+                format!("no node currently holds the lease {name:?}"),
+                RETRY_AFTER,
+            )
+            .with_reason(Reason::NoLeaseHolder)
         };
         self.send_request_to_node(
             self.lease_holder(name).ok_or_else(no_holder)?,
@@ -645,7 +647,7 @@ async fn dispatch_request_to_named_handler(
     let handler = state.handlers.read().get(name).cloned();
     let no_handler = || {
         Failure::unavailable(
-            format!("this node {NO_RESPONDER} {name:?} just now"),
+            format!("this node currently has no handler for {name:?}"),
             RETRY_AFTER,
         )
         .with_reason(Reason::NoHandler)

@@ -314,10 +314,6 @@ impl Responder for Loader {
             *self.1.lock() = self.0.get(b"version")?;
             match &request[..] {
                 b"invalid" => Err(Failure::invalid("a bad value")),
-                b"old" => {
-                    Err(Failure::unavailable(NO_RESPONDER, RETRY_AFTER)
-                        .with_reason(Reason::NoHandler))
-                }
                 _ => Ok(Vec::new()),
             }
         })
@@ -353,10 +349,6 @@ fn confirmed_change_is_in_force_whichever_node_made_it() {
             };
             activate(b"").await.unwrap();
             assert_eq!(*loader.1.lock(), write.1);
-            let unconfirmed = &node.parts.context.metrics.unconfirmed_changes;
-            let before = unconfirmed.get();
-            activate(b"old").await.unwrap();
-            assert!(unconfirmed.get() > before);
             let failure = activate(b"invalid").await.unwrap_err();
             assert_eq!(failure.code, model::Code::Unavailable, "{failure}");
 
@@ -365,6 +357,14 @@ fn confirmed_change_is_in_force_whichever_node_made_it() {
             let cluster = node.parts.context.cluster_state().unwrap();
             assert_eq!(cluster.settings.values["retention"], value);
         }
+
+        // The failure of a node that does not act on the change is only counted.
+        let unconfirmed = &nodes[1].parts.context.metrics.unconfirmed_changes;
+        let (before, coordinator) = (unconfirmed.get(), nodes[1].coordinator());
+        let activated =
+            coordinator.activate_change(b"version", "load", b"invalid", ActingNodes::Local);
+        activated.await.unwrap();
+        assert!(unconfirmed.get() > before);
         for node in nodes {
             node.shutdown().await.unwrap();
         }

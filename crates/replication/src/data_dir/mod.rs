@@ -30,13 +30,13 @@ use crate::ReplicationError;
 use crate::meta::members::Member;
 
 pub(crate) mod corruption;
-mod node_file;
+pub(crate) mod node_file;
 mod renewal;
 pub(crate) mod salvaged;
 pub(crate) mod secret;
 
 pub(crate) use node_file::write_identity_to_node_file;
-use node_file::{OLD_FORMAT, creation_time_ns, read_node_file, write_node_file};
+use node_file::{creation_time_ns, read_node_file, write_node_file};
 
 /// The cluster name if none is configured.
 const DEFAULT_CLUSTER_NAME: &str = "isobar";
@@ -121,13 +121,14 @@ pub(crate) struct DataDirHistory {
 #[derive(Debug)]
 pub struct DataDir {
     dir: PathBuf,
-    /// The contents of the NODE file: identity, history and data format.
-    node_file: Mutex<(Identity, DataDirHistory, u32)>,
+    /// The contents of the NODE file: identity and history.
+    node_file: Mutex<(Identity, DataDirHistory)>,
     _lock: DirectoryLock,
 }
 
 impl DataDir {
-    /// Opens `dir`, initializing it if it is missing or empty, and increments its age counter.
+    /// Opens `dir`, initializing it if it is missing or empty, increments its age counter, and
+    /// marks it with this binary's data format.
     /// `cluster_name` is the configured name, if any. Rejects a directory that is in use, belongs
     /// to another cluster or a newer version, or holds Prometheus blocks.
     pub fn open(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
@@ -187,8 +188,8 @@ impl DataDir {
         let lock = lock_data_dir(dir)?;
         delete_reserve_file_if_disk_full(dir)?;
 
-        let (identity, history, format) = match read_node_file(dir)? {
-            Some((stored, history, format)) => {
+        let (identity, history) = match read_node_file(dir)? {
+            Some((stored, history, _)) => {
                 // Sync the file system, because a copied directory may still be only in the page
                 // cache. A power cut could then lose parts of it after this node has cast votes or
                 // acknowledged entries that rely on them.
@@ -201,11 +202,7 @@ impl DataDir {
                         ReplicationError::io(dir_name(), "sync to disk")(error.into())
                     })?;
                 }
-                (
-                    reconcile_cluster_name(dir, stored, cluster_name)?,
-                    history,
-                    format,
-                )
+                (reconcile_cluster_name(dir, stored, cluster_name)?, history)
             }
             None => {
                 reject_data_without_node_file(dir)?;
@@ -215,7 +212,7 @@ impl DataDir {
                     node: NodeId(random_nonzero_id()),
                     membership: MembershipState::Empty,
                 };
-                (identity, DataDirHistory::default(), OLD_FORMAT)
+                (identity, DataDirHistory::default())
             }
         };
 
@@ -223,10 +220,10 @@ impl DataDir {
             age: history.age + 1,
             ..history
         };
-        write_node_file(dir, &identity, history, format)?;
+        write_node_file(dir, &identity, history)?;
         let data_dir = Self {
             dir: dir.to_path_buf(),
-            node_file: Mutex::new((identity, history, format)),
+            node_file: Mutex::new((identity, history)),
             _lock: lock,
         };
         remove_partial_snapshots(&data_dir.snapshots_dir())?;
@@ -249,7 +246,7 @@ impl DataDir {
         &self,
         state: MembershipState,
     ) -> Result<(), ReplicationError> {
-        self.update_node_file(|(identity, history, _)| {
+        self.update_node_file(|(identity, history)| {
             // A copied data directory is normally suspected of being stale. Clear that suspicion if
             // the node belonged to no cluster yet, because it has then acknowledged no writes that
             // the copy could lack.
@@ -294,26 +291,15 @@ impl DataDir {
         self.update_node_file(|contents| contents.1 = history)
     }
 
-    /// Returns the directory's data format.
-    pub(crate) fn data_format(&self) -> u32 {
-        self.node_file.lock().2
-    }
-
-    /// Durably marks the directory with at least the data format `format`, which earlier versions
-    /// reject.
-    pub(crate) fn upgrade_format(&self, format: u32) -> Result<(), ReplicationError> {
-        self.update_node_file(|contents| contents.2 = contents.2.max(format))
-    }
-
     fn update_node_file(
         &self,
-        change: impl FnOnce(&mut (Identity, DataDirHistory, u32)),
+        change: impl FnOnce(&mut (Identity, DataDirHistory)),
     ) -> Result<(), ReplicationError> {
         let mut current = self.node_file.lock();
         let mut new = current.clone();
         change(&mut new);
         if new != *current {
-            write_node_file(&self.dir, &new.0, new.1, new.2)?;
+            write_node_file(&self.dir, &new.0, new.1)?;
             *current = new;
         }
         Ok(())
@@ -820,14 +806,14 @@ mod tests {
             std::fs::write(&path, &bytes).unwrap();
             let message = open_data_dir_expecting_error(temp.path(), None);
             assert!(
-                ["NODE file is corrupt", "newer binary", "first release"]
+                ["NODE file is corrupt", "newer binary"]
                     .iter()
                     .any(|t| message.contains(t)),
                 "byte {offset}: {message}"
             );
         }
 
-        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 8")).unwrap();
+        std::fs::write(&path, text.replace("isobar-data 7", "isobar-data 8")).unwrap();
         assert!(
             open_data_dir_expecting_error(temp.path(), None)
                 .contains("has format 8, this binary reads up to 7")

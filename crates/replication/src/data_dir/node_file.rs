@@ -12,13 +12,11 @@ use super::{
     BootstrapAgreement, DataDirHistory, Identity, MembershipState, data_dir_rejected_error,
 };
 use crate::ReplicationError;
-use crate::config::NEWEST_DATA_FORMAT;
+use crate::config::DATA_FORMAT;
+use crate::legacy::OLDEST_FORMAT;
 use crate::meta::members::Member;
 
-/// The format number that the NODE file records for a directory in data format 1 or 2.
-pub(super) const OLD_FORMAT: u32 = 2;
-
-fn fnv1a_checksum(text: &str) -> String {
+pub(crate) fn fnv1a_checksum(text: &str) -> String {
     // 64-bit FNV-1a is enough to detect that a small text file was corrupted or edited.
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -30,21 +28,19 @@ fn fnv1a_checksum(text: &str) -> String {
 pub(crate) fn write_identity_to_node_file(
     dir: &Path,
     identity: &Identity,
-    format: u32,
 ) -> Result<(), ReplicationError> {
-    write_node_file(dir, identity, DataDirHistory::default(), format)
+    write_node_file(dir, identity, DataDirHistory::default())
 }
 
 pub(super) fn write_node_file(
     dir: &Path,
     identity: &Identity,
     history: DataDirHistory,
-    format: u32,
 ) -> Result<(), ReplicationError> {
     let path = dir.join("NODE");
     let written = durable_file::replace_with(&path, |file| {
         let created_ns = creation_time_ns(file)?;
-        file.write_all(encode_node_identity_file(identity, history, created_ns, format).as_bytes())
+        file.write_all(encode_node_identity_file(identity, history, created_ns).as_bytes())
     });
     written.map_err(ReplicationError::io(path.display().to_string(), "write"))
 }
@@ -63,7 +59,6 @@ fn encode_node_identity_file(
     identity: &Identity,
     history: DataDirHistory,
     created_ns: u128,
-    format: u32,
 ) -> String {
     let Identity {
         cluster_name,
@@ -72,7 +67,7 @@ fn encode_node_identity_file(
         membership: membership_state,
     } = identity;
     let mut text = format!(
-        "isobar-data {format}\nnode-id {:016x}\nname-chosen {name_chosen}\ncluster-name {cluster_name}\nage {}\n\
+        "isobar-data {DATA_FORMAT}\nnode-id {:016x}\nname-chosen {name_chosen}\ncluster-name {cluster_name}\nage {}\n\
          born {created_ns}\ncopied {}\n",
         node.0, history.age, history.is_copy
     );
@@ -109,7 +104,8 @@ fn encode_node_identity_file(
     text
 }
 
-pub(super) fn read_node_file(
+/// Returns the identity, the history and the data format of `dir`.
+pub(crate) fn read_node_file(
     dir: &Path,
 ) -> Result<Option<(Identity, DataDirHistory, u32)>, ReplicationError> {
     let path = dir.join("NODE");
@@ -135,11 +131,10 @@ pub(super) fn read_node_file(
         Ok(created_ns) => created_ns,
     };
 
-    let identity =
+    let (identity, format) =
         decode_node_identity_file(&text).map_err(|reason| data_dir_rejected_error(dir, reason))?;
 
-    // The NODE file's lines `born` (its creation time), `age` and `copied` are optional, because
-    // earlier versions did not write them.
+    // The NODE file's lines `born` (its creation time), `age` and `copied` are optional.
     let value = |key: &str| {
         text.lines()
             .find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
@@ -152,16 +147,10 @@ pub(super) fn read_node_file(
         is_copy: value("copied") == Some("true")
             || (recorded_ns != created_ns && recorded_ns != 0 && created_ns != 0),
     };
-    Ok(Some((
-        identity,
-        history,
-        value("isobar-data")
-            .and_then(|text| text.parse().ok())
-            .unwrap_or(OLD_FORMAT),
-    )))
+    Ok(Some((identity, history, format)))
 }
 
-fn decode_node_identity_file(text: &str) -> Result<Identity, String> {
+fn decode_node_identity_file(text: &str) -> Result<(Identity, u32), String> {
     let corrupt = || "its NODE file is corrupt; restore it from a backup".to_owned();
     let value = |key: &str| {
         text.lines()
@@ -171,15 +160,13 @@ fn decode_node_identity_file(text: &str) -> Result<Identity, String> {
     };
 
     let format: u32 = value("isobar-data")?.parse().map_err(|_| corrupt())?;
-    if format > NEWEST_DATA_FORMAT {
+    if format > DATA_FORMAT {
         return Err(format!(
-            "it has format {format}, this binary reads up to {NEWEST_DATA_FORMAT}; use a newer binary"
+            "it has format {format}, this binary reads up to {DATA_FORMAT}; use a newer binary"
         ));
     }
-    if format < OLD_FORMAT {
-        return Err(format!(
-            "it has format {format}, from before the first release; this binary reads {OLD_FORMAT} to {NEWEST_DATA_FORMAT}"
-        ));
+    if format < OLDEST_FORMAT {
+        return Err(corrupt());
     }
 
     let body = text
@@ -218,10 +205,11 @@ fn decode_node_identity_file(text: &str) -> Result<Identity, String> {
         _ => return Err(corrupt()),
     };
 
-    Ok(Identity {
+    let identity = Identity {
         cluster_name: value("cluster-name")?,
         has_configured_name: value("name-chosen")? == "true",
         node: NodeId(hex(&value("node-id")?)?),
         membership: membership_state,
-    })
+    };
+    Ok((identity, format))
 }

@@ -100,7 +100,7 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Records what `node` has reported. A node of an earlier version reports nothing.
+    /// Records what `node` has reported.
     pub(crate) fn record(&self, node: NodeId, progress: Option<Progress>) {
         match progress {
             Some(progress) => self.reports.write().insert(node, progress),

@@ -650,11 +650,7 @@ async fn evict_ended_and_idle_series_from_head(local: &LocalShards, now_ms: i64,
 async fn remove_targets_without_series_from_head(local: &LocalShards) {
     let context = &local.context;
     for (id, handle) in local.ready_shards() {
-        if let Some(term) = handle
-            .group
-            .leader_term()
-            .filter(|_| context.uses_day_files())
-        {
+        if let Some(term) = handle.group.leader_term() {
             let entry = handle
                 .shard
                 .build_retire_unused_targets_entry(EVICT_LIMIT, context.clock.now_ms());

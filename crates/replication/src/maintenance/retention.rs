@@ -53,12 +53,8 @@ impl RetentionTracker {
         let Some(cluster) = local.context.cluster.load_full() else {
             return;
         };
-        if let Err(failure) = local
-            .context
-            .upgrade_data_format_if_all_members_support_it()
-            .await
-        {
-            tracing::warn!(error = %failure, "failed to switch to the cluster's data format; will retry");
+        if let Err(failure) = local.context.record_data_format().await {
+            tracing::warn!(error = %failure, "failed to record the cluster's data format; will retry");
         }
         if let Err(failure) = self.update_cluster_retention_state(local, &cluster).await {
             tracing::debug!(error = %failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
@@ -247,17 +243,14 @@ impl RetentionTracker {
     }
 }
 
-/// Returns this node's retention rules if a quorum of the storage nodes has the same rules and the
-/// data format supports them.
+/// Returns this node's retention rules if a quorum of the storage nodes has the same rules.
 fn retention_rules_agreed_by_quorum(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
     let rules = context.retention_rules.lock().clone();
     let same = cluster
         .storage_members()
         .filter(|(_, member)| member.has_retention_rules(&rules))
         .count();
-    (same * 2 > cluster.storage_members().count()
-        && (rules.0.is_empty() || context.uses_day_files()))
-    .then_some(rules)
+    (same * 2 > cluster.storage_members().count()).then_some(rules)
 }
 
 /// Updates the per-series retention cutoffs of the shards that this node leads, to match the
@@ -265,11 +258,7 @@ fn retention_rules_agreed_by_quorum(context: &Context, cluster: &Cluster) -> Opt
 async fn update_series_retention_floors(local: &LocalShards, state: &RetentionState) {
     let context = &local.context;
     let floors = state.per_series_retention_floors();
-    for (id, handle) in local
-        .ready_shards()
-        .into_iter()
-        .filter(|_| context.uses_day_files())
-    {
+    for (id, handle) in local.ready_shards() {
         let Some(term) = handle.group.leader_term() else {
             continue;
         };

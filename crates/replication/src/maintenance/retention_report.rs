@@ -12,7 +12,6 @@ use super::retention_state::{
     CLOCK_JUMP_DELAY_MS, DAY_MS, RetentionState, day_number, is_longer_retention,
 };
 use super::size_limit::{SizeStatus, estimate_day_sizes};
-use crate::config::{DAY_FILE_DATA_FORMAT, SERIES_TIMES_DATA_FORMAT};
 use crate::meta::settings::ClusterSettings;
 use crate::shard::LocalShards;
 use crate::shard::day_digests::format_day;
@@ -149,21 +148,6 @@ pub(crate) fn retention_status_messages(local: &LocalShards) -> Vec<String> {
     notes.extend(retention_size_status_message(&cluster.settings, &state));
     notes.extend(crate::node::snapshot_pins::pins_status_message(context));
     notes.extend(context.cold.restore_progress.lock().clone());
-
-    let (format, inactive) = match context.uses_day_files() {
-        false => (
-            DAY_FILE_DATA_FORMAT,
-            "day files and isobar.retention are inactive until these nodes run this version without --storage.format=2",
-        ),
-        true => (
-            SERIES_TIMES_DATA_FORMAT,
-            "queries read whole indexes until these nodes accept data format 7",
-        ),
-    };
-    let outdated_nodes = context.members_rejecting_data_format(format).join(", ");
-    if context.recorded_data_format() < Some(format) && !outdated_nodes.is_empty() {
-        notes.push(format!("{inactive}: {outdated_nodes}"));
-    }
     notes
 }
 

@@ -17,8 +17,7 @@ pub(crate) struct RetentionRules {
     replaced: Vec<(SelectorTable, i64)>,
 }
 
-/// Returns the matcher that marks a rule as a minimum retention. No series has this label, so a
-/// version without minimums ignores the rule.
+/// Returns the matcher that marks a rule as a minimum retention. No series has this label.
 fn minimum_retention_marker_matcher() -> Matcher {
     Matcher::equal("__retention__", "minimum")
 }

@@ -26,7 +26,6 @@ const MANY_SHARDS_PER_NODE: usize = 8;
 
 /// Discovers peers until this node has agreed to bootstrap with them or has joined a cluster.
 pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
-    let mut adopted_format = None;
     loop {
         let changed = membership.state_changed.notified();
         let (rejections, errors) = membership.exchange_hellos().await;
@@ -62,9 +61,7 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
             }
             BootstrapStep::Join(member) => {
                 let replaces = membership.replaces_lost_node.load(Ordering::Relaxed) || membership.context.config.owns_name;
-                let mut candidate = membership.context.local_node_join_info();
-                candidate.node_config.extend(adopted_format.clone());
-                let node_config = candidate.node_config.clone();
+                let candidate = membership.context.local_node_join_info();
                 let facts = membership.context.local_node_runtime_info();
                 let request = Request::Join { candidate, facts, replaces };
                 match membership.context.send_request_to_address(&member.address, &request, COMMIT_RPC_TIMEOUT).await {
@@ -79,11 +76,6 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
                     }
                     Ok(Response::Removed(reason)) => membership.mark_node_removed_from_cluster(reason),
                     Ok(Response::Rejected(reason)) => {
-                        if let Some(entry) = meta::members::data_format_entry_after_rejection(&node_config, &reason) {
-                            tracing::warn!(format = %entry.1, "--storage.format is below the cluster's data format; joining with the cluster's");
-                            adopted_format = Some(entry);
-                            continue;
-                        }
                         membership.set_cluster_join_wait_reason(format!("{} rejects this node: {reason}", member.name))
                     }
                     Ok(other) => tracing::warn!(?other, "unexpected response to a join request"),

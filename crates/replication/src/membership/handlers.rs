@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use model::message_markers::CLUSTER_USES_FORMAT;
 use model::{Failure, NodeId};
 use rpc::Identity as PeerIdentity;
 
@@ -72,6 +71,9 @@ pub(crate) fn respond_to_peer_hello(
     }
     if let Some(reason) = stateless_node_removal_reason(membership, hello) {
         return Response::Removed(reason);
+    }
+    if let Err(failure) = membership.context.member_formats.record(&hello.from) {
+        return Response::Rejected(failure.to_string());
     }
 
     let mut known = membership.known_addresses.lock();
@@ -153,13 +155,6 @@ pub(crate) async fn handle_cluster_join_request(
     let context = &local.context;
     if let Some(rejection) = reject_invalid_node_identity(from, candidate) {
         return Ok(rejection);
-    }
-    if let Some(format) = context.recorded_data_format()
-        && !meta::members::node_accepts_data_format(&candidate.node_config, format)
-    {
-        return Ok(Response::Rejected(format!(
-            "{CLUSTER_USES_FORMAT}{format}; upgrade this node, and start it without --storage.format"
-        )));
     }
 
     let deadline = tokio::time::Instant::now() + COMMIT_RPC_TIMEOUT / 2;

@@ -17,20 +17,29 @@ const IGNORED_REMOVAL_REPORTS: u32 = 5;
 /// The maximum number of node addresses that are remembered while looking for a cluster.
 pub(super) const MAX_KNOWN_ADDRESSES: usize = 64;
 
+/// Returns the addresses that an entry of `--cluster.join` stands for.
+pub(crate) async fn resolve_join_entry(entry: &str) -> std::io::Result<Vec<String>> {
+    Ok(match entry.strip_prefix("dns+") {
+        Some(name) => Vec::from_iter(
+            tokio::net::lookup_host(name)
+                .await?
+                .map(|it| it.to_string()),
+        ),
+        None => vec![entry.to_owned()],
+    })
+}
+
 impl Membership {
     /// Resolves the addresses of `--cluster.join`. A name that does not resolve is logged once,
     /// since lookups repeat several times a second.
     async fn resolve_join_addresses(&self) -> BTreeSet<String> {
         let mut addresses = BTreeSet::new();
         for entry in &self.context.config.join {
-            let Some(name) = entry.strip_prefix("dns+") else {
-                addresses.insert(entry.clone());
-                continue;
-            };
-            match tokio::net::lookup_host(name).await {
+            let name = entry.strip_prefix("dns+").unwrap_or(entry);
+            match resolve_join_entry(entry).await {
                 Ok(found) => {
                     self.unresolved_names.lock().remove(name);
-                    addresses.extend(found.map(|address| address.to_string()));
+                    addresses.extend(found);
                 }
                 Err(error) => {
                     if self.unresolved_names.lock().insert(name.to_owned()) {
@@ -90,9 +99,14 @@ impl Membership {
         addresses.remove(&self.context.local_node.address);
 
         let hello = Request::Hello(self.build_membership_hello());
-        let requests = addresses.iter().map(|address| {
-            self.context
-                .send_request_to_address(address, &hello, RPC_TIMEOUT)
+        let requests = addresses.iter().map(|address| async {
+            let request = (self.context).send_request_to_address(address, &hello, RPC_TIMEOUT);
+            let response = request.await?;
+            if let Response::Hello(hello) = &response {
+                let recorded = self.context.member_formats.record(&hello.from);
+                recorded.map_err(PeerError::Failed)?;
+            }
+            Ok::<_, PeerError>(response)
         });
         let responses = Vec::from_iter(addresses.iter().zip(join_all(requests).await));
         if !self.context.config.expects_all_nodes {

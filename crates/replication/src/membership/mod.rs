@@ -38,6 +38,7 @@ pub(crate) use handlers::{
     assign_new_replicas_to_member, handle_cluster_join_request, mark_node_for_replacement,
     respond_to_bootstrap_proposal, respond_to_peer_hello, response_if_node_was_removed,
 };
+pub(crate) use hello::resolve_join_entry;
 pub(crate) use operator_notes::collect_cluster_status_messages;
 pub(crate) use stale_dir::{read_latest_cluster_state_and_voters, respond_to_stale_data_dir_check};
 

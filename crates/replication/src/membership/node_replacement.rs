@@ -10,7 +10,6 @@ use topology::space::NodeSpace;
 use super::{CHECK_INTERVAL, RPC_TIMEOUT};
 use crate::context::COMMIT_RPC_TIMEOUT;
 use crate::messages::Request;
-use crate::messages::legacy_status::request_status;
 use crate::meta::Cluster;
 use crate::meta::members::Candidate;
 use crate::shard::placement_report::format_shard_list;
@@ -71,10 +70,9 @@ pub(super) async fn require_room_on_replacement_node(
         return Ok(());
     }
 
-    let send = |request: Request| async move {
-        (context.send_request_to_address(&candidate.address, &request, RPC_TIMEOUT)).await
-    };
-    let status = match request_status(send).await {
+    let request =
+        context.send_request_to_address(&candidate.address, &Request::Status, RPC_TIMEOUT);
+    let status = match request.await {
         Ok(response) => response.node_status(),
         Err(error) => {
             return Err(format!(
@@ -84,7 +82,7 @@ pub(super) async fn require_room_on_replacement_node(
     };
     let (disk, usage) = status
         .and_then(|status| status.disk.zip(status.memory))
-        .ok_or("the new node does not report its disk space and memory: upgrade it")?;
+        .ok_or("the new node does not report its disk space and memory")?;
 
     let (layout, loads) = placement::collect_replica_layout(local, cluster).await;
     let mut needed = 0;

@@ -69,6 +69,7 @@ pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<St
     let Some(cluster) = context.cluster.load_full() else {
         return notes;
     };
+    notes.extend(context.member_formats.rejections(&cluster));
     for member in cluster
         .lost
         .iter()

@@ -12,7 +12,6 @@ use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::raft::hibernate::HibernationRequest;
 
 mod encoding;
-pub(crate) mod legacy_status;
 pub(crate) mod recovery;
 mod request;
 mod response;
@@ -20,9 +19,8 @@ pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
-/// The supported message versions. Each message is sent in the version in which it last changed, so
-/// that a cluster can run two releases during an upgrade. A node rejects a message that is too new,
-/// and the sender continues without it.
+/// The values of the first byte of a message. Each kind of message has a fixed one, and a node
+/// rejects any other.
 pub(crate) const VERSIONS: std::ops::RangeInclusive<u8> = 1..=2;
 
 /// Whether a node has no cluster, is bootstrapping one or is a member, as it reports when it
@@ -142,8 +140,6 @@ pub(crate) enum Request {
     Command(Vec<u8>),
     /// Requests the receiver's status.
     Status,
-    /// Requests the receiver's status in the encoding of `legacy_status`.
-    LegacyStatus,
     /// Makes the receiver fetch the sender's status, because its ability to store or its health has changed.
     StatusChanged,
     /// Transfers the leadership of a shard to another node. The receiver must be the leader.
@@ -235,8 +231,6 @@ pub(crate) enum Response {
     CommandResult(bool),
     /// A `NodeStatus` of `proto/peer.proto`.
     Status(Vec<u8>),
-    /// A node status in the encoding of `legacy_status`.
-    LegacyStatus(Vec<u8>),
     /// The ids of the responding node's replicas that agree to hibernate.
     Hibernate(Vec<u64>),
     /// The response to a request for state hashes: (replica id, hash of its state) for each

@@ -6,17 +6,15 @@ use model::{NodeId, ShardId};
 use crate::codec::{Reader, Writer};
 use crate::data_dir::BootstrapAgreement;
 use crate::messages::{ComparisonRequest, ComparisonResult, Request, VERSIONS, Verdict};
-use crate::meta::members::NodeFacts;
 use crate::raft::hibernate::HibernationRequest;
 
 impl Request {
-    /// Returns the message version that introduced the current encoding of this request.
+    /// Returns the first byte of this request.
     fn message_version(&self) -> u8 {
         match self {
             Self::Hello(_)
             | Self::Bootstrap(_)
             | Self::Command(_)
-            | Self::LegacyStatus
             | Self::TransferLeader { .. }
             | Self::Delete { .. }
             | Self::Hibernate(_)
@@ -92,7 +90,6 @@ impl Request {
                 out.write_u8(4);
                 out.write_bytes(bytes);
             }
-            Self::LegacyStatus => out.write_u8(5),
             Self::Status => out.write_u8(26),
             Self::StatusChanged => out.write_u8(25),
             Self::TransferLeader { shard, to } => {
@@ -208,8 +205,8 @@ impl Request {
     /// Decodes a request. The error is a reason to send back to the requesting node.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let mut input = Reader(bytes);
-        let version = match input.read_u8() {
-            Some(version) if VERSIONS.contains(&version) => version,
+        match input.read_u8() {
+            Some(version) if VERSIONS.contains(&version) => {}
             Some(other) => {
                 return Err(format!(
                     "unknown cluster message version {other}, this node supports up to {}",
@@ -217,7 +214,7 @@ impl Request {
                 ));
             }
             None => return Err("empty cluster message".to_owned()),
-        };
+        }
 
         let mut read_request = || {
             let request = match input.read_u8()? {
@@ -231,18 +228,13 @@ impl Request {
                         founders: input.read_cluster_members()?,
                     })
                 }
-                3 if version == 1 => Self::Join {
-                    candidate: input.read_node_identity_and_config()?,
-                    facts: NodeFacts::default(),
-                    replaces: false,
-                },
                 3 => Self::Join {
                     candidate: input.read_node_identity_and_config()?,
                     facts: input.read_node_runtime_info()?,
                     replaces: input.read_u8()? != 0,
                 },
                 4 => Self::Command(input.read_bytes()?.to_vec()),
-                5 => Self::LegacyStatus,
+                // 5 is reserved.
                 26 => Self::Status,
                 25 => Self::StatusChanged,
                 6 => Self::TransferLeader {

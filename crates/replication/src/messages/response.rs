@@ -4,10 +4,19 @@ use model::LogIndex;
 use storage::Digest;
 
 use crate::codec::{Reader, Writer};
+use crate::messages::status::NodeStatus;
 use crate::messages::{Response, VERSIONS};
 
 impl Response {
-    /// Returns the message version that introduced the current encoding of this response.
+    /// Returns the status in this response, if it is one.
+    pub(crate) fn node_status(&self) -> Option<NodeStatus> {
+        match self {
+            Self::Status(bytes) => NodeStatus::decode(bytes),
+            _ => None,
+        }
+    }
+
+    /// Returns the first byte of this response.
     fn message_version(&self) -> u8 {
         match self {
             Self::Hello(_)
@@ -16,7 +25,6 @@ impl Response {
             | Self::Joined { .. }
             | Self::NotLeader(_)
             | Self::CommandResult(_)
-            | Self::LegacyStatus(_)
             | Self::Hibernate(_)
             | Self::Compared(_)
             | Self::Size(_) => 1,
@@ -96,10 +104,6 @@ impl Response {
                 out.write_u8(18);
                 out.write_bytes(bytes);
             }
-            Self::LegacyStatus(bytes) => {
-                out.write_u8(7);
-                out.write_bytes(bytes);
-            }
             Self::Hibernate(replicas) => {
                 out.write_u8(8);
                 out.write_u64_list(replicas);
@@ -147,7 +151,7 @@ impl Response {
             },
             5 => Self::NotLeader(input.read_optional_node_id()?),
             6 => Self::CommandResult(input.read_u8()? != 0),
-            7 => Self::LegacyStatus(input.read_bytes()?.to_vec()),
+            // 7 is reserved.
             18 => Self::Status(input.read_bytes()?.to_vec()),
             8 => Self::Hibernate(input.read_u64_list()?),
             9 => {

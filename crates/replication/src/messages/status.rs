@@ -250,7 +250,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Returns a status with every field that both encodings have.
-    pub(in crate::messages) fn example_status() -> NodeStatus {
+    fn example_status() -> NodeStatus {
         let view = |n: u64| ReplicaView {
             applied: n,
             committed: n + 1,

@@ -3,7 +3,6 @@
 use model::MatchOp;
 
 use super::*;
-use crate::codec::Writer;
 
 fn example_joining_node() -> Candidate {
     let node_config = BTreeMap::from([("retention".into(), "15d".into())]);
@@ -72,7 +71,6 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
         },
         Request::Command(vec![1, 2]),
         Request::Status,
-        Request::LegacyStatus,
         Request::StatusChanged,
         Request::TransferLeader {
             shard: ShardId(3),
@@ -185,7 +183,6 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
         Response::NotLeader(Some(NodeId(4))),
         Response::CommandResult(true),
         Response::Status(vec![9]),
-        Response::LegacyStatus(vec![9]),
         Response::Hibernate(vec![300]),
         Response::Compared(vec![(300, u64::MAX), (1, 2)]),
         Response::Size(1 << 40),
@@ -211,16 +208,14 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
     assert!(Request::decode(&[9, 1]).unwrap_err().contains("version 9"));
 }
 
-/// Checks the exact bytes of messages as version 1 encoded them.
 #[test]
-fn version_1_cluster_messages_are_decoded_and_encoded_unchanged() {
+fn cluster_messages_have_the_bytes_that_the_release_reads() {
     let encode_v1 = |kind: u8, numbers: &[u64]| {
         let numbers = numbers.iter().flat_map(|number| number.to_le_bytes());
         [1, kind].into_iter().chain(numbers).collect::<Vec<u8>>()
     };
 
     for (request, bytes) in [
-        (Request::LegacyStatus, encode_v1(5, &[])),
         (
             Request::TransferLeader {
                 shard: ShardId(3),
@@ -254,17 +249,5 @@ fn version_1_cluster_messages_are_decoded_and_encoded_unchanged() {
         );
     }
 
-    // The join request has changed since version 1, but its old form is still decoded.
-    let mut join = Writer(vec![1, 3]);
-    join.write_node_identity_and_config(&example_joining_node());
-    let expected = Request::Join {
-        candidate: example_joining_node(),
-        facts: NodeFacts::default(),
-        replaces: false,
-    };
-    assert_eq!(Request::decode(&join.0), Ok(expected));
-
-    // Messages that were added after version 1 of the encoding carry version 2, so that a node that
-    // only knows version 1 rejects them.
     assert_eq!(Request::Clock.encode()[0], 2);
 }

@@ -6,12 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::NEWEST_DATA_FORMAT;
 use model::NodeId;
-use model::message_markers::CLUSTER_USES_FORMAT;
 use storage::SelectorTable;
 
 use crate::ReplicationConfig;
+use crate::config::DATA_FORMAT;
 
 /// The runtime information that a node publishes in addition to its flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,19 +28,15 @@ pub struct NodeFacts {
 /// node.
 const ROLE_KEY: &str = "role";
 const STATELESS_ROLE: &str = "storeless";
-/// The key in a node's published configuration for the meta state features that it supports. Older
-/// versions preserve the entry when they rewrite the record.
-const FEATURES_KEY: &str = "knows";
-const FEATURE_MOVES: &str = "moves";
-/// The key in a node's published configuration that is present unless its version expects the usage
-/// of all tenant limits on the meta group's leader.
-const LEDGER_NODES_KEY: &str = "ledger-nodes";
+/// Entries that every node publishes, because d66c025c reads them. Without the first, it stops
+/// fencing scrapers and moving replicas. Without the second, it keeps the usage of all tenant
+/// limits on the meta group's leader.
+const CAPABILITIES: [(&str, &str); 2] = [("knows", "moves"), ("ledger-nodes", "true")];
 /// The key in a node's published configuration that is present unless its flags pin the replication
 /// factor to 1.
 const ALLOWS_REPLICATION_KEY: &str = "replicates";
-/// The key in a node's published configuration for the newest data format that it accepts. Versions
-/// before format 3 do not publish it.
-const FORMAT_KEY: &str = "format";
+/// The key in a node's published configuration for its data format.
+pub(crate) const FORMAT_KEY: &str = "format";
 /// The key in a node's published configuration for the fingerprint of its retention rules, if it
 /// has any.
 const RETENTION_RULES_KEY: &str = "retention-rules";
@@ -61,44 +56,14 @@ pub(crate) fn retention_rules_fingerprint_setting(
     })
 }
 
-/// Whether a node with this published configuration accepts the data format `format`.
-pub(crate) fn node_accepts_data_format(
-    node_config: &BTreeMap<String, String>,
-    format: u32,
-) -> bool {
-    node_config
-        .get(FORMAT_KEY)
-        .and_then(|format| format.parse().ok())
-        >= Some(format)
-}
-
-/// If a cluster has rejected a node with this published configuration only because of its
-/// `--storage.format`, returns the entry with which the node may join. The flag holds back a switch
-/// of the format, and protects nothing after it.
-///
-/// The joining node decides this, because members of earlier versions would not.
-pub(crate) fn data_format_entry_after_rejection(
-    node_config: &BTreeMap<String, String>,
-    rejection: &str,
-) -> Option<(String, String)> {
-    let (format, _) = rejection
-        .strip_prefix(CLUSTER_USES_FORMAT)?
-        .split_once(';')?;
-    let format: u32 = format.parse().ok()?;
-    let accepted: u32 = node_config.get(FORMAT_KEY)?.parse().ok()?;
-    (accepted < format && format <= NEWEST_DATA_FORMAT)
-        .then(|| (FORMAT_KEY.to_owned(), format.to_string()))
-}
-
 /// Returns the configuration that a node publishes: the settings that its flags request, its role
 /// and the features that it supports.
 pub(crate) fn build_node_config_for_member_record(
     config: &ReplicationConfig,
     mut entries: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    entries.insert(FEATURES_KEY.to_owned(), FEATURE_MOVES.to_owned());
-    entries.insert(LEDGER_NODES_KEY.to_owned(), "true".to_owned());
-    entries.insert(FORMAT_KEY.to_owned(), config.format.to_string());
+    entries.extend(CAPABILITIES.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    entries.insert(FORMAT_KEY.to_owned(), DATA_FORMAT.to_string());
     entries.extend(
         (!config.is_storage_node).then(|| (ROLE_KEY.to_owned(), STATELESS_ROLE.to_owned())),
     );
@@ -140,17 +105,6 @@ impl Member {
         has_store_role(&self.node_config)
     }
 
-    pub(crate) fn supports_ledger_nodes(&self) -> bool {
-        self.node_config.contains_key(LEDGER_NODES_KEY)
-    }
-
-    /// Whether the node's version supports replica moves.
-    pub(crate) fn supports_replica_moves(&self) -> bool {
-        self.node_config
-            .get(FEATURES_KEY)
-            .is_some_and(|features| features == FEATURE_MOVES)
-    }
-
     /// Returns whether the fingerprint of the retention rules that the node has published matches
     /// `rules`.
     pub(crate) fn has_retention_rules(&self, rules: &SelectorTable) -> bool {
@@ -158,8 +112,7 @@ impl Member {
             == retention_rules_fingerprint_setting(rules).map(|(_, fingerprint)| fingerprint)
     }
 
-    /// Whether the node's flags allow raising the replication factor. False for versions that do
-    /// not publish this.
+    /// Whether the node's flags allow raising the replication factor.
     pub(crate) fn allows_raising_replication_factor(&self) -> bool {
         self.node_config.contains_key(ALLOWS_REPLICATION_KEY)
     }
@@ -180,9 +133,8 @@ impl Member {
             text += &format!("own {key} {value}\n");
         }
 
-        // Conditional updates of the meta state compare member records byte by byte, so all
-        // versions must encode a record alike: fields that older versions lack are written only if
-        // they are set.
+        // Conditional updates of the meta state compare member records byte by byte, so a record
+        // that lacks one of these lines must be encoded without it.
         let facts = [
             ("age", facts.age.to_string()),
             ("life", facts.incarnation.to_string()),
@@ -291,13 +243,8 @@ mod tests {
             node_config: BTreeMap::from([("retention".into(), "15d".into())]),
             facts: NodeFacts::default(),
         };
-        let legacy_record =
-            "name a b\nzone \naddress [::1]:9095\nmeta-replica 7\nown retention 15d\n";
-        assert_eq!(
-            member.encode(),
-            legacy_record.as_bytes(),
-            "as versions without facts wrote it"
-        );
+        let record = "name a b\nzone \naddress [::1]:9095\nmeta-replica 7\nown retention 15d\n";
+        assert_eq!(member.encode(), record.as_bytes());
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));
 
         let member = Member {
@@ -320,20 +267,12 @@ mod tests {
     }
 
     #[test]
-    fn rejected_node_adopts_only_a_data_format_that_its_binary_supports() {
-        let config = BTreeMap::from([("format".to_owned(), "2".to_owned())]);
-        let adopted = |format: u32| {
-            let rejection = format!("the cluster uses data format {format}; upgrade this node");
-            data_format_entry_after_rejection(&config, &rejection).map(|(_, format)| format)
-        };
-        for format in 3..=NEWEST_DATA_FORMAT {
-            assert_eq!(adopted(format), Some(format.to_string()));
-        }
-        assert_eq!(adopted(2), None);
-        assert_eq!(adopted(NEWEST_DATA_FORMAT + 1), None);
+    fn node_publishes_the_entries_that_the_release_reads() {
+        let published =
+            build_node_config_for_member_record(&ReplicationConfig::default(), BTreeMap::new());
         assert_eq!(
-            data_format_entry_after_rejection(&config, "the name is taken"),
-            None
+            format!("{published:?}"),
+            r#"{"format": "7", "knows": "moves", "ledger-nodes": "true", "replicates": "true"}"#
         );
     }
 }

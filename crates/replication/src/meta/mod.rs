@@ -157,12 +157,6 @@ impl Cluster {
         replica.0 < self.next_replica && self.node_of_replica(replica).is_none()
     }
 
-    /// Whether all members support replica moves. Older versions fail on the record of a leaving
-    /// replica.
-    pub(crate) fn supports_replica_moves(&self) -> bool {
-        self.members.values().all(Member::supports_replica_moves)
-    }
-
     /// Returns the node that holds `replica`, which may belong to a shard or to the meta group.
     pub(crate) fn node_of_replica(&self, replica: ReplicaId) -> Option<NodeId> {
         let shard_node = self
@@ -293,8 +287,6 @@ fn decode_replica_placement_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
 fn encode_replica_placement(placed: PlacedReplica) -> Vec<u8> {
     let mut bytes = placed.node.0.to_le_bytes().to_vec();
     bytes.push(u8::from(placed.is_initial));
-    // The record of a leaving replica gets an extra byte, so that older versions without replica
-    // moves fail to decode it instead of treating the replica as one that stays.
     bytes.extend(placed.leaving.then_some(1));
     bytes
 }

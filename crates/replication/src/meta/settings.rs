@@ -610,7 +610,7 @@ mod tests {
         );
         assert_eq!(set_factor(&cluster, "3").unwrap().replication_factor(), 3);
 
-        // An older version may have stored a replication factor that exceeds the number of nodes.
+        // A stored replication factor may exceed the number of nodes.
         // Other settings can still change, and the factor can be lowered.
         cluster
             .settings

@@ -443,7 +443,6 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
 
     let read_state = || read_cluster_state(store.meta_table()).unwrap().unwrap();
     let before = read_state();
-    assert!(before.supports_replica_moves());
     let staying_nodes = |cluster: &Cluster| {
         cluster
             .non_leaving_replicas(ShardId(1))
@@ -469,8 +468,7 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
         .unwrap();
     assert!(placed.node.0 == 200 && !moving.is_replica_removed(*old));
 
-    // The placement record of a replica that is being moved off its node has one extra byte, so
-    // that older versions, which do not support moves, fail to decode it.
+    // The placement record of a replica that is being moved off its node has one extra byte.
     assert_eq!(encode_replica_placement(*placed).len(), 10);
     // A replica that is leaving its node does not count as missing, so no replacement is assigned.
     assert_eq!(build_command_adding_missing_replicas(&moving), None);

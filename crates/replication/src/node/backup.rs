@@ -11,7 +11,6 @@ use storage::{MetaWrite, SelectorTable, Subject};
 use tokio::sync::mpsc;
 
 use super::Replication;
-use crate::config::{RESTORE_DATA_FORMAT, SERIES_TIMES_DATA_FORMAT};
 use crate::context::Context;
 use crate::data_dir::random_nonzero_id;
 use crate::error::RETRY_AFTER;
@@ -69,7 +68,7 @@ impl Replication {
     }
 
     /// Returns the recorded destination of scheduled backups, to which the time of the last
-    /// scheduled backup refers. Returns `None` if none is recorded, as by earlier versions.
+    /// scheduled backup refers. Returns `None` if none is recorded.
     pub fn backup_destination(&self) -> Result<Option<String>, Failure> {
         let stored = self
             .coordinator()
@@ -152,12 +151,6 @@ impl BackupSource for Replication {
             Ok(BackupPlan {
                 cluster_id: get_or_create_cluster_id_for_backups(context, cluster.id).await?,
                 groups: groups_to_back_up(&cluster),
-                may_share_day_files: (context.members_rejecting_data_format(RESTORE_DATA_FORMAT))
-                    .is_empty(),
-                // The switch may happen during the backup.
-                may_have_series_times: context
-                    .all_members_accept_data_format(SERIES_TIMES_DATA_FORMAT)
-                    || context.recorded_data_format() >= Some(SERIES_TIMES_DATA_FORMAT),
             })
         })
     }

@@ -15,9 +15,8 @@ use storage::{MetaPair, Shard};
 
 use super::Replication;
 use crate::ReplicationError;
-use crate::config::{COLD_DATA_FORMAT, RESTORE_DATA_FORMAT};
 use crate::context::Context;
-use crate::context::format::FORMAT_KEY;
+use crate::context::format::data_format_record;
 use crate::coordination::prefixed_coordination_store_key;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::retention_record::RETENTION_KEY;
@@ -155,11 +154,6 @@ pub(crate) fn mark_cluster_as_copy(context: &Context) -> Result<(), ReplicationE
 }
 
 impl Replication {
-    /// Returns whether this node and all other members accept the data format `format`.
-    pub fn all_members_accept_data_format(&self, format: u32) -> bool {
-        self.parts.context.all_members_accept_data_format(format)
-    }
-
     /// Returns the bucket and the cache from which this node reads cold day files.
     pub fn cold_access(&self) -> &Arc<ColdAccess> {
         self.parts.context.store.cold_access()
@@ -207,13 +201,6 @@ impl Replication {
     /// Sets what the cluster status shows about the cold storage of this node.
     pub fn set_cold_storage_status(&self, status: Option<ColdStorageStatus>) {
         *self.parts.context.cold.status.lock() = status;
-    }
-
-    /// Switches to the data format of cold storage. Fails, with the reason, until all members accept
-    /// it.
-    pub async fn upgrade_to_cold_data_format(&self) -> Result<(), Failure> {
-        let context = &self.parts.context;
-        context.upgrade_to_data_format(COLD_DATA_FORMAT).await
     }
 
     /// Returns the id under which this cluster stores objects. A restored cluster has a new one.
@@ -280,9 +267,7 @@ impl Replication {
                 .get(RETENTION_KEY)?
                 .map(|it| (RETENTION_KEY.to_vec(), it)),
         );
-        // A recovery starts with the format of restores, unless the files need a later one.
-        let format = (context.recorded_data_format()).filter(|it| *it > RESTORE_DATA_FORMAT);
-        records.extend(format.map(|it| (FORMAT_KEY.to_vec(), it.to_string().into_bytes())));
+        records.push(data_format_record());
         if read_cluster_state(table)?.as_ref() != Some(&*cluster) {
             return Err(Failure::unavailable("the cluster is changing", RETRY_AFTER));
         }

@@ -29,22 +29,13 @@ pub(crate) async fn handle_cluster_request(
         membership,
         ..
     } = parts;
-    #[cfg(test)]
-    if context.config.is_previous_version && body.first().is_some_and(|version| *version > 1) {
-        return Ok(
-            Response::Rejected("cluster messages of version 2 are not known".to_owned()).encode(),
-        );
-    }
-
     let request = match Request::decode(body) {
         Ok(request) => request,
         Err(reason) => return Ok(Response::Rejected(reason).encode()),
     };
-    if matches!(
-        request,
-        Request::Status | Request::LegacyStatus | Request::Hibernate(_)
-    ) && let Some(removed) =
-        membership::response_if_node_was_removed(context.cluster.load().as_deref(), from.node)
+    if matches!(request, Request::Status | Request::Hibernate(_))
+        && let Some(removed) =
+            membership::response_if_node_was_removed(context.cluster.load().as_deref(), from.node)
     {
         return Ok(removed.encode());
     }
@@ -118,9 +109,6 @@ async fn handle_rpc_restricted_to_cluster_members(
             }
         }
         Request::Status => Response::Status(status::local_node_status(local).encode()),
-        Request::LegacyStatus => {
-            Response::LegacyStatus(status::local_node_status(local).encode_legacy())
-        }
         Request::StatusChanged => match local.request_node_status(from).await {
             Some(_) => Response::Done,
             None => {

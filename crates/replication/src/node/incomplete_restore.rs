@@ -11,7 +11,6 @@ use model::Failure;
 
 use super::Replication;
 use crate::ReplicationError;
-use crate::config::RESTORE_DATA_FORMAT;
 use crate::context::Context;
 use crate::coordination::prefixed_coordination_store_key;
 
@@ -31,9 +30,6 @@ fn read_source_file(context: &Context) -> Result<Option<Vec<u8>>, Failure> {
 }
 
 fn read_source(context: &Context) -> Result<Option<Vec<u8>>, Failure> {
-    if context.data_dir.data_format() < RESTORE_DATA_FORMAT {
-        return Ok(None);
-    }
     let key = prefixed_coordination_store_key(SOURCE_KEY);
     Ok(read_source_file(context)?.or(context.store.meta_table().get(&key)?))
 }
@@ -58,7 +54,6 @@ impl Replication {
         let Some(source) = read_source_file(context)? else {
             return Ok(());
         };
-        context.upgrade_to_data_format(RESTORE_DATA_FORMAT).await?;
         let store = self.coordinator();
         if store.get(SOURCE_KEY)?.is_none() {
             let (absent, write) = (

@@ -186,6 +186,10 @@ impl Replication {
         registry: &mut Registry,
     ) -> Result<Arc<Self>, ReplicationError> {
         let data_dir = if config.is_storage_node {
+            Box::pin(crate::legacy::check_members_before_upgrade(
+                &config, &peering, &clock,
+            ))
+            .await?;
             DataDir::open(&config.data_dir, config.cluster_name.as_deref())?
         } else {
             DataDir::wipe_and_open(&config.data_dir, config.cluster_name.as_deref())?
@@ -225,11 +229,6 @@ impl Replication {
                 registry,
             )?)
         })?;
-
-        // A flush during the replay of the WAL would otherwise forget the first timestamps.
-        if data_dir.data_format() >= crate::config::SERIES_TIMES_DATA_FORMAT {
-            store.enable_series_times();
-        }
 
         let raft_runtime = build_tokio_runtime("raft", 1)?;
         let data_runtime = build_tokio_runtime("shards", config.apply_threads.max(2))?;

@@ -59,9 +59,8 @@ impl MoveScheduler {
         self.last_check = Some(now);
 
         // A move would cancel a split.
-        let may_balance = cluster.supports_replica_moves()
-            && self.is_ready_to_rebalance_replicas(context, cluster, now)
-            && cluster.split.is_none();
+        let may_balance =
+            self.is_ready_to_rebalance_replicas(context, cluster, now) && cluster.split.is_none();
         if !may_balance && !replica_layout_from_cluster_state(cluster).needs_replica_changes() {
             return placement_report::store_shards_waiting_for_disk_space(context, &[]).await;
         }
@@ -76,11 +75,7 @@ impl MoveScheduler {
             return context.commit_meta_command(&command).await.map(|_| ());
         }
 
-        let changes = if cluster.supports_replica_moves() {
-            layout.start_replica_changes(may_balance)
-        } else {
-            Vec::new()
-        };
+        let changes = layout.start_replica_changes(may_balance);
         placement_report::store_shards_waiting_for_disk_space(
             context,
             &layout.shards_waiting_for_space(),
@@ -283,22 +278,6 @@ fn concurrent_cluster_state_change_error() -> Failure {
     )
 }
 
-/// Returns the cluster state. Fails unless all nodes support replica moves.
-fn require_replica_move_support(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
-    let cluster = context.cluster_state()?;
-    let outdated = cluster
-        .members
-        .values()
-        .find(|member| !member.supports_replica_moves());
-    match outdated {
-        Some(member) => Err(Failure::invalid(format!(
-            "replicas can move only once all nodes run this version, and node {} does not yet",
-            member.name
-        ))),
-        None => Ok(cluster),
-    }
-}
-
 /// Starts moving the replica of `shard` from node `from` to node `to`.
 pub(crate) async fn move_replica(
     local: &LocalShards,
@@ -307,7 +286,7 @@ pub(crate) async fn move_replica(
     to: &str,
 ) -> Result<(), Failure> {
     for _ in 0..MAX_ATTEMPTS {
-        let cluster = require_replica_move_support(&local.context)?;
+        let cluster = local.context.cluster_state()?;
         let nodes = (cluster.resolve_member(from)?, cluster.resolve_member(to)?);
         let mut layout = collect_replica_layout(local, &cluster).await.0;
 
@@ -388,11 +367,7 @@ pub(crate) async fn set_node_drained(
 ) -> Result<(), Failure> {
     let context = &local.context;
     for _ in 0..MAX_ATTEMPTS {
-        let cluster = if drained {
-            require_replica_move_support(context)?
-        } else {
-            context.cluster_state()?
-        };
+        let cluster = context.cluster_state()?;
         let id = cluster.resolve_member(node)?;
         if cluster.drained.contains(&id) == drained {
             return Ok(());
@@ -432,7 +407,7 @@ pub(crate) async fn rebalance_replicas(
     dry_run: bool,
 ) -> Result<Rebalancing, Failure> {
     for _ in 0..MAX_ATTEMPTS {
-        let cluster = require_replica_move_support(&local.context)?;
+        let cluster = local.context.cluster_state()?;
         let (mut layout, loads) = collect_replica_layout(local, &cluster).await;
         // The operator does not want to wait for that.
         layout.trimming.clear();

@@ -34,7 +34,7 @@ impl Replication {
         let Some(handle) = self.parts.local.ready_replica(shard) else {
             return Ok(());
         };
-        let Some(term) = (handle.group.leader_term()).filter(|_| context.uses_day_files()) else {
+        let Some(term) = handle.group.leader_term() else {
             return Ok(());
         };
         let entry = (handle.shard).build_close_tiles_entry(MAX_TILES, context.clock.now_ms());
@@ -48,14 +48,6 @@ impl Replication {
     pub fn meta_leader(&self) -> Option<(NodeId, u64)> {
         let group = self.parts.context.meta.load_full()?;
         Some((group.known_leader()?.1, group.current_term()))
-    }
-
-    /// Whether the versions of all members let other nodes than the meta group's leader keep the
-    /// usage of tenant limits.
-    pub fn supports_ledger_nodes(&self) -> bool {
-        let cluster = self.parts.context.cluster.load();
-        (cluster.as_ref())
-            .is_some_and(|it| it.members.values().all(|it| it.supports_ledger_nodes()))
     }
 
     /// Returns the members that respond and whose replica of the meta group has caught up.

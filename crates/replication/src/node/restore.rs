@@ -13,10 +13,6 @@ use super::Replication;
 use super::cold::{ClusterOutline, UPLOADS_FILE};
 use super::incomplete_restore::SOURCE_FILE;
 use super::new_cluster::{NewNode, RestorePart, ShardLocation, hash_to_nonzero_id};
-use crate::config::{
-    COLD_DATA_FORMAT, DAY_FILE_DATA_FORMAT, RESTORE_DATA_FORMAT, SPLIT_DATA_FORMAT,
-};
-use crate::context::format::{FORMAT_KEY, read_data_format};
 use crate::data_dir::{
     DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, random_nonzero_id,
     restrict_to_owner, write_identity_to_node_file,
@@ -163,13 +159,8 @@ impl RestoreDir {
 
     /// Stages the state of the meta group for a recovery from cold storage. Performs blocking I/O.
     pub fn stage_cluster_outline(&self, outline: &ClusterOutline) -> Result<(), StorageError> {
-        let mut records = outline.records.clone();
-        if !records.iter().any(|(key, _)| key == FORMAT_KEY) {
-            let format = RESTORE_DATA_FORMAT.to_string().into_bytes();
-            records.push((FORMAT_KEY.to_vec(), format));
-        }
         let mut incoming = self.open_download_staging_area(Subject::Meta)?;
-        MetaTable::stage_snapshot_of_pairs(&mut incoming, &outline.mark, &records)
+        MetaTable::stage_snapshot_of_pairs(&mut incoming, &outline.mark, &outline.records)
     }
 
     /// Records the backup from which the node downloads its pending day files, or that there is none.
@@ -250,9 +241,6 @@ impl RestoreDir {
             );
         }
 
-        // The restore decides whether the directory needs cold storage, but later formats stay.
-        let recorded_format = read_data_format(store.meta_table());
-        let recorded_format = recorded_format.filter(|format| *format >= RESTORE_DATA_FORMAT);
         let (node, membership_state) = NewNode {
             original: &cluster,
             id: self.derive_ids(&store, &cluster, target)?.cluster,
@@ -270,17 +258,6 @@ impl RestoreDir {
                 has_configured_name: false,
                 node,
                 membership: membership_state,
-            },
-            if let Some(format) = recorded_format {
-                format
-            } else if dir.join(SOURCE_FILE).try_exists().map_err(failed())? {
-                RESTORE_DATA_FORMAT
-            } else if cluster.map.epoch() > model::Epoch(1) {
-                SPLIT_DATA_FORMAT
-            } else if dir.join(UPLOADS_FILE).try_exists().map_err(failed())? {
-                COLD_DATA_FORMAT
-            } else {
-                DAY_FILE_DATA_FORMAT
             },
         )?;
         fs::remove_dir_all(dir.join(RESTORING))

@@ -283,7 +283,6 @@ fn write_snapshot_data_directory(
             membership: membership_state,
             ..context.data_dir.identity()
         },
-        context.data_dir.data_format(),
     )?;
 
     let incoming = dir.join("incoming");

@@ -85,7 +85,6 @@ impl Announcer {
             .map(|node| context.send_request(*node, &Request::StatusChanged, timeout));
         for (node, response) in nodes.iter().zip(join_all(Vec::from_iter(requests)).await) {
             match response {
-                // This includes the rejection by an earlier version.
                 Ok(_) => drop(self.0.insert(*node, state)),
                 Err(error) => {
                     tracing::debug!(node = context.node_name(*node), %error, "failed to announce the state of the disk; retrying");

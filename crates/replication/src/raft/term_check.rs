@@ -24,22 +24,18 @@ use model::varint::{push_varint, read_varint};
 use model::{Failure, LogIndex, NodeId};
 use openraft::rt::WatchReceiver as _;
 use parking_lot::Mutex;
-use rpc::{Lane, PeerError};
+use rpc::Lane;
 use storage::log::{GroupId, Wal};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
 use crate::raft::group::{Group, GroupContext};
 use crate::raft::types::RaftLogId;
 
-/// The first byte of a request. Other Raft messages begin with their version, so a node that does
-/// not support term checks rejects the request as malformed.
+/// The first byte of a request. Other Raft messages begin with their version.
 pub(crate) const REQUEST_TAG: u8 = 0xb8;
-/// How long a peer that has rejected a request is sent no other.
-const UNSUPPORTED_BACKOFF: Duration = Duration::from_secs(10);
 /// How long reads wait for the previous round of calls to end before they start their own.
 const MAX_ROUND_WAIT: Duration = Duration::from_millis(5);
 
@@ -68,8 +64,6 @@ pub(crate) struct TermChecks {
     timeout: Duration,
     /// The reads for the next round of calls; `None` while no task is sending rounds.
     waiting: Mutex<Option<Vec<WaitingRead>>>,
-    /// When each peer last rejected a request.
-    rejected_at: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl TermChecks {
@@ -80,7 +74,6 @@ impl TermChecks {
             metrics: Arc::clone(&context.metrics),
             timeout: context.timeouts.heartbeat_timeout,
             waiting: Mutex::default(),
-            rejected_at: Mutex::default(),
         })
     }
 
@@ -90,19 +83,11 @@ impl TermChecks {
         let ReadPosition {
             term,
             index,
-            mut voters,
+            voters,
         } = group.read_position()?;
         // The leader counts towards the quorum.
         let missing_confirmations = voters.len().div_ceil(2);
-        {
-            let rejected_at = self.rejected_at.lock();
-            voters.retain(|(_, node)| {
-                rejected_at
-                    .get(node)
-                    .is_none_or(|at| at.elapsed() > UNSUPPORTED_BACKOFF)
-            });
-        }
-        if missing_confirmations == 0 || voters.len() < missing_confirmations {
+        if missing_confirmations == 0 {
             return None;
         }
 
@@ -198,11 +183,6 @@ impl TermChecks {
                 results
                     .filter_map(|(position, result)| (result == 1).then_some(position))
                     .collect()
-            }
-            Err(PeerError::Failed(failure)) if failure.code == model::Code::Invalid => {
-                tracing::debug!(%node, %failure, "a peer does not support term checks");
-                self.rejected_at.lock().insert(node, Instant::now());
-                Vec::new()
             }
             // The probe that follows reports the error if the other voters are no quorum.
             Ok(_) | Err(_) => Vec::new(),

@@ -154,7 +154,7 @@ impl LocalShards {
             let rejection =
                 |position: &usize| (*position as u32, timestamp, RejectReason::SeriesLimit);
             report.rejections.extend(positions.iter().map(rejection));
-            report.exceeded_limit = self.context.uses_day_files().then_some(reason);
+            report.exceeded_limit = Some(reason);
         }
         Ok(report)
     }

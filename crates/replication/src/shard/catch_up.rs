@@ -311,14 +311,6 @@ async fn download_raft_snapshot(
         incoming = staged.await??;
     }
 
-    // A snapshot with day files needs the new data directory format, and the local meta state may
-    // not reflect the format upgrade yet.
-    if incoming.has_day_files() {
-        context
-            .data_dir
-            .upgrade_format(crate::config::DAY_FILE_DATA_FORMAT)?;
-    }
-
     let seconds = context
         .clock
         .monotonic_time()

@@ -87,17 +87,10 @@ pub(crate) async fn transfer_shard_leadership(
 
 /// Commits a fence in all shards: a log entry that rejects further scrapes by the former owner of
 /// some buckets (groups) of scrape targets.
-///
-/// Writes nothing while a member's version does not support fences, because its replicas would stop
-/// at such an entry. Until then, a scraper that was frozen may store samples after another node has
-/// taken over its targets.
 pub(crate) async fn fence_former_scrapers_on_all_shards(
     local: &LocalShards,
     fence: &Fence,
 ) -> Result<(), Failure> {
-    if !local.context.cluster_state()?.supports_replica_moves() {
-        return Ok(());
-    }
     let request = |shard| Request::Fence {
         shard,
         fence: fence.clone(),

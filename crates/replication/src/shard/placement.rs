@@ -221,7 +221,7 @@ fn estimate_memory(
                 let all_series = report.loads.values().map(|(_, series)| *series);
                 Some(usage.share_of_replica(report.loads.get(shard)?.1, all_series))
             });
-        // Each estimate is too high. Nodes of earlier versions give none.
+        // Each estimate is too high.
         memory
             .shards
             .insert(*shard, estimates.min().unwrap_or(series * BYTES_PER_SERIES));

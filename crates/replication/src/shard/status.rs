@@ -10,7 +10,6 @@ use model::seam::ReplicaView;
 use model::{NodeId, ShardId};
 use parking_lot::Mutex;
 
-use crate::messages::legacy_status::request_status;
 use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
@@ -242,10 +241,7 @@ impl LocalShards {
         }
 
         let timeout = self.context.raft.timeouts.rpc_timeout;
-        let send = |request: Request| async move {
-            self.context.send_request(node, &request, timeout).await
-        };
-        let status = match request_status(send).await {
+        let status = match (self.context.send_request(node, &Request::Status, timeout)).await {
             Ok(Response::Removed(reason)) => {
                 self.connectivity.removal.get_or_init(|| reason);
                 None

@@ -18,7 +18,6 @@ mod lease;
 mod net;
 mod node;
 mod replica_moves;
-mod rolling_upgrade;
 mod world;
 
 use std::path::Path;
@@ -122,15 +121,6 @@ fn data_lost_by_one_replica_is_restored_from_the_others() {
             });
         }
     });
-}
-
-#[test]
-fn mixed_version_cluster_writes_new_formats_only_after_all_nodes_upgrade() {
-    let dir = create_scratch_dir();
-    assert_eq!(
-        World::new(RunOptions::with_three_nodes(), dir.path()).run_rolling_upgrade(),
-        Ok(())
-    );
 }
 
 #[test]

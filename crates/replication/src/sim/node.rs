@@ -382,11 +382,6 @@ impl SimNode {
         self.set_disk_full(self.is_disk_full);
     }
 
-    /// Sets whether the node behaves like the previous Isobar version, from its next start on.
-    pub(crate) fn set_emulates_previous_release(&mut self, is_previous: bool) {
-        self.config.is_previous_version = is_previous;
-    }
-
     /// Sets the disk size that the node reports to placement.
     pub(crate) fn set_disk_size(&self, bytes: u64) {
         self.config.simulated_disk.store(bytes, Ordering::Relaxed);

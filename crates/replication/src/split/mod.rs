@@ -26,7 +26,6 @@ use std::sync::Arc;
 
 use model::{Epoch, Failure, LogIndex};
 
-use crate::config::SPLIT_DATA_FORMAT;
 use crate::error::RETRY_AFTER;
 use crate::messages::status::SplitReport;
 use crate::meta::{self, Cluster};
@@ -89,9 +88,6 @@ pub(crate) async fn cluster_state_with_current_map(
     local: &LocalShards,
 ) -> Result<Arc<Cluster>, Failure> {
     let context = &local.context;
-    if context.recorded_data_format() < Some(SPLIT_DATA_FORMAT) {
-        return context.cluster_state();
-    }
     let lagging = || Failure::unavailable("this node lags behind the meta group", RETRY_AFTER);
     let barrier = Command {
         conditions: Vec::new(),

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use model::{NodeId, ShardId, size};
 
-use crate::config::SPLIT_DATA_FORMAT;
 use crate::context::Context;
 use crate::messages::status::NodeStatus;
 use crate::meta::Cluster;
@@ -40,13 +39,6 @@ pub(super) fn current_phase<'a>(
     }
     if cluster.wanted_shard_count() == cluster.map.key_ranges().len() {
         return Phase::Idle;
-    }
-    let outdated = context.members_rejecting_data_format(SPLIT_DATA_FORMAT);
-    if !outdated.is_empty() {
-        return Phase::Waiting(format!(
-            "these nodes must first run this version without --storage.format: {}",
-            outdated.join(", ")
-        ));
     }
     if cluster.settings.maintenance_until() > context.clock.now_ms() {
         return Phase::Waiting("the cluster is in maintenance".to_owned());

@@ -7,7 +7,6 @@ use std::time::Duration;
 use model::{Failure, ShardId};
 
 use super::phase::{Phase, current_phase};
-use crate::config::SPLIT_DATA_FORMAT;
 use crate::meta::Cluster;
 use crate::meta::split::{Split, inherited_record_key};
 use crate::shard::LocalShards;
@@ -64,7 +63,6 @@ impl Scheduler {
                     let Some(split) = plan_split_of_largest(local, cluster, &shards).await else {
                         return Ok(());
                     };
-                    context.upgrade_to_data_format(SPLIT_DATA_FORMAT).await?;
                     let command = Some(split.begin(cluster));
                     (split, command, "preparing a shard split")
                 }

@@ -8,7 +8,6 @@ use model::{Backoff, Failure, ReplicaId, ShardId};
 use storage::Shard;
 
 use super::child::{build_children, is_unbuilt};
-use crate::config::SPLIT_DATA_FORMAT;
 use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::meta::Cluster;
@@ -171,8 +170,7 @@ impl Worker {
             })
             .await?;
         }
-        let was_ever_split = self.local.context.recorded_data_format() >= Some(SPLIT_DATA_FORMAT);
-        if self.may_have_leftovers && was_ever_split && cluster.split.is_none() {
+        if self.may_have_leftovers && cluster.split.is_none() {
             // A cancelled split had the two ids after the newest.
             let mut shards = (1..=cluster.map.newest_shard().0 + 2).map(ShardId);
             self.run_blocking(move |context| {
@@ -226,7 +224,6 @@ impl Worker {
         self.prepared = Some((split.clone(), Arc::clone(&parent)));
         let children = split.children;
         let prepared = self.run_blocking(move |context| {
-            context.data_dir.upgrade_format(SPLIT_DATA_FORMAT)?;
             context.disk_guard.check_writable()?;
             Ok(context
                 .store
@@ -270,7 +267,6 @@ impl Worker {
         let (clock, shard, split) = (&self.local.context.clock, split.parent.0, split.clone());
         let started = clock.monotonic_time();
         self.run_blocking(move |context| {
-            context.data_dir.upgrade_format(SPLIT_DATA_FORMAT)?;
             Ok(build_children(&context.store, &parent, &split, replicas)?)
         })
         .await?;

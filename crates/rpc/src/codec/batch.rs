@@ -24,8 +24,7 @@ use model::{Epoch, Exemplar, Labels, MetricKind, MetricMetadata, Sample, SeriesR
 use super::encoding::{Malformed, REF_ABSENT, WireDecoder, WireEncoder};
 
 const VERSION: u8 = 1;
-/// The encoding version of batches with HA replicas. All other batches keep version 1, so that
-/// older nodes can decode them.
+/// The encoding version of batches with HA replicas. All other batches have version 1.
 const VERSION_WITH_REPLICAS: u8 = 2;
 
 const TENANT: u8 = 1;
@@ -41,8 +40,7 @@ const DELTA: u8 = 128;
 
 /// The flag that marks a write batch in which a relay (an intermediate remote write sender)
 /// combined the series of several HA replicas. It is set in addition to bit 0 in the flags byte of
-/// each run of series that have an HA replica. Nodes of older versions ignore it, because they only
-/// compare that byte with 0.
+/// each run of series that have an HA replica.
 const RELAYED: u8 = 2;
 
 /// Returns the number that represents the write origin `origin` on the wire. It is sent separately

@@ -17,10 +17,10 @@ const WRONG_OWNER: u8 = 2;
 const NOT_LEADER: u8 = 3;
 const FAILED: u8 = 4;
 /// The wire tag of a write report that includes the cumulative values computed from delta samples.
-/// It is only sent in response to a batch of delta samples, which older nodes do not send.
+/// It is only sent in response to a batch of delta samples.
 const REPORT_WITH_TOTALS: u8 = 5;
 /// The wire tag of [`ShardWriteError::NotCovered`] (an HA standby's sample is ahead of the active
-/// replica). It is only sent in response to a batch from an HA pair, which older nodes do not send.
+/// replica). It is only sent in response to a batch from an HA pair.
 const NOT_COVERED: u8 = 6;
 /// The wire tag of a write report that describes an exceeded limit. It is only sent in a cluster
 /// that uses version 3 of the data format.

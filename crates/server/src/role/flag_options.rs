@@ -73,8 +73,7 @@ fn is_published(url: &str) -> bool {
     !authority.is_empty() && !api::is_local_host(authority)
 }
 
-/// Returns the memory request that the Helm chart passes. It is not a flag, so that the chart also
-/// starts the image of an earlier version.
+/// Returns the memory request that the Helm chart passes.
 fn memory_request() -> Result<Option<u64>> {
     const NAME: &str = "ISOBAR_MEMORY_REQUEST";
     let Some(text) = std::env::var_os(NAME).filter(|text| !text.is_empty()) else {
@@ -188,7 +187,6 @@ pub(super) fn replication_config(
         maintenance_interval: Duration::from_millis(flags.maintenance_interval.0.unsigned_abs()),
         settings: retention::requested_retention_settings(flags, loaded),
         retention_rules: retention::retention_rules_with_slo_minimum(loaded, default_tenant, false),
-        format: flags.storage_format,
         uses_cold_storage: (loaded.isobar.cold_storage.as_ref())
             .is_some_and(|cold| cold.is_enabled),
         flush_bytes: sizes.flush_size,

@@ -29,7 +29,6 @@ pub(crate) enum FileLayout {
     #[default]
     WholeIndexes,
     /// Label indexes are divided into blocks, and the series table has the periods of each series.
-    /// It exists from data format 7 on.
     IndexBlocks,
 }
 

@@ -42,15 +42,11 @@ pub(crate) fn encode_sample_values_relative_to_bases(
 /// The entry format version that this binary writes and reads.
 pub const ENTRY_VERSION: u8 = 2;
 
-/// The format version of the log entries that fence off former owners of scrape targets. It is
-/// higher than [`ENTRY_VERSION`], so that an older binary reports an unsupported version instead of
-/// corruption.
+/// The format version of the log entries that fence off former owners of scrape targets.
 const FENCE_VERSION: u8 = 3;
-/// The format version of `Retire` and `SeriesFloors` log entries, which data format 3 added. It is
-/// higher than [`FENCE_VERSION`], so that an older binary reports an unsupported version instead of
-/// corruption.
+/// The format version of `Retire` and `SeriesFloors` log entries.
 const RETIRE_VERSION: u8 = 4;
-/// The format version of the `Split` log entry, which data format 5 added.
+/// The format version of the `Split` log entry.
 const SPLIT_VERSION: u8 = 5;
 
 const PREFIX_BYTES: usize = 6;

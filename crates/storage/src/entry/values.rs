@@ -300,7 +300,7 @@ mod tests {
     }
 
     proptest! {
-        /// Rounding must match `f64::round`, with which earlier versions encoded their log entries.
+        /// Rounding must match `f64::round`, which stored log entries rely on.
         #[test]
         fn scaling_floats_to_integers_rounds_like_f64_round(number: i64, shift in 0..64u32) {
             for (scale, divisor) in [(1e3, 1e3), (1e3, 2e3), (1e6, 1e6), (1e6, 2e6)] {

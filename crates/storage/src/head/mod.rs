@@ -175,7 +175,7 @@ pub(crate) struct Changes {
     pub(crate) metadata: Vec<(u32, String)>,
     /// The tenant number and exemplar number of each exemplar added since the last flush.
     pub(crate) exemplars: Vec<(u32, u64)>,
-    /// The keys of exemplars that are stored in the key format of earlier versions.
+    /// The keys that the next flush replaces; see `shard::legacy`.
     pub(crate) legacy_exemplar_keys: Vec<Vec<u8>>,
     /// The log indexes of the tombstones added since the last flush.
     pub(crate) tombstones: Vec<u64>,

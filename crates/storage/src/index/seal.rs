@@ -28,7 +28,7 @@ use super::{IndexError, MemIndex};
 
 /// The format version of a sealed index, stored in its first byte.
 pub(super) const VERSION: u8 = 1;
-/// The version of an index with a separate body, which exists from data format 7 on.
+/// The version of an index with a separate body.
 pub(super) const SPLIT_VERSION: u8 = 2;
 pub(super) const HEADER_LEN: usize = 40;
 /// The size in bytes of one entry in the sealed index's directory of label names.

@@ -67,32 +67,47 @@ impl std::fmt::Debug for RocksKv {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OpenMode {
+    Normal,
+    Salvage,
+    ReadOnly,
+}
+
 impl RocksKv {
     /// Opens or creates the database in `dir`.
     pub fn open(dir: &Path, config: &RocksConfig) -> Result<Self, StorageError> {
-        Self::open_with_mode(dir, config, false)
+        Self::open_with_mode(dir, config, OpenMode::Normal)
     }
 
     /// Opens an existing, possibly corrupt database in `dir` to read its intact parts.
     pub fn open_for_salvage(dir: &Path, config: &RocksConfig) -> Result<Self, StorageError> {
-        Self::open_with_mode(dir, config, true)
+        Self::open_with_mode(dir, config, OpenMode::Salvage)
+    }
+
+    /// Opens an existing database without changing any file.
+    pub(crate) fn open_read_only(dir: &Path) -> Result<Self, StorageError> {
+        Self::open_with_mode(dir, &RocksConfig::default(), OpenMode::ReadOnly)
     }
 
     fn open_with_mode(
         dir: &Path,
         config: &RocksConfig,
-        for_salvage: bool,
+        mode: OpenMode,
     ) -> Result<Self, StorageError> {
+        let for_salvage = mode == OpenMode::Salvage;
         if !for_salvage {
             ensure_rocksdb_current_file_exists(dir)?;
         }
 
         let threads = config.compaction_threads.clamp(1, 256) as i32;
-        start_compaction_threads(threads);
+        if mode != OpenMode::ReadOnly {
+            start_compaction_threads(threads);
+        }
 
         let mut options = Options::default();
-        options.create_if_missing(!for_salvage);
-        options.create_missing_column_families(!for_salvage);
+        options.create_if_missing(mode == OpenMode::Normal);
+        options.create_missing_column_families(mode == OpenMode::Normal);
         // Disable compactions when salvaging a corrupt database, because a compaction that reads a
         // corrupt block would stop the database.
         options.set_disable_auto_compactions(for_salvage);
@@ -129,7 +144,13 @@ impl RocksKv {
                 default_family_options,
             )]);
 
-        let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| {
+        let db = match mode {
+            OpenMode::ReadOnly => DB::open_cf_descriptors_read_only(&options, dir, families, false),
+            OpenMode::Normal | OpenMode::Salvage => {
+                DB::open_cf_descriptors(&options, dir, families)
+            }
+        };
+        let db = db.map_err(|error| {
             let message = error.to_string();
             // A table file that RocksDB's manifest lists but that is missing also counts as
             // corruption.

@@ -195,7 +195,7 @@ pub(super) struct ChangeHistory {
 }
 
 impl Default for ChangeHistory {
-    /// Begins a history that no earlier version belongs to.
+    /// Begins a history that none of the versions so far belongs to.
     fn default() -> Self {
         Self {
             version: DataVersion {

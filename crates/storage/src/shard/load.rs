@@ -111,7 +111,7 @@ pub(super) fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeE
         decode_open_tile(&mut reader, tile_kind == 2, &mut source)?;
     }
 
-    // Records have the first timestamps from data format 7 on.
+    // A record may end before the first timestamps.
     if !reader.is_empty() {
         let mut first = 0i64;
         for slot in &mut source.slots {
@@ -197,10 +197,6 @@ pub(crate) fn scrape_source_id_of_series_record(record: &[u8]) -> Option<u32> {
         .ok()
         .map(|s| s.source)
 }
-
-/// The length of an exemplar's database key in the format of earlier versions, which ends in a
-/// four-byte ring buffer position instead of the exemplar's sequence number.
-const LEGACY_EXEMPLAR_KEY_LEN: usize = 13;
 
 fn decode_exemplar_record(body: &[u8]) -> Result<NumberedExemplar, DecodeError> {
     let mut reader = Reader::new(body);
@@ -455,12 +451,7 @@ pub(crate) fn load_head(
             })?;
             let numbered = decode_exemplar_record(&open(record_name, value)?)
                 .map_err(corrupt_error(record_name))?;
-            if key.len() == LEGACY_EXEMPLAR_KEY_LEN {
-                // An exemplar with a legacy key is marked as changed, so that the next flush
-                // rewrites it under its new key.
-                head.changes.exemplars.push((tenant, numbered.number));
-                head.changes.legacy_exemplar_keys.push(key.to_vec());
-            }
+            super::legacy::migrate_exemplar_key(&mut head, key, (tenant, numbered.number));
             exemplars.entry(tenant).or_default().push(numbered);
             Ok(())
         })?;

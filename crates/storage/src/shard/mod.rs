@@ -21,6 +21,7 @@ mod expired;
 mod inspect;
 mod inventory;
 mod keys;
+pub(crate) mod legacy;
 mod load;
 pub(crate) mod memory_need;
 mod origins;
@@ -643,9 +644,11 @@ impl Shard {
             return Err(log_error());
         }
 
-        let mut batch = pending
-            .image
-            .build_flush_write_batch(self.id, self.compaction.writes_series_times());
+        #[cfg(not(test))]
+        let with_times = true;
+        #[cfg(test)]
+        let with_times = self.compaction.test_writes.has_series_times();
+        let mut batch = pending.image.build_flush_write_batch(self.id, with_times);
         for series in pending.image.series.chunks(SERIES_PER_LOCK) {
             persist::add_series_records_to_database_batch(
                 &self.state.read().head,
@@ -801,7 +804,15 @@ impl PendingFlush<'_> {
             Ok(()) => {
                 shard.metrics.flushes.inc();
                 shard.metrics.flushed_bytes.inc_by(image.page_bytes);
-                *shard.durable.lock() = (image.mark.index, image.mark.bytes.clone());
+                let flushed = (image.mark.index, image.mark.bytes.clone());
+                let (previous, _) = std::mem::replace(&mut *shard.durable.lock(), flushed);
+                debug_assert!(
+                    (previous..=state.mark.index).contains(&image.mark.index),
+                    "shard {}: entry {} is flushed after {previous}, with {} applied",
+                    shard.id,
+                    image.mark.index,
+                    state.mark.index
+                );
                 image.remove_flushed_data(&mut state.head);
                 image.update_unfinalized_evictions(&mut state.unfinalized_evictions);
                 drop(state);

@@ -1,6 +1,6 @@
 //! The label indexes of a day's pages, which are stored in the database.
 //!
-//! Each tenant has a *base* index, which is rewritten whole. From data format 7 on, the series that
+//! Each tenant has a *base* index, which is rewritten whole. The series that
 //! leave memory during the day are instead added as numbered *segments*, which also have the periods
 //! of each series. A query reads only the segments that overlap its range.
 //!

@@ -312,6 +312,11 @@ impl FlushImage {
     pub(crate) fn remove_flushed_data(&mut self, head: &mut Head) {
         for image in &mut self.sources {
             let source = &mut head.sources[image.id];
+            debug_assert!(
+                source.sealed.is_sorted_by(|a, b| a.number <= b.number),
+                "the pages of source {} are not in the order in which they were sealed",
+                image.id
+            );
             let written = source
                 .sealed
                 .partition_point(|page| page.number < image.n_sealed_pages);
@@ -650,8 +655,7 @@ fn metadata_key(tenant: u32, family: &str) -> Vec<u8> {
     key
 }
 
-/// Encodes a family's metadata with the newest entry first, because earlier versions read only the
-/// first entry.
+/// Encodes a family's metadata with the newest entry first.
 fn encode_metadata(entries: &[MetricMetadata]) -> Vec<u8> {
     let mut out = Vec::new();
     for item in entries {

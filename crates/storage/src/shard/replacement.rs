@@ -2,8 +2,7 @@
 //!
 //! A replacement consists of a deletion, an ordinary write, and an entry that ends it. Reads of the
 //! affected samples wait from the first entry to the last. Both special entries are deletions whose
-//! last ref is a marker that no series has, so a version without support for replacements ends up
-//! with the same samples.
+//! last ref is a marker that no series has.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -86,7 +86,7 @@ pub(crate) fn discard_prepared_child(kv: &dyn Kv, child: ShardId) -> Result<(), 
 }
 
 impl Shard {
-    /// Builds, on the leader, the log entry of data format 5 that freezes the shard. It is empty if
+    /// Builds, on the leader, the log entry that freezes the shard. It is empty if
     /// the shard is frozen.
     pub fn build_split_entry(&self, now_ms: i64) -> Vec<u8> {
         self.build_leader_decision_entry(now_ms, |head| {

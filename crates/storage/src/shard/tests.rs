@@ -27,6 +27,7 @@
 //! | `corruption.rs` | corrupt records, and a database on disk |
 //! | `bit_flips.rs` | seeded bit flips in the tables of each column family |
 //! | `zeros.rs` | zeros at start timestamps |
+//! | `legacy.rs` | records that are migrated as they are loaded |
 //! | `format.rs` | the examples of FORMAT.md |
 
 mod arrivals;
@@ -41,6 +42,7 @@ mod extras;
 mod fences;
 mod format;
 mod late_pages;
+mod legacy;
 mod lifetimes;
 mod order;
 mod pages;
@@ -96,7 +98,6 @@ fn open_shard(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
         StoreConfig::default(),
         &mut Registry::default(),
     )?;
-    store.enable_series_times();
     store.get_or_open_shard(ShardId(3), ReplicaId(1))
 }
 
@@ -108,7 +109,6 @@ fn memory_store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
         &mut Registry::default(),
     )
     .unwrap();
-    store.enable_series_times();
     (kv, store)
 }
 
@@ -188,10 +188,7 @@ impl Node {
     /// Enables day files, advances the time until no further samples are expected for past days,
     /// and flushes.
     fn advance_time_and_flush_for_day_file_compaction(&mut self) {
-        self.shard
-            .compaction
-            .writes_day_files
-            .store(true, Ordering::Relaxed);
+        self.shard.compaction.test_writes.set_day_files(true);
         self.now += crate::head::arrivals::QUIET_MS;
         self.apply_log_entry_unless_empty(
             self.shard
@@ -202,7 +199,7 @@ impl Node {
 
     /// Chooses between data format 7, which is the default, and format 6.
     fn set_series_times(&self, is_enabled: bool) {
-        (self.shard.compaction.writes_series_times).store(is_enabled, Ordering::Relaxed);
+        (self.shard.compaction.test_writes).set_series_times(is_enabled);
     }
 
     fn run_all_shard_maintenance_steps(&self) {
@@ -256,18 +253,11 @@ impl Node {
     fn crash_and_recover(&mut self) {
         let (_, hash) = self.shard.state_hash();
         self.kv.cut_power();
-        let writes_files = self
-            .shard
-            .compaction
-            .writes_day_files
-            .load(Ordering::Relaxed);
-        let writes_times = self.shard.compaction.writes_series_times();
+        let writes = &self.shard.compaction.test_writes;
+        let (has_files, has_times) = (writes.has_day_files(), writes.has_series_times());
         self.shard = open_shard(&self.kv).unwrap();
-        self.set_series_times(writes_times);
-        self.shard
-            .compaction
-            .writes_day_files
-            .store(writes_files, Ordering::Relaxed);
+        self.set_series_times(has_times);
+        self.shard.compaction.test_writes.set_day_files(has_files);
 
         let (durable, mark) = self.shard.durable_raft_state();
         let from = if mark.is_empty() { 0 } else { durable.0 + 1 };

@@ -19,7 +19,7 @@ use crate::kv::Files;
 const PARTIAL_SUFFIX: &str = ".part";
 const DEFERRED_FILE: &str = "DEFERRED";
 /// Among the hashes that a receiver knows, this one requests skeletons for cold days. Any other
-/// receiver, such as a backup, gets whole files. Earlier versions ignore it.
+/// receiver, such as a backup, gets whole files.
 pub const ACCEPTS_SKELETONS: u128 = u128::from_le_bytes(*b"isobar skeletons");
 
 /// Returns the offset from which the receiver lacks the file `id`, or `None` if it has all of it.

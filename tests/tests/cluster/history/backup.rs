@@ -382,10 +382,7 @@ fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_r
 -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let node = Node::start(
-        &dir.path().join("data"),
-        &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT],
-    )?;
+    let node = Node::start(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     history.write_samples(&node)?;
     let backups = dir.path().join("backups");
     let location = format!("file://{}", backups.display());

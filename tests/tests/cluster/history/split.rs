@@ -109,7 +109,6 @@ fn results_stay_equal_and_no_request_fails_while_shards_split_and_move() -> Resu
         wait_for_shards(&mut cluster, 5)
     })?;
     cluster.nodes.insert("c", reader);
-    ensure!(cluster.data_format("b")? == 7);
     ensure_error_message_contains(request_shards(cluster.node(), "4"), "cannot be merged")?;
 
     cluster.start(&["d"])?;
@@ -126,30 +125,24 @@ fn results_stay_equal_and_no_request_fails_while_shards_split_and_move() -> Resu
 }
 
 #[test]
-fn split_says_why_it_waits_and_writes_no_new_format_until_all_nodes_accept_it() -> Result<()> {
+fn split_says_why_it_waits() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut cluster = Deployment::cluster(dir.path(), &Value::Null)?;
-    cluster.spawn("c", &["--storage.format=4"])?;
-    cluster.start(&["a", "b"])?;
+    cluster.start(&["a", "b", "c"])?;
+    run_cluster_command(cluster.node(), &["maintenance", "1h"])?;
     request_shards(cluster.node(), "3")?;
     let wait_for_reason = |cluster: &mut Deployment, reason: &str| {
         cluster.wait_until(reason, |node| Ok(describe_splits(node)?.contains(reason)))
     };
-    wait_for_reason(&mut cluster, "without --storage.format: c")?;
+    wait_for_reason(&mut cluster, "the cluster is in maintenance")?;
     let status = run_cluster_command(cluster.node(), &["status"])?;
     ensure!(status.contains("2 of 3 shards; waiting"), "{status}");
 
-    run_cluster_command(cluster.node(), &["maintenance", "1h"])?;
-    cluster.take_node("c")?.stop()?;
-    cluster.spawn("c", &["--storage.format=5"])?;
-    cluster.wait_until_healthy()?;
-    wait_for_reason(&mut cluster, "the cluster is in maintenance")?;
     cluster.take_node("b")?.kill()?;
     cluster.wait_until("maintenance has ended", |node| {
         run_cluster_command(node, &["maintenance", "off"]).map(|_| true)
     })?;
     wait_for_reason(&mut cluster, "node b does not respond")?;
-    ensure!(cluster.data_format("a")? == 3);
     cluster.wait_until("the gauges are refreshed", |node| {
         let metric = |name| scrape_node_metric_value(node, name);
         Ok(metric("isobar_cluster_shards")? == 2.0
@@ -158,7 +151,6 @@ fn split_says_why_it_waits_and_writes_no_new_format_until_all_nodes_accept_it() 
 
     cluster.start(&["b"])?;
     wait_for_shards(&mut cluster, 3)?;
-    ensure!(cluster.data_format("a")? == 5);
     Ok(())
 }
 

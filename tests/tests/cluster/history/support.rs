@@ -13,7 +13,6 @@ use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_re
 pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";
 pub(crate) const ADMIN: &str = "--web.enable-admin-api";
 pub(crate) const TWO_SHARDS: &str = "--cluster.shards=2";
-pub(crate) const OLD_FORMAT: &str = "--storage.format=2";
 /// Much longer than the gap between two writes of a [`History`], so that no day is sealed halfway.
 pub(crate) const QUICK_SEALING: &str = "--storage.seal-delay=3s";
 pub(crate) const QUICK_MAINTENANCE: &str = "--storage.maintenance-interval=1s";

@@ -135,8 +135,6 @@ impl BackupSource for BackupClient {
                 (Some(id), Ok(groups)) => Ok(BackupPlan {
                     cluster_id: id.to_owned(),
                     groups,
-                    may_share_day_files: json["data"]["mayShareDayFiles"] == true,
-                    may_have_series_times: json["data"]["mayHaveSeriesTimes"] == true,
                 }),
                 _ => Err(self.failure_with_server_url(
                     Code::Invalid,

@@ -231,7 +231,6 @@ impl PreparedNode {
         let cluster = ClusterServices {
             region: Arc::new(crate::role::region_name::OwnRegion {
                 federation: regions.shard_reader(),
-                replication: Arc::downgrade(&replication),
             }),
             federation: regions.shard_reader(),
             coordinator: replication.coordinator(),

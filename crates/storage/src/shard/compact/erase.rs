@@ -90,7 +90,7 @@ impl Shard {
             };
             let open = (head.sources.iter_with_ids()).filter(|(_, source)| may_be_in_tile(source));
             let closed = Vec::from_iter(open.map(|(id, _)| id).take(limit));
-            if !closed.is_empty() && self.compaction.writes_day_files() {
+            if !closed.is_empty() {
                 return Some(Decision::Retire {
                     sources: Vec::new(),
                     closed,

@@ -135,15 +135,17 @@ impl Shard {
             .collect();
         days.extend(self.days.unsealed_days());
         days.retain(|day| self.is_day_complete(*day));
-        let writes_files = self.compaction.writes_day_files();
         let mut day_file_days: BTreeSet<i64> = maintenance
             .files
             .day_being_rewritten()
             .into_iter()
             .collect();
         day_file_days.extend(days.iter().filter(|day| {
-            writes_files
-                && !maintenance.files.is_day_file_write_postponed(**day)
+            #[cfg(test)]
+            if !self.compaction.test_writes.has_day_files() {
+                return false;
+            }
+            !maintenance.files.is_day_file_write_postponed(**day)
                 && !self.do_pages_wait_for_rewrite(**day)
         }));
         days.retain(|day| !day_file_days.contains(day));
@@ -180,8 +182,11 @@ impl Shard {
             }
         }
 
-        progress.has_more =
-            writes_files && self.write_day_file_incrementally(&mut maintenance.files, max_bytes);
+        #[cfg(test)]
+        if !self.compaction.test_writes.has_day_files() {
+            return Ok(progress);
+        }
+        progress.has_more = self.write_day_file_incrementally(&mut maintenance.files, max_bytes);
         if maintenance.files.day_being_rewritten().is_none() {
             day_file_days.retain(|day| !self.days.get(*day).has_pages);
             maintenance

@@ -130,10 +130,9 @@ impl Shard {
                 }
             }
         }
-        let layout = match self.compaction.writes_series_times() {
-            true => FileLayout::IndexBlocks,
-            false => FileLayout::WholeIndexes,
-        };
+        let layout = FileLayout::IndexBlocks;
+        #[cfg(test)]
+        let layout = self.compaction.test_writes.layout().unwrap_or(layout);
         let trimmed = file
             .clone()
             .filter(|file| is_shared && !with_pages && !self.has_deletion_since(file));

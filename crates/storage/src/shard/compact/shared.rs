@@ -1,9 +1,7 @@
-//! Background maintenance state shared by all shards of a node: which data formats may be written,
-//! and disk space.
+//! Background maintenance state shared by all shards of a node: disk space.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use model::ShardId;
 use parking_lot::Mutex;
@@ -16,8 +14,8 @@ use crate::shard::days::Days;
 
 #[derive(Debug, Default)]
 pub(crate) struct SharedCompaction {
-    pub(crate) writes_day_files: AtomicBool,
-    pub(crate) writes_series_times: AtomicBool,
+    #[cfg(test)]
+    pub(crate) test_writes: crate::shard::legacy::TestWrites,
     pub(crate) space: Arc<DiskSpace>,
     /// A key range covering the deleted pages whose space is not reclaimed yet, and their
     /// approximate size in bytes.
@@ -26,14 +24,6 @@ pub(crate) struct SharedCompaction {
 }
 
 impl SharedCompaction {
-    pub(crate) fn writes_day_files(&self) -> bool {
-        self.writes_day_files.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn writes_series_times(&self) -> bool {
-        self.writes_series_times.load(Ordering::Relaxed)
-    }
-
     pub(super) fn record_key_range_of_deleted_pages(&self, keys: Range<Vec<u8>>, bytes: u64) {
         let mut deleted = self.deleted.lock();
         *deleted = Some(match deleted.take() {

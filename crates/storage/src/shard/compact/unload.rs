@@ -6,7 +6,7 @@
 //! This is not part of the replicated state: which series a replica still has in memory does not
 //! affect how log entries are applied, because the newest sample of each series is kept.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hashbrown::{HashMap, HashSet};
@@ -23,7 +23,7 @@ use crate::kv::{Batch, Family, for_each_key_with_prefix};
 use crate::page::{MAX_SERIES, PageError, PageReader, PageScratch};
 use crate::periods::Periods;
 use crate::shard::days::{PART_REVIVED, PART_SEALED, SEAL_TENANT};
-use crate::shard::page_index::{BASE, IndexedSeries};
+use crate::shard::page_index::IndexedSeries;
 use crate::shard::{PageKey, SERIES_PER_LOCK, Shard, State, keys};
 
 /// The maximum number of series removed from memory in one step.
@@ -256,17 +256,14 @@ impl Shard {
             }
 
             let mut batch = Batch::default();
-            for (tenant, mut series) in by_tenant {
+            for (tenant, series) in by_tenant {
                 let key = self.page_index_key(day, tenant);
-                if self.compaction.writes_series_times() {
-                    self.put_new_segment(key, series, &mut batch)?;
+                #[cfg(test)]
+                if !self.compaction.test_writes.has_series_times() {
+                    self.add_to_base_index(key, series, &mut batch)?;
                     continue;
                 }
-                let slot_of = |it: &IndexedSeries| (it.location.0, it.location.1);
-                let added: BTreeSet<(u32, u32)> = series.iter().map(slot_of).collect();
-                let previous = self.series_of_base_index(key)?.into_iter();
-                series.extend(previous.filter(|it| !added.contains(&slot_of(it))));
-                key.put_index(BASE, series, &mut batch)?;
+                self.put_new_segment(key, series, &mut batch)?;
             }
             for (part, text) in [(PART_SEALED, &b"sealed"[..]), (PART_REVIVED, b"revived")] {
                 batch.put(

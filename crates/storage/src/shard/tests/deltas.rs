@@ -262,17 +262,15 @@ fn initial_zero_sample_is_at_most_a_minute_before_the_first_otlp_delta() {
 }
 
 #[test]
-fn retried_otlp_delta_is_deduplicated_across_old_and_new_node_versions() {
-    // A leader of an older version has stored this total without recording which delta it came
-    // from.
+fn retried_otlp_delta_is_deduplicated_without_a_receipt_or_a_point_hash() {
+    // This total does not record which delta it came from.
     let mut node = Node::new();
     node.write_batch(ShardBatch {
         is_delta: false,
         ..build_otlp_delta_batch(&[(10, 3)])
     });
     node.write_batch(build_otlp_delta_batch_from_sender(0, &[(9000, 10_000, 3)]));
-    // Each of these deltas arrives twice, through a node of an older version and one of the current
-    // version, in both orders.
+    // Each of these deltas arrives twice, with and without the hash of its point, in both orders.
     node.write_batch(build_otlp_delta_batch(&[(20, 1)]));
     node.write_batch(build_otlp_delta_batch_from_sender(
         0,

@@ -10,7 +10,7 @@ fn propose_erasure_entries(node: &mut Node) {
 #[test]
 fn a_deleted_series_leaves_memory_only_once_its_eviction_is_final() {
     let mut node = Node::new();
-    (node.shard.compaction.writes_day_files).store(true, Ordering::Relaxed);
+    node.shard.compaction.test_writes.set_day_files(true);
     let samples = [(0, vec![(START, 7)]), (1, vec![(START, 8)])];
     node.write_batch(build_shard_write_batch(&samples, None));
     node.delete_metric("m0", TimeRange::ALL);
@@ -44,7 +44,7 @@ fn a_deleted_series_leaves_memory_only_once_its_eviction_is_final() {
 #[test]
 fn series_that_are_deleted_later_do_not_hold_up_an_erasure() {
     let mut node = Node::new();
-    (node.shard.compaction.writes_day_files).store(true, Ordering::Relaxed);
+    node.shard.compaction.test_writes.set_day_files(true);
     node.write_batch(build_shard_write_batch(&[(0, vec![(START, 7)])], None));
     node.delete_metric("m0", TimeRange::ALL);
 

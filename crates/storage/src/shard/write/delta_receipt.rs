@@ -48,8 +48,8 @@ impl Receipt {
         }
     }
 
-    /// Returns whether both receipts identify the same OTLP delta. A delta routed through a node of
-    /// an older version has no data point hash, and matches any such hash.
+    /// Returns whether both receipts identify the same OTLP delta. A receipt without a data
+    /// point hash matches any such hash.
     pub(super) fn identifies_same_delta(self, other: Self) -> bool {
         match (self, other) {
             (
@@ -74,7 +74,7 @@ impl Receipt {
     }
 
     /// Decodes the delta receipt stored in a sample's start timestamp. Returns `None` if the sample
-    /// was stored by an older version or is not a cumulative total of deltas.
+    /// has none.
     pub(super) fn decode_from_start_timestamp(start: i64) -> Option<Self> {
         match DELTA_RECEIPTS.saturating_sub(start) {
             0 => Some(Self::Empty),

@@ -33,7 +33,7 @@ pub(crate) struct BatchOutcome {
 }
 
 impl BatchOutcome {
-    /// Returns what the batch adds to the state hash. Replicas of all versions must agree on it, so
+    /// Returns what the batch adds to the state hash. Replicas must agree on it across releases, so
     /// each exemplar that is not in order counts as rejected for that reason.
     pub(super) fn numbers_to_hash(&self) -> impl Iterator<Item = u64> {
         let rejections = (self.rejected.iter()).flat_map(|&((source, slot), timestamp, reason)| {

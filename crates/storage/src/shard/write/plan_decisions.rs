@@ -76,7 +76,7 @@ impl Shard {
         })
     }
 
-    /// Builds, on the leader, a log entry of data format 3 that sets the per-series retention
+    /// Builds, on the leader, a log entry that sets the per-series retention
     /// floors (oldest kept timestamps). The entry is empty if they are unchanged.
     pub fn build_per_series_retention_entry(&self, floors: &SeriesFloors, now_ms: i64) -> Vec<u8> {
         self.build_leader_decision_entry(now_ms, |head| {
@@ -84,7 +84,7 @@ impl Shard {
         })
     }
 
-    /// Builds, on the leader, a log entry of data format 3 that retires up to `limit` sources
+    /// Builds, on the leader, a log entry that retires up to `limit` sources
     /// (per-target sets of series) whose series have left memory. It also lets the days that are
     /// complete at `now_ms` be written to day files: it closes their tiles (buffers of recent
     /// samples) and advances the shard's replicated time, which does not move without writes. The

@@ -1,6 +1,5 @@
 //! Turns a batch of OTLP delta points into cumulative totals, which are written like any other
-//! samples. The stored samples are the only state, so a new leader continues the totals, and the
-//! Raft log holds nothing that other versions would apply differently.
+//! samples. The stored samples are the only state, so a new leader continues the totals.
 //!
 //! Each delta gets one sample, with a [`Receipt`] that identifies the delta, at the first free
 //! millisecond at or after its timestamp. A retry finds the receipt while searching for that
@@ -341,7 +340,7 @@ impl Accumulator<'_, '_> {
                 Some(receipt) => receipt.identifies_same_delta(delta_receipt),
                 None => {
                     timestamp == delta.timestamp
-                        && self.is_delta_stored_by_older_version(slot_id, &value, delta)
+                        && self.is_total_without_receipt_of(slot_id, &value, delta)
                 }
             };
             if !is_retry {
@@ -369,9 +368,9 @@ impl Accumulator<'_, '_> {
         Err(RejectReason::DuplicateTimestamp)
     }
 
-    /// Returns whether `value` is the sample that a leader of an older version stored for `delta`
-    /// at its timestamp. Those versions did not record which OTLP delta produced a sample.
-    fn is_delta_stored_by_older_version(
+    /// Returns whether `value`, a sample at the timestamp of `delta` without a receipt, was stored
+    /// for `delta`.
+    fn is_total_without_receipt_of(
         &mut self,
         slot_id: SlotId,
         value: &StoredSample,
@@ -382,8 +381,7 @@ impl Accumulator<'_, '_> {
             value,
             &add_delta_to_cumulative_total(before.as_ref(), &delta.value),
         );
-        // For an out-of-order OTLP delta, older versions stored an out-of-order sample whose value
-        // does not include the delta, so any such sample counts as a match.
+        // Such a sample does not include an out-of-order delta, so any out-of-order one matches.
         includes_delta
             || !self
                 .lookup

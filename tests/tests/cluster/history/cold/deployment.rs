@@ -81,10 +81,6 @@ impl Deployment {
         self.dir.join(name).join("bucket.yml")
     }
 
-    pub(crate) fn data_format(&self, name: &str) -> Result<u32> {
-        data_format_of_dir(&self.data_dir(name))
-    }
-
     pub(crate) fn set_bucket(&self, bucket: &Value) -> Result<()> {
         for name in NAMES {
             let text = bucket.to_string().replace(NODE_NAME, name);

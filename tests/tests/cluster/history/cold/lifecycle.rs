@@ -38,8 +38,7 @@ fn days_move_to_s3_outlast_an_outage_and_come_back_with_identical_results() -> R
     let bucket = serde_json::from_str(&s3.objstore_config("secret"))?;
     let mut cluster = Deployment::cluster(dir.path(), &bucket)?;
     let history = History::new(DAYS);
-    cluster.spawn("c", &["--storage.format=3"])?;
-    cluster.start(&["a", "b"])?;
+    cluster.start(&["a", "b", "c"])?;
     history.write_samples(cluster.node())?;
     let expected = history.run_range_queries(cluster.node())?;
     cluster.wait_until("the S3 server is ready", |_| {
@@ -52,7 +51,7 @@ fn days_move_to_s3_outlast_an_outage_and_come_back_with_identical_results() -> R
         history,
         expected,
     };
-    scenario.move_days_once_all_members_accept_the_format()?;
+    scenario.move_days()?;
     scenario.count_requests_of_queries()?;
     scenario.interrupt_bucket()?;
     scenario.switch_off()
@@ -75,35 +74,18 @@ impl Scenario {
         format!("/api/v1/query?stats=all&query=sum_over_time(temperature%5B20h%5D)&time={time}")
     }
 
-    fn move_days_once_all_members_accept_the_format(&mut self) -> Result<()> {
+    fn move_days(&mut self) -> Result<()> {
         self.cluster.wait_until_sealed()?;
-        self.cluster.stop()?;
-        self.cluster.spawn("c", &["--storage.format=3"])?;
-        self.cluster.start(&["a", "b"])?;
+        ensure!(self.requests()? == 0);
 
         // The boundary is at noon of the last day, so that midnight does not move it.
         let after = SystemClock::new().now_ms() - self.history.start - 5 * DAY_MS / 2;
         (self.cluster)
             .configure_cold_storage(&format!("after: {}s, deletion_delay: 1s", after / 1000))?;
-        (self.cluster)
-            .wait_on_all_nodes("the days cannot move", |node| has_problem(node, "moving"))?;
-        self.cluster
-            .wait_until("the status has the reason", |node| {
-                Ok(run_cluster_command(node, &["status"])?.contains("--storage.format"))
-            })?;
-        for name in ["a", "b", "c"] {
-            ensure!(self.cluster.data_format(name)? == 3, "{name}");
-        }
-        ensure!(self.requests()? == 0);
-
-        self.cluster.take_node("c")?.stop()?;
-        self.cluster.spawn("c", &["--storage.format=4"])?;
-        self.cluster.wait_until_healthy()?;
         self.cluster.wait_for_cold_files(OLDER_FILES)?;
         let objects = day_objects(self.s3.object_sizes()?);
         ensure!(objects.len() == OLDER_FILES, "{objects:?}");
-        for (name, node) in &self.cluster.nodes {
-            ensure!(self.cluster.data_format(name)? == 4, "{name}");
+        for node in self.cluster.nodes.values() {
             ensure!(cold_metric(node, "file_bytes")? == objects.values().sum::<u64>() as f64);
         }
         Ok(())
