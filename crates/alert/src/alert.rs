@@ -25,8 +25,8 @@ pub(crate) const MAX_TOTAL_ANNOTATION_BYTES: usize = 256 << 10;
 /// lease can determine whether the alert was still firing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expiry {
-    /// The meaning of the end time is unknown: the alert was just posted, or was stored by an
-    /// Isobar version that persisted every resend.
+    /// The meaning of the end time is unknown: the alert was just posted, or its record has no such
+    /// field.
     #[default]
     Unknown,
     /// The alert fires until its end time. The field is the end time that was last persisted, which
@@ -82,16 +82,14 @@ pub struct Alert {
     /// How to interpret `ends_at`, whose persisted value may be stale.
     #[serde(default)]
     pub expiry: Expiry,
-    /// The tenant whose rule or request raised the alert. Earlier versions omit it; the label
-    /// `tenant` then applies.
+    /// The tenant whose rule or request raised the alert. Without it, the label `tenant` applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// For an alert of a global (multi-region) rule, the time of the rule evaluation that last
-    /// established its state, and the regions that it read. Earlier Isobar versions omit it.
+    /// established its state, and the regions that it read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evidence: Option<Box<Evidence>>,
-    /// Whether a rule of this cluster raised the alert, and no client posted it. Earlier Isobar
-    /// versions omit it.
+    /// Whether a rule of this cluster raised the alert, and no client posted it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_from_rule: bool,
 }

@@ -263,17 +263,9 @@ impl DispatcherShared {
         self.tasks.close();
         self.tasks.wait().await;
 
-        let final_persist = async {
-            self.persist_changes().await?;
-            self.with_locked_alerting_state(|_, core, now| {
-                core.state.mark_firing_alerts_for_persistence(now)
-            })
-            .await;
-            self.persist_changes().await
-        };
         if self.has_lease()
             && !matches!(
-                tokio::time::timeout(FINAL_PERSIST_TIMEOUT, final_persist).await,
+                tokio::time::timeout(FINAL_PERSIST_TIMEOUT, self.persist_changes()).await,
                 Ok(Ok(()))
             )
         {

@@ -169,8 +169,8 @@ pub(crate) async fn send_notification(
     }
 }
 
-/// Whether this is the end of a built-in alert that an earlier version sent with the key of ordinary
-/// alerts, and those have an incident with that key. Their own end then closes it.
+/// Whether this is the end of a built-in alert that was sent with the key of ordinary alerts, and
+/// those have an incident with that key. Their own end then closes it.
 async fn is_shared_with_cluster(
     shared: &DispatcherShared,
     notification: &Notification,

@@ -72,7 +72,7 @@ pub struct Silence {
 
 impl Silence {
     /// Assigns the silence to `tenant` and adds a matcher on the tenant label. The matcher confines
-    /// the silence even if the node that holds the alerting lease runs an earlier Isobar version.
+    /// the silence wherever only its matchers are read.
     pub(crate) fn confine_to_tenant(&mut self, tenant: &TenantId) -> Result<(), String> {
         self.matchers.push(match tenant.as_str() {
             TenantId::ANONYMOUS => {

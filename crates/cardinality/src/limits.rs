@@ -69,10 +69,10 @@ enum Request {
     Samples(String, rate::SampleClaim),
     /// Notifies every node that the node with this id is above its memory limit.
     Memory(u64, String),
-    /// Notifies every node of scrapes with which targets went down. Older nodes reject it.
+    /// Notifies every node of scrapes with which targets went down.
     FailedScrapes(Vec<u64>),
     /// Requests the age in ms of the oldest count of a tenant's series, and that of the last grant
-    /// in any of these scopes. Older nodes reject it.
+    /// in any of these scopes.
     CountAges(String, Vec<Scope>),
     /// A request to a ledger of the list with this number. Without it, a request to a ledger is
     /// meant for that of the meta group's leader.

@@ -106,7 +106,7 @@ impl<'a> ParsedCert<'a> {
     }
 
     /// Whether this certificate may sign others if it is trusted. Version 3 must declare that it is
-    /// a CA; older versions cannot declare it and are allowed.
+    /// a CA; X.509 versions 1 and 2 cannot declare it and are allowed.
     pub(crate) fn can_sign_certificates(&self) -> bool {
         let is_authority = self.is_declared_ca() || self.certificate.version() != X509Version::V3;
         let usage = self.certificate.key_usage().ok().flatten();

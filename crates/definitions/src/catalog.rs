@@ -7,8 +7,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The newest format of contents that this version understands. Raise it with a key that earlier
-/// versions would ignore, and set it on the entries that use the key.
+/// The newest format of contents that this version understands. Raise it with a key that a reader
+/// must not ignore, and set it on the entries that use the key.
 pub(crate) const CONTENT_FORMAT: u32 = 1;
 
 /// What a definition defines.

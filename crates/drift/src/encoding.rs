@@ -1,8 +1,7 @@
 //! The encodings of the settings that nodes compare.
 //!
-//! Nodes of other versions compute the same bytes, so a change here is reported as drift during a
-//! rolling upgrade. To compare something new, publish a new key: a node that lacks a key does not
-//! drift.
+//! These bytes are a wire format: a node that computes others is reported as drift. To compare
+//! something new, publish a new key: a node that lacks a key does not drift.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,9 +12,9 @@ use model::{METRIC_NAME, MatchOp, Matcher, TenantId};
 use replication::{SelectorTable, SeriesSelector};
 use ruler::Aggregation;
 
-/// A regex that matches the names of the stream aggregation outputs that earlier Isobar versions
-/// support.
-const EARLIER_OUTPUT_NAMES: &str = ".+:[0-9][0-9a-z]*(_(by|without)_.+)?_(total|total_prometheus|increase|increase_prometheus|rate_sum|rate_avg|sum_samples|count_samples|count_series|min|max|avg)(:settled)?";
+/// A regex that matches the names of the stream aggregation outputs that the retention fingerprint
+/// knows. It does not grow with new outputs.
+const FINGERPRINT_OUTPUT_NAMES: &str = ".+:[0-9][0-9a-z]*(_(by|without)_.+)?_(total|total_prometheus|increase|increase_prometheus|rate_sum|rate_avg|sum_samples|count_samples|count_series|min|max|avg)(:settled)?";
 
 pub(super) fn encode_delta_mode(mode: OtlpDeltaMode) -> &'static str {
     match mode {
@@ -50,8 +49,8 @@ pub(super) fn encode_alertmanager_config(
 }
 
 /// Encodes stream aggregation settings, so that nodes can detect configuration drift in them. The
-/// drift checks `rule-files` and `retention-rules` omit these settings to stay compatible with
-/// earlier Isobar versions.
+/// drift checks `rule-files` and `retention-rules` omit these settings, because their encodings are
+/// fixed.
 pub(super) fn encode_stream_aggregations_for_drift_check(
     aggregations: &[Aggregation],
     default_tenant: &TenantId,
@@ -68,7 +67,7 @@ pub(super) fn encode_stream_aggregations_for_drift_check(
     lines.into_iter().collect()
 }
 
-/// Returns the retention rules as earlier Isobar versions derive them from the configuration. Nodes
+/// Returns the retention rules in the fixed form from which their fingerprint is computed. Nodes
 /// only compare them to detect configuration drift, and never apply them.
 pub(super) fn retention_rules_for_config_drift_check(
     loaded: &LoadedConfig,
@@ -88,7 +87,7 @@ pub(super) fn retention_rules_for_config_drift_check(
                 matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal
             }) {
                 matchers.extend(
-                    Matcher::new(METRIC_NAME, MatchOp::NotRegex, EARLIER_OUTPUT_NAMES).ok(),
+                    Matcher::new(METRIC_NAME, MatchOp::NotRegex, FINGERPRINT_OUTPUT_NAMES).ok(),
                 );
             }
             rows.push((
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_fingerprint_matches_earlier_versions() {
+    fn retention_fingerprint_is_stable() {
         let loaded = load_test_config(
             r#"
 isobar:

@@ -361,9 +361,7 @@ impl ConfigComparison {
         let limits =
             Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
 
-        // Earlier Isobar versions expand SLOs to different rules and set no retention for them.
-        // They do not publish the SLO-related settings, so a cluster of mixed versions reports no
-        // configuration drift for those.
+        // The rules and the retention of SLOs are compared under keys of their own.
         let has_slos = loaded.has_slos();
         let groups = summary.rule_files.unwrap_or_else(none);
         let aggregations = &loaded.isobar.aggregations;
@@ -555,8 +553,8 @@ impl ConfigComparison {
             .map(|_| false)
     }
 
-    /// Returns the members that have published their settings; nodes of older versions publish
-    /// none. Returns `None` while this node is stopping.
+    /// Returns the members that have published their settings. Returns `None` while this node is
+    /// stopping.
     fn members_with_published_settings(&self, replication: &Replication) -> Option<Vec<Member>> {
         let records: BTreeMap<Vec<u8>, Vec<u8>> = self
             .coordinator

@@ -1,8 +1,8 @@
 //! Compares the settings that all regions with global rules or shared definitions must agree on.
 //! No I/O.
 //!
-//! A region reports them as `KEY=DIGEST,KEY=DIGEST` in its responses to probes. One with
-//! neither, or of an earlier version, reports nothing and is not compared.
+//! A region reports them as `KEY=DIGEST,KEY=DIGEST` in its responses to probes. One with neither
+//! reports nothing and is not compared.
 
 use std::collections::BTreeMap;
 

@@ -133,8 +133,8 @@ impl Erasure {
         Ok(())
     }
 
-    /// Returns the time of deletions that no request covers: those of an earlier version, of a call
-    /// that has failed, or of the cluster from whose backup this one was restored.
+    /// Returns the time of deletions that no request covers: those that were stored without one,
+    /// those of a call that has failed, or of the cluster from whose backup this one was restored.
     fn find_unrequested_deletion(&self, stored: &Stored) -> Result<Option<i64>, Failure> {
         let replication = &self.replication;
         match stored.request {

@@ -87,9 +87,7 @@ pub(crate) async fn query_nodes(
             .and_then(|bytes| serde_json::from_slice(&bytes).map_err(|it| it.to_string()));
         let state = state.unwrap_or_else(|error| NodeState {
             name: String::new(),
-            pass: Err(format!(
-                "it is down, or runs a version without erasures: {error}"
-            )),
+            pass: Err(format!("it is down, or has not started yet: {error}")),
             used_objects: Vec::new(),
             copies: vec!["unknown, because it does not respond".to_owned()],
         });

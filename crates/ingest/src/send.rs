@@ -147,8 +147,8 @@ impl Ingest {
                     ("its epoch has changed".to_owned(), RetryCause::WrongOwner)
                 }
                 // Resend a backfill with an exemption from the out-of-order time window. The first
-                // attempt omits it, because older nodes do not support it; they have no such window
-                // either.
+                // attempt omits it, because the exemption has other effects on how a batch is
+                // stored.
                 Ok(report)
                     if batch.backfill
                         && !part.batch.ignores_window

@@ -8,7 +8,6 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::ShardId;
-use crate::message_markers::{FROM_COLD_STORAGE, STILL_BEING_RESTORED, WAS_SPLIT};
 
 /// The category of a failure, on which local and remote callers base their handling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -112,7 +111,7 @@ impl Failure {
 
     /// Creates the [`Code::Unavailable`] failure of reading `days` of `shard` from cold storage.
     pub fn cold_storage(shard: ShardId, days: &str, reason: &dyn fmt::Display) -> Self {
-        let message = format!("shard {shard}: failed to read {days}{FROM_COLD_STORAGE}{reason}");
+        let message = format!("shard {shard}: failed to read {days} from cold storage: {reason}");
         Self::unavailable(message, Duration::from_secs(5)).with_reason(Reason::ColdStorage)
     }
 
@@ -124,7 +123,7 @@ impl Failure {
     /// Creates the [`Code::Unavailable`] failure of a request that needs `subject`, which a restore
     /// has not downloaded yet.
     pub fn still_being_restored(subject: &str) -> Self {
-        let message = format!("{subject}{STILL_BEING_RESTORED}");
+        let message = format!("{subject} is still being restored from the backup");
         Self::unavailable(message, Duration::from_secs(30)).with_reason(Reason::IncompleteRestore)
     }
 
@@ -135,7 +134,7 @@ impl Failure {
 
     /// Creates the [`Code::WrongOwner`] failure of a request to a shard that two others have replaced.
     pub fn shard_was_split(shard: ShardId) -> Self {
-        Self::new(Code::WrongOwner, format!("shard {shard}{WAS_SPLIT}"))
+        Self::new(Code::WrongOwner, format!("shard {shard} has been split"))
             .with_reason(Reason::ShardWasSplit)
     }
 

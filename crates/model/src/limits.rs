@@ -237,8 +237,8 @@ impl LimitTable {
         self.overrides.get(tenant).unwrap_or(&self.defaults)
     }
 
-    /// Returns the text by which nodes compare their limits. It omits keys that older nodes lack
-    /// while these are unset, so that a rolling upgrade is not reported as drift.
+    /// Returns the text by which nodes compare their limits. The text is a wire format, in which
+    /// some keys appear only while they are set.
     pub fn format_for_config_drift_detection(&self) -> String {
         let Self {
             defaults,

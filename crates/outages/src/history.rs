@@ -16,7 +16,7 @@ use crate::tracker::OBSERVE_INTERVAL;
 
 /// The name of the RPC handler through which nodes request each other's periods of availability.
 pub(crate) const HANDLER_NAME: &str = "availability";
-/// Asks for the periods of scraping. Earlier versions respond with those of storing.
+/// Asks for the periods of scraping. Any other request asks for those of storing.
 const SCRAPING_REQUEST: &[u8] = b"scraping";
 /// The timeout for fetching the periods of another node, or recording one's own.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -144,7 +144,7 @@ impl Tracker {
         if nodes.is_empty() {
             return None;
         }
-        // Stateless nodes of earlier versions do not notice full disks.
+        // Only storage nodes are asked, because they notice full disks themselves.
         nodes.retain(|(node, _)| {
             *node != replication.node_id() && replication.is_storage_node(*node)
         });

@@ -18,7 +18,7 @@ pub(crate) struct TenantFacts {
     pub(crate) had_senders_at: Option<i64>,
     /// The same for the senders that may drop samples.
     pub(crate) had_other_senders_at: Option<i64>,
-    /// Before this time, an earlier version ran, which recorded no senders.
+    /// No senders were recorded before this time.
     pub(crate) recorded_since: i64,
     pub(crate) backlog: Option<Backlog>,
     /// The last time at which an operator ended the wait.

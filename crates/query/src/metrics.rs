@@ -99,17 +99,6 @@ impl Metrics {
             metrics.slow_batches.clone(),
         );
 
-        // These deprecated metrics are always 0. They are still exported because a release included
-        // them.
-        let deprecated = "Deprecated: always 0";
-        registry.register("isobar_query_idle_class", deprecated, <Gauge>::default());
-        registry.register("isobar_query_starvations", deprecated, <Counter>::default());
-        registry.register(
-            "isobar_query_paused_seconds",
-            deprecated,
-            <Counter>::default(),
-        );
-
         registry.register(
             "isobar_query_throttled_seconds",
             "Time for which long queries were throttled to keep the process below its CPU limit",

@@ -25,8 +25,6 @@ struct Cluster {
     overlapping: bool,
     /// The number of upcoming fragment requests that fail with an injected error.
     remaining_failures: AtomicU32,
-    /// The node that, like the previous version, does not support batches of fragments.
-    old_node: OnceLock<NodeId>,
     requests: AtomicU32,
     snapshots: AtomicU32,
 }
@@ -118,9 +116,6 @@ impl ShardReader for Reader {
             if fails.is_ok() {
                 return Err(Failure::new(model::Code::Unavailable, "no leader"));
             }
-            if self.cluster.old_node.get() == Some(&node) {
-                engine::distribute::Fragment::decode(&fragment)?;
-            }
             leaf.run_encoded_fragment(fragment).await
         })
     }
@@ -170,7 +165,6 @@ fn build_test_query_cluster(nodes: u64, overlapping: bool, config: &Config) -> N
         epoch: AtomicU64::new(5),
         overlapping,
         remaining_failures: AtomicU32::new(0),
-        old_node: OnceLock::new(),
         requests: AtomicU32::new(0),
         snapshots: AtomicU32::new(0),
     });
@@ -384,18 +378,12 @@ async fn slow_rules_of_a_batch_do_not_overflow_the_query_queue() {
 }
 
 #[tokio::test]
-async fn rule_batch_falls_back_for_failing_nodes_old_nodes_and_overlapping_shards() {
+async fn rule_batch_falls_back_for_failing_nodes_and_overlapping_shards() {
     let count = QUERIES.len() as u32;
     let nodes = build_test_query_cluster(3, false, &Config::default());
     assert_eq!(
         check_batch_and_count_costs(&nodes, &QUERIES, 1).await.0,
         2 + 2 * count
-    );
-
-    nodes.cluster.old_node.set(NodeId(1)).unwrap();
-    assert_eq!(
-        check_batch_and_count_costs(&nodes, &QUERIES, 0).await.0,
-        2 + count
     );
 
     let overlapping = build_test_query_cluster(3, true, &Config::default());

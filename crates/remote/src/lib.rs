@@ -250,8 +250,8 @@ impl RemoteWriter {
 
     /// Handles a status request that another node sent with [`Peers::request_peer_queue_status`].
     pub fn handle_status_request(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
-        // A request that cannot be decoded gets an empty response, which a node of another version
-        // treats as "unsupported".
+        // A request that cannot be decoded gets an empty response, which the sender treats as a
+        // failure.
         let Some(request) = StatusRequest::decode(request) else {
             return Ok(Vec::new());
         };

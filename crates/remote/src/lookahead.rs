@@ -121,7 +121,7 @@ fn summarise_queue_record(
         }
     }
 
-    // Records written by earlier versions have no receive time, so their newest timestamp is used.
+    // For a record without a receive time, its newest timestamp is used.
     RecordSummary {
         position: Position::default(),
         received_at: received.unwrap_or(max_timestamp),

@@ -62,13 +62,12 @@ pub trait Peers: Send + Sync {
     fn other_members(&self) -> Option<Vec<(NodeId, String)>>;
 
     /// Sends a status request to `node`, which handles it with
-    /// [`crate::RemoteWriter::handle_status_request`]. Returns `None` if the node's version does
-    /// not support the request.
+    /// [`crate::RemoteWriter::handle_status_request`].
     fn request_peer_queue_status(
         &self,
         node: NodeId,
         request: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>>;
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }
 
 /// Decides which queue records may be sent to one endpoint without overtaking older samples that

@@ -124,7 +124,7 @@ pub(crate) struct Queue {
     shards: Vec<Shard>,
     /// Only for remote write 2.0 with `send_exemplars`.
     exemplars: Option<ExemplarJoin>,
-    /// When the record that is being read entered the queue, in ms. Earlier versions omit it.
+    /// When the record that is being read entered the queue, in ms. A record may lack it.
     received: Option<i64>,
     /// Whether the log already says that histograms with custom buckets are dropped.
     has_logged_nhcb: bool,

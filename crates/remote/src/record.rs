@@ -43,7 +43,7 @@ pub(crate) enum Item<'a> {
         untracked: Vec<u32>,
     },
     /// The time at which the record was written, in milliseconds; always the first item. It is
-    /// encoded as an empty scrape of target 0, which earlier versions ignore.
+    /// encoded as an empty scrape of target 0.
     Received(i64),
 }
 

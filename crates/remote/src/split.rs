@@ -39,7 +39,8 @@ impl Culprit {
     /// Returns what Prometheus blames in a response after which it has stored nothing. Other
     /// receivers keep the valid samples, and word their errors differently.
     pub(crate) fn of_rollback(response: &EndpointResponse, version: Version) -> Option<Self> {
-        // Older versions report bad histograms with 500. In 2.0, a 400 is a partial write.
+        // Older versions of Prometheus report bad histograms with 500. In 2.0, a 400 is a partial
+        // write.
         let is_rollback =
             response.status == 500 || response.status == 400 && version == Version::V1;
         let text = response.text.trim();

@@ -11,6 +11,7 @@
 //! | `fold`, `first_sample`, `renamed`, `sum` | aggregates the input samples into values by interval |
 //! | `outputs` | compares the values with the stored outputs and writes the changes |
 //! | `expiry` | which inputs `keep_input_for` may delete |
+//! | `legacy` | reads stored state that has another layout |
 //! | `store`, `run` | the interface to the cluster, and its implementation |
 
 mod change_detection;
@@ -21,6 +22,7 @@ mod first_sample;
 mod fold;
 mod history;
 mod initial_checkpoint;
+mod legacy;
 mod new_targets;
 mod outputs;
 mod relabeling;
@@ -39,6 +41,7 @@ use promql::ParseOptions;
 
 pub(crate) use self::evaluate::AggregationCache;
 pub use self::expiry::warnings_for_rules_reading_expired_inputs;
+use self::legacy::SETTLED_SUFFIX;
 use crate::{Defaults, Group, GroupSpec, RuleFile, RuleSpec};
 
 const MINUTE: i64 = 60_000;
@@ -47,10 +50,6 @@ const DAY: i64 = 24 * HOUR;
 
 /// The file name that is shown for the rule groups of aggregations.
 const FILE: &str = "isobar.stream_aggregation";
-/// The metric name suffix of a legacy helper series. Earlier Isobar versions stored in it the part
-/// of an aggregation's `total` output that was final, because late input samples could no longer
-/// change it.
-const SETTLED_SUFFIX: &str = ":settled";
 /// How long a `total` output is still written after its last input sample, in ms, unless the
 /// aggregation interval is longer.
 const TOTAL_IDLE_TIMEOUT: i64 = 20 * MINUTE;
@@ -275,19 +274,6 @@ impl Aggregation {
             ])
             .to_string(),
         )
-    }
-
-    /// Returns the aggregation settings that go into the digest of its rule group
-    /// ([`Group::content_digest`]), formatted as earlier Isobar versions format them. Nodes compare
-    /// the remaining settings by [`Self::output_settings_hash`].
-    pub(crate) fn settings_text_for_group_digest(&self) -> String {
-        const EARLIER_DEFAULT_SETTLE: i64 = 15 * MINUTE;
-        let settle = if self.is_settle_set {
-            self.settle
-        } else {
-            EARLIER_DEFAULT_SETTLE
-        };
-        format!("{settle} {}", self.staleness_interval)
     }
 
     /// Returns the selectors of the input series.

@@ -368,7 +368,7 @@ impl Manager {
     }
 
     /// Encodes the views of the groups that this node evaluates, for
-    /// [`Manager::cluster_group_views`] on other nodes. Earlier versions cannot read holds.
+    /// [`Manager::cluster_group_views`] on other nodes.
     pub fn encode_owned_group_views(&self, with_holds: bool) -> Vec<u8> {
         let running = self.running_groups();
         let owned = running

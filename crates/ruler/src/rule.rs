@@ -439,33 +439,4 @@ mod tests {
             hash_text_as_group_label(&format!("{expected}partial"))
         );
     }
-
-    #[test]
-    fn aggregation_digest_is_compatible_with_earlier_versions() {
-        for (is_settle_set, settle) in [(false, 900_000), (true, 10_800_000)] {
-            let aggregation = crate::Aggregation {
-                name: "n".to_owned(),
-                selectors: vec![("m".to_owned(), Vec::new())],
-                interval: 60_000,
-                interval_text: "1m".to_owned(),
-                outputs: vec![crate::AggregationOutput::Total],
-                settle: 10_800_000,
-                is_settle_set,
-                staleness_interval: 7,
-                ..crate::Aggregation::default()
-            };
-            let group = format!(
-                r#"("isobar.stream_aggregation", "n", 60000, 0, {}, [("*:1m_total", "m", [], None, [])])"#,
-                usize::MAX
-            );
-            let digest = aggregation
-                .to_rule_group(&TenantId::anonymous())
-                .unwrap()
-                .content_digest();
-            assert_eq!(
-                digest,
-                hash_text_as_group_label(&format!("{group}{settle} 7"))
-            );
-        }
-    }
 }

@@ -80,14 +80,12 @@ pub(crate) fn encode_group_views(mut groups: Vec<GroupView>, with_holds: bool) -
 }
 
 pub(crate) fn decode_group_views(bytes: &[u8]) -> Option<Vec<GroupView>> {
-    decode_versioned_rule_status(bytes).or_else(|| {
-        let (mut groups, reasons): (Vec<_>, Vec<String>) =
-            model::wire::decode_with_version_byte(VERSION_WITH_HOLDS, bytes)?;
-        for (field, reason) in hold_reasons(&mut groups).zip(reasons) {
-            *field = reason;
-        }
-        Some(groups)
-    })
+    let (mut groups, reasons): (Vec<_>, Vec<String>) =
+        model::wire::decode_with_version_byte(VERSION_WITH_HOLDS, bytes)?;
+    for (field, reason) in hold_reasons(&mut groups).zip(reasons) {
+        *field = reason;
+    }
+    Some(groups)
 }
 
 #[cfg(test)]
@@ -151,7 +149,7 @@ mod tests {
             decode_group_views(&encode_group_views(held.clone(), true)),
             Some(held)
         );
-        assert_eq!(decode_group_views(&bytes), Some(groups));
+        assert_eq!(decode_group_views(&bytes), None);
 
         for cut in 0..bytes.len() {
             assert_eq!(

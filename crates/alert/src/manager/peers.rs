@@ -30,12 +30,10 @@ pub struct PeerResponse {
     /// The region's shared alerting state. Omitted if the polling region already has this version.
     pub state: Option<Arc<SharedState>>,
     /// Whether the region has yet to evaluate its rules after an outage; see
-    /// [`Standby::is_catching_up`]. Earlier Isobar versions do not send this field.
-    #[serde(default)]
+    /// [`Standby::is_catching_up`].
     pub is_catching_up: bool,
     /// The names of the global alerts whose rules the region has evaluated with no source region
-    /// missing; see [`Standby::complete_here`]. Earlier Isobar versions do not send this field.
-    #[serde(default)]
+    /// missing; see [`Standby::complete_here`].
     pub complete_alerts: BTreeSet<String>,
 }
 

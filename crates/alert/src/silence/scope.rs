@@ -1,8 +1,8 @@
 //! The regional scope of a silence, which determines the global alerts that it mutes.
 //!
-//! The scope is stored as an annotation, so that regions on an earlier Isobar version preserve it.
-//! Because those regions ignore the scope, a silence for specific regions also has the matcher
-//! `__scope__!="global"`, so that it mutes too few global alerts there rather than too many.
+//! The scope is stored as an annotation. A silence for specific regions also has the matcher
+//! `__scope__!="global"`, so that its matchers alone mute too few global alerts rather than too
+//! many.
 
 use std::sync::Arc;
 
@@ -36,8 +36,7 @@ pub struct SilenceScope {
     /// that matcher when it copied the silence from another region.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     only_global: bool,
-    /// The latest end time of any version of the silence, in ms. `None` for silences from earlier
-    /// versions of Isobar.
+    /// The latest end time of any version of the silence, in ms. A stored silence may lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) latest_end: Option<i64>,
 }
@@ -85,7 +84,7 @@ impl Silence {
     /// Returns the scope from the silence's annotation, or the default scope if there is none.
     pub fn scope(&self) -> SilenceScope {
         let text = self.annotations.get(SCOPE_ANNOTATION);
-        // Clients of an earlier version could write any annotation, so invalid JSON is ignored.
+        // A stored annotation may hold any text, so invalid JSON is ignored.
         text.and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default()
     }
@@ -149,8 +148,8 @@ impl Silence {
 
     /// Returns the silence as it is sent to other regions that evaluate global rules. If it was
     /// created directly in a region, it gets a `source_region` matcher for the regions that it
-    /// applies to, because earlier Isobar versions ignore the scope annotation and would mute too
-    /// many alerts.
+    /// applies to, because frontends list a copy by its matchers alone, and recreating it from that
+    /// list would mute too many alerts.
     pub(crate) fn to_silence_for_peer_regions(self: &Arc<Self>) -> Arc<Self> {
         let scope = self.scope();
         let is_direct = scope.regions.is_empty() && !self.is_copy_from_peer_region();

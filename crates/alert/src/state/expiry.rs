@@ -119,11 +119,4 @@ impl State {
             self.alerts.insert_untracked(fingerprint, alert);
         }
     }
-
-    /// Marks each firing alert for persistence with its current `ends_at`, because Isobar versions
-    /// without [`Expiry`] rely on the persisted end time.
-    pub(crate) fn mark_firing_alerts_for_persistence(&mut self, now: i64) {
-        self.alerts
-            .update_matching_entries(|_, alert| alert.ends_at > now, |_| {});
-    }
 }

@@ -31,7 +31,7 @@ impl State {
         self.extend_alerts_after_takeover(config, last_seen, now);
 
         self.rebuild_alert_groups(config, now);
-        self.adopt_incidents_of_earlier_versions(config, now);
+        self.open_untracked_incidents(config, now);
         self.resume_ends_in_flight(config);
 
         let mut unfinished_groups = BTreeSet::new();

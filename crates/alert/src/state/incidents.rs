@@ -18,10 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::flush::muting_time_intervals;
 use super::peers::is_global_alert_group;
-use super::{
-    GroupId, LogEntry, LogKey, Notification, NotifyReason, SILENCE_RETENTION_MS, State,
-    alert_group_key,
-};
+use super::{GroupId, LogEntry, LogKey, Notification, NotifyReason, SILENCE_RETENTION_MS, State};
 use crate::alert::{Alert, Expiry};
 use crate::config::{Config, FALLBACK_TIMEOUT_MS};
 use crate::encoding::{fingerprints, labels};
@@ -91,7 +88,11 @@ pub(crate) enum Receipt {
 }
 
 impl Incident {
-    fn new((route, labels): &GroupId, route_labels: &BTreeMap<String, String>, since: i64) -> Self {
+    pub(super) fn new(
+        (route, labels): &GroupId,
+        route_labels: &BTreeMap<String, String>,
+        since: i64,
+    ) -> Self {
         Self {
             route: route.clone(),
             labels: labels.clone(),
@@ -142,7 +143,7 @@ impl Incident {
 }
 
 /// Iterates over the entries of `map` that belong to the group with the key `group`.
-fn entries_of_group<'a, V>(
+pub(super) fn entries_of_group<'a, V>(
     map: &'a BTreeMap<LogKey, V>,
     group: &'a str,
 ) -> impl Iterator<Item = (&'a LogKey, &'a V)> {
@@ -253,8 +254,8 @@ impl State {
         }
     }
 
-    /// Whether the integration `key` may consider its group firing. This also works on the records
-    /// of versions that stored no incidents.
+    /// Whether the integration `key` may consider its group firing. This also works without a
+    /// stored incident.
     pub(crate) fn may_have_incident(&self, key: &LogKey) -> bool {
         let intent = self.intents.get(key).map(|intent| &intent.entry);
         let mut entries = self.log.get(key).into_iter().chain(intent);
@@ -503,34 +504,6 @@ impl State {
                     ..theirs.clone()
                 };
                 self.renew_incident(key, copy, now);
-            }
-        }
-    }
-
-    /// Opens the incidents of the current groups that versions without incidents have notified.
-    pub(super) fn adopt_incidents_of_earlier_versions(&mut self, config: &Config, now: i64) {
-        let mut unrecorded = std::mem::take(&mut self.notified_by_earlier_versions);
-        unrecorded.retain(|key, _| {
-            let integration = config.find_integration(key);
-            !self.incidents.contains_key(key) && integration.is_some_and(|it| it.send_resolved)
-        });
-
-        let routes = config.all_routes();
-        let notified = self.fingerprints_notified_as_firing();
-        for (id, group) in &self.groups {
-            let Some(route) = routes.get(id.0.as_str()) else {
-                continue;
-            };
-            // Those versions gave built-in alerts the groups and keys of ordinary ones.
-            let group_key = alert_group_key(route, &route.group_labels_for_alert(&id.1));
-            for (key, since) in entries_of_group(&unrecorded, &group_key) {
-                let mut incident = (self.incidents.remove(key))
-                    .unwrap_or_else(|| Incident::new(id, &route.labels, now.min(*since)));
-                // Once the log entry has expired, any alert of the group may have been notified.
-                let is_logged = group.alerts.keys().any(|it| notified.contains(it));
-                let alerts = group.alerts.keys();
-                (incident.alerts).extend(alerts.filter(|it| !is_logged || notified.contains(it)));
-                self.incidents.insert(key.clone(), incident);
             }
         }
     }

@@ -88,8 +88,8 @@ impl State {
                     is_recorded = update_alert_expiry(existing, &mut alert, config, now)
                         && existing.owner == alert.owner;
                 }
-                // An update can move the alert to another tenant, if an earlier Isobar version
-                // assigned the stored alert to a tenant by its `tenant` label.
+                // An update can move the alert to another tenant, if the stored alert has no owner,
+                // and so belongs to the tenant in its `tenant` label.
                 if config.tenants.owning_tenant(existing) != config.tenants.owning_tenant(&alert) {
                     self.remove_alert_from_groups(config, &existing.clone());
                 }

@@ -16,6 +16,7 @@ mod flush;
 mod incidents;
 mod inhibit;
 mod intake;
+mod legacy;
 mod notification_log;
 mod ownership;
 mod peer_alert_states;
@@ -110,9 +111,9 @@ pub struct State {
     pub intents: TrackedMap<LogKey, NotificationIntent>,
     /// The integrations that are owed the end of a group.
     incidents: TrackedMap<LogKey, incidents::Incident>,
-    /// The integrations that a version without incidents last notified of firing alerts, with the
-    /// time in ms. Only set between reading the records and resuming from them.
-    notified_by_earlier_versions: BTreeMap<LogKey, i64>,
+    /// The firing notifications whose records lack an incident. Only set between reading the records
+    /// and resuming from them.
+    untracked: legacy::UntrackedNotifications,
     /// Whether this is the state of a node's built-in alerts, and not that of the cluster's alerts.
     pub(crate) is_built_in: bool,
     /// The region in the keys of new incidents, or empty for none. Not persisted.

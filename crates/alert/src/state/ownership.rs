@@ -31,8 +31,8 @@ impl State {
 
         let plain_fingerprint = alert.fingerprint();
         let existing = self.alerts.get(&plain_fingerprint);
-        // A stored alert without an owning tenant was recorded by an earlier Isobar version, and is
-        // assumed to be the same alert as the incoming one.
+        // A stored alert without an owning tenant is assumed to be the same alert as the incoming
+        // one.
         let is_foreign = existing
             .and_then(|existing| existing.owner.as_deref())
             .is_some_and(|other| other != owner);

@@ -25,12 +25,9 @@ const RECHECK_INTERVAL_MS: i64 = 1_000;
 pub struct SharedState {
     log: Vec<(LogKey, LogEntry)>,
     silences: Vec<Arc<Silence>>,
-    /// The states of the region's global alerts. Empty if the region runs an earlier Isobar
-    /// version.
-    #[serde(default)]
+    /// The states of the region's global alerts.
     findings: Findings,
-    /// The incidents of global groups. Earlier Isobar versions neither send nor read them.
-    #[serde(default)]
+    /// The incidents of global groups.
     incidents: Vec<(LogKey, Incident)>,
 }
 

@@ -4,13 +4,14 @@
 //! by another region. Each receiver and group has records of its last notification, with its
 //! incident, and of the one in flight.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::incidents::Incident;
+use super::legacy::UntrackedNotifications;
 use super::peer_alert_states::Finding;
 use super::tracked_map::TrackedMap;
 use super::{Delivery, GroupId, LogEntry, LogKey, NotificationIntent, SILENCE_RETENTION_MS, State};
@@ -36,8 +37,8 @@ struct KeyedRecord<K, V> {
     value: V,
 }
 
-/// A notification log entry and the incident with the same key. They share a record so that a
-/// version without incidents can read it, and drops the incident when it notifies the group itself.
+/// A notification log entry and the incident with the same key. They share a record, so they change
+/// together.
 #[derive(Serialize, Deserialize)]
 struct LogRecord {
     key: LogKey,
@@ -47,7 +48,8 @@ struct LogRecord {
     incident: Option<Incident>,
 }
 
-/// A record of a notification, marked as written by a version that also records its incident.
+/// A record of a notification, with the mark that its incident is recorded too; see
+/// [`super::legacy`].
 #[derive(Serialize)]
 struct Marked<T> {
     #[serde(flatten)]
@@ -60,15 +62,6 @@ fn mark<T>(record: T) -> Marked<T> {
         record,
         tracks_incidents: true,
     }
-}
-
-/// Whether the encoded `record` lacks the mark of [`Marked`].
-fn is_from_earlier_version(record: &[u8]) -> bool {
-    #[derive(Deserialize)]
-    struct Mark {
-        tracks_incidents: bool,
-    }
-    !serde_json::from_slice(record).is_ok_and(|mark: Mark| mark.tracks_incidents)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -86,8 +79,7 @@ fn hash_notification_log_key(key: &LogKey) -> String {
     ))
 }
 
-/// The stored key of a group's timer. It must not change, or the timers of earlier versions are
-/// never deleted.
+/// The stored key of a group's timer. It must not change, or stored timers are never deleted.
 fn alert_group_timer_storage_key(route: &str, labels: &model::Labels) -> String {
     let pairs: Vec<String> = labels
         .iter()
@@ -138,7 +130,6 @@ impl State {
             let incident = self.incidents.get(&key).cloned();
             let no_entry = incident.as_ref().map(|incident| LogEntry {
                 at: incident.since,
-                // A version without incidents deletes the record at this time.
                 expires_at: incident.since.saturating_add(SILENCE_RETENTION_MS),
                 ..LogEntry::default()
             });
@@ -196,8 +187,7 @@ impl State {
         let mut intents = BTreeMap::new();
         let mut timers = BTreeMap::new();
         let mut findings = BTreeMap::new();
-        let mut notified_earlier = BTreeMap::new();
-        let mut earlier_deliveries = BTreeSet::new();
+        let mut untracked = UntrackedNotifications::default();
         let mut errors = Vec::new();
 
         for (key, value) in records {
@@ -211,8 +201,7 @@ impl State {
                     .map_err(|error| error.to_string())
                     .and_then(|number| {
                         decode_json_record(&value, |delivery: Arc<Delivery>| {
-                            earlier_deliveries
-                                .extend(is_from_earlier_version(&value).then_some(number));
+                            untracked.note_delivery(number, &value);
                             journal.insert(number, delivery);
                         })
                     }),
@@ -227,9 +216,7 @@ impl State {
                         value: entry,
                         incident,
                     } = record;
-                    if !entry.firing.is_empty() && is_from_earlier_version(&value) {
-                        notified_earlier.insert(key.clone(), entry.at);
-                    }
+                    untracked.note_log_entry(&key, &entry, &value);
                     let has_alerts = !entry.firing.is_empty() || !entry.resolved.is_empty();
                     if has_alerts || incident.is_none() {
                         log.insert(key.clone(), entry);
@@ -238,15 +225,7 @@ impl State {
                 }),
                 INTENT_PREFIX => {
                     decode_json_record(&value, |record: KeyedRecord<LogKey, NotificationIntent>| {
-                        let NotificationIntent { entry, deadline } = &record.value;
-                        if *deadline != 0
-                            && !entry.firing.is_empty()
-                            && is_from_earlier_version(&value)
-                        {
-                            notified_earlier
-                                .entry(record.key.clone())
-                                .or_insert(entry.at);
-                        }
+                        untracked.note_intent(&record.key, &record.value, &value);
                         intents.insert(record.key, record.value);
                     })
                 }
@@ -264,15 +243,7 @@ impl State {
             }
         }
 
-        // The delivery history also knows of fallbacks, and outlives the log's entries.
-        let accepted = journal.iter().filter(|(_, it)| it.error.is_empty());
-        let last_accepted =
-            BTreeMap::from_iter(accepted.map(|(number, it)| (&it.key, (number, it))));
-        for (key, (number, delivery)) in last_accepted {
-            if delivery.firing > 0 && earlier_deliveries.contains(number) {
-                notified_earlier.entry(key.clone()).or_insert(delivery.at);
-            }
-        }
+        untracked.note_last_deliveries(&journal);
 
         let state = Self {
             key_region: String::new(),
@@ -284,7 +255,7 @@ impl State {
             log: TrackedMap::from_persisted(log),
             intents: TrackedMap::from_persisted(intents),
             incidents: TrackedMap::from_persisted(incidents),
-            notified_by_earlier_versions: notified_earlier,
+            untracked,
             is_built_in: false,
             journal: TrackedMap::from_persisted(journal),
             standby_delay: 0,

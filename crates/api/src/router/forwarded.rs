@@ -6,7 +6,6 @@ use axum::Router;
 use axum::body::Body;
 use http::header;
 use http_body_util::BodyExt as _;
-use model::message_markers::NOT_ALERTING_LEASE_HOLDER;
 use model::{Code, Failure};
 use tower::ServiceExt as _;
 
@@ -66,7 +65,8 @@ impl ForwardedRequestHandler {
             .await
             .unwrap_or_else(|never| match never {});
         if response.extensions().get::<Forwarded>().is_some() {
-            return Err(Failure::unavailable(NOT_ALERTING_LEASE_HOLDER, RETRY_DELAY)
+            let message = "this node no longer holds the alerting lease";
+            return Err(Failure::unavailable(message, RETRY_DELAY)
                 .with_reason(model::Reason::NoLeaseHolder));
         }
 

@@ -77,7 +77,7 @@ impl BacklogBatch {
 pub(super) enum Counts {
     /// The ledger is unavailable.
     Missing,
-    /// The ledger enforces the limits but did not report ages, as in older versions.
+    /// The ledger enforces the limits but did not report ages.
     OfUnknownAge,
     /// The ages of the oldest count of any shard, and of the last grant under these limits.
     Aged { count: Duration, grant: Duration },

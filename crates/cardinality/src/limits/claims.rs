@@ -86,9 +86,8 @@ impl Scope {
     }
 }
 
-/// The wire form of a limit's [`Scope`] (the series that it counts), restricted to the variants
-/// that older nodes support. Those nodes sum the counts of any label set, so newer scopes are sent
-/// as pseudo label sets. Only a real label set starts with an opening brace.
+/// The wire form of a limit's [`Scope`] (the series that it counts). Scopes without a variant of
+/// their own are sent as pseudo label sets. Only a real label set starts with an opening brace.
 #[derive(Serialize, Deserialize)]
 enum WireScope {
     All,

@@ -2,8 +2,7 @@
 //!
 //! Writes call that node, so the meta group's leader shares the tenants among other storage nodes,
 //! and lists these in the coordination store. Each list begins an epoch, with empty ledgers. The
-//! leader keeps all ledgers itself while there is no other node, or while a member's version expects
-//! that.
+//! leader keeps all ledgers itself while there is no other node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,10 +110,6 @@ impl Limiter {
         replication: Arc<Replication>,
         running: &[Participant],
     ) -> Result<(), Failure> {
-        if !replication.supports_ledger_nodes() {
-            self.listed_ledger_nodes.store(None);
-            return Ok(());
-        }
         let store = replication.coordinator();
         let stored = store.get(KEY)?;
         let list = stored.as_deref().map(decode_json_message).transpose()?;

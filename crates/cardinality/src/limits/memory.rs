@@ -24,7 +24,7 @@ use super::candidates::ResolvedBatch;
 use super::{Limiter, Request, TOPIC};
 use crate::{RETRY_AFTER, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
 
-/// The topic of [`MemoryShortage`]. Earlier versions do not know it.
+/// The topic of [`MemoryShortage`].
 pub(super) const SHORTAGE_TOPIC: &str = "memory-shortage";
 /// A notice expires after this long unless it is repeated.
 const NOTICE_TTL: Duration = Duration::from_secs(3);

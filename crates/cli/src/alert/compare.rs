@@ -79,7 +79,7 @@ async fn render(
                 .into(),
         );
     } else if tree["rendered"].is_null() {
-        return Err("the new server has no alerting, or is an earlier version of Isobar".into());
+        return Err("the new server has no alerting".into());
     }
     Ok(tree["rendered"].take())
 }

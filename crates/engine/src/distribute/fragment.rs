@@ -45,15 +45,11 @@ const MAX_STEPS: u64 = 20_000_000;
 /// of a query.
 const MAX_COUNTED_STEPS: u64 = 1_000_000;
 
-/// The bit of the encoded memory budget that marks a fragment as part of a rule evaluation. Earlier
-/// versions reject unknown fields and flags, but they read this bit as a large budget and apply
-/// their local limit.
+/// The bit of the encoded memory budget that marks a fragment as part of a rule evaluation.
 const RULE_BIT: u64 = 1 << 63;
-/// The bit of the encoded memory budget that requests the number of series read. Earlier versions
-/// treat it like [`RULE_BIT`], and do not send the number.
+/// The bit of the encoded memory budget that requests the number of series read.
 const COUNT_SERIES_BIT: u64 = 1 << 62;
 /// The bit of the encoded memory budget that requests the versions of the shards that were read.
-/// Earlier versions treat it like [`RULE_BIT`], and send none.
 const VERSIONS_BIT: u64 = 1 << 61;
 
 /// The first byte of a response that begins with its requests to cold storage. It is no version.

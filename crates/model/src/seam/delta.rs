@@ -2,8 +2,8 @@
 //! distinguish a retry from another sender's equal delta.
 //!
 //! The identity is sent in the start timestamp field, as a value far before any real time. The
-//! leader stores a receipt in the same field. Messages and files therefore keep their format, and
-//! older nodes see a very early start.
+//! leader stores a receipt in the same field. Messages and files therefore need no field for
+//! either.
 
 /// Start timestamps up to this value (about 7000 BC) are not times. They encode what is needed to
 /// recognise a retried OTLP sample with delta temporality: the sample's identity while it is sent,
@@ -54,9 +54,8 @@ impl DeltaOrigin {
         MAX_PACKED_ORIGIN - (i64::from(self.point) << POINT_SHIFT | i64::from(self.age_ms))
     }
 
-    /// Decodes the identity of an OTLP delta sample that [`Self::to_start_timestamp`] encoded.
-    /// Nodes of older versions send the real start timestamp instead, which yields only the length
-    /// of the sample's interval.
+    /// Decodes the identity of an OTLP delta sample that [`Self::to_start_timestamp`] encoded. A
+    /// real start timestamp yields only the length of the sample's interval.
     pub fn from_start_timestamp(start: i64, timestamp: i64) -> Self {
         if start > MAX_PACKED_ORIGIN {
             return Self {

@@ -505,11 +505,10 @@ pub struct ShardBatch {
     pub ends: Vec<(u32, u32)>,
     /// For each series, whether it is excluded from staleness tracking. Empty if none is.
     pub untracked: Vec<bool>,
-    /// For each series, the HA replica that sent it. Empty if none did. Older nodes cannot decode a
-    /// batch that has any.
+    /// For each series, the HA replica that sent it. Empty if none did.
     pub replicas: Vec<Option<Arc<HaReplica>>>,
     /// Whether the request had series of several HA replicas, and so came through a relay. Set only
-    /// with `replicas`. Older nodes ignore it.
+    /// with `replicas`.
     pub is_relayed: bool,
     /// The float samples of all series.
     pub samples: Vec<Sample>,
@@ -532,14 +531,11 @@ pub struct ShardBatch {
     pub min_timestamp: i64,
     /// The newest accepted timestamp in ms. Later samples are rejected as too far in the future.
     pub max_timestamp: i64,
-    /// Whether the batch is exempt from the out-of-order time window. Older nodes cannot decode a
-    /// batch that has this set.
+    /// Whether the batch is exempt from the out-of-order time window.
     pub ignores_window: bool,
-    /// Whether the samples are deltas; see [`WriteBatch::is_delta`]. Older nodes cannot decode a
-    /// batch that has this set.
+    /// Whether the samples are deltas; see [`WriteBatch::is_delta`].
     pub is_delta: bool,
-    /// The producer of the batch. Older nodes ignore it, and their batches arrive as
-    /// [`WriteOrigin::External`].
+    /// The producer of the batch.
     pub origin: WriteOrigin,
 }
 
@@ -554,12 +550,11 @@ pub struct ShardReport {
     /// The samples that were stored, were already stored with the same value, or are covered by
     /// another replica of an HA pair.
     pub written: Counts,
-    /// What was rejected. Older nodes truncate long lists; `rejected` counts all.
+    /// What was rejected. The list may be incomplete; `rejected` counts all.
     pub rejections: Vec<Rejection>,
     /// The total number of rejections for each reason.
     pub rejected: BTreeMap<RejectReason, u64>,
-    /// The message for the first [`RejectReason::SeriesLimit`] rejection. Older nodes cannot decode
-    /// a report that has one.
+    /// The message for the first [`RejectReason::SeriesLimit`] rejection.
     pub exceeded_limit: Option<String>,
     /// The cumulative samples that were stored for a batch of OTLP delta samples, in time order for
     /// each series.

@@ -12,10 +12,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use engine::distribute::{Fragment, Part, evaluate_pushed_down_subexpressions};
-use futures::future::join_all;
 use model::seam::{QueryBudget, ShardReader};
 use model::varint::{push_varint, read_varint};
-use model::{Code, Failure, NodeId, ShardId};
+use model::{Failure, NodeId, ShardId};
 
 use super::runner::Leaf;
 use super::snapshot::{self, ShardSnapshots};
@@ -24,8 +23,7 @@ use crate::batch::time_slice::{TIME_SLICE_ENDED, evaluate_within_time_slice};
 use crate::frontend::Options;
 use crate::memory::Account;
 
-/// The first byte of a batch. A fragment begins with its encoding version, so a node that does not
-/// support batches responds with [`Code::Unimplemented`].
+/// The first byte of a batch. A single fragment begins with its encoding version instead.
 pub(super) const BATCH_TAG: u8 = 0xb7;
 /// The longest prefix that a fragment takes from the previous one. It covers the usual header, and
 /// keeps a small request from expanding into a large one.
@@ -45,13 +43,6 @@ pub(crate) async fn run_fragment_batch_on_node(
         .await;
     match response.and_then(|response| decode_response(&response, fragments.len())) {
         Ok(results) => results,
-        Err(failure) if failure.code == Code::Unimplemented => {
-            let run_separately = |fragment| async move {
-                let result = reader.run_remote_fragment(node, fragment).await;
-                result.map_err(|failure| failure.message)
-            };
-            join_all(fragments.into_iter().map(run_separately)).await
-        }
         Err(failure) => vec![Err(failure.message); fragments.len()],
     }
 }

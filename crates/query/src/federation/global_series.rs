@@ -17,8 +17,7 @@ use super::Federation;
 use crate::distributed::candidates;
 
 /// The prefix of the error with which a region rejects a pushed-down query that selects metrics
-/// recorded by global rules; a JSON list of their names follows. Older frontends react to it, as to
-/// any error, by fetching all raw series.
+/// recorded by global rules; a JSON list of their names follows.
 const RECORDED_ERROR_PREFIX: &str = "recorded by global rules: ";
 
 /// Whether a selector has `__region__=""`, which selects the series of global rules and no others.

@@ -35,7 +35,7 @@ struct PrometheusIdentity {
 /// because the other endpoints are used then.
 #[derive(Clone, Copy)]
 struct EndpointIdentity {
-    /// The cluster ID, or `None` if the endpoint runs a version that does not report it.
+    /// The cluster ID, or `None` if the endpoint does not report it.
     cluster: Option<u64>,
     /// Whether the endpoint has verified that the configured region name is its own.
     has_verified_name: bool,

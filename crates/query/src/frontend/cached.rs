@@ -342,7 +342,7 @@ impl Frontend {
                 Err(error @ (QueryError::Unavailable { .. } | QueryError::Timeout(_))) => {
                     return Err(error);
                 }
-                // A node of an earlier version rejects the request.
+                // After any other error, the query runs without the cache.
                 changes => changes.ok().flatten(),
             }
         };

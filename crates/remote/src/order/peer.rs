@@ -18,18 +18,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOW_FAILURE_THRESHOLD: Duration = Duration::from_millis(100);
 /// The delay between background retries of an unreachable node.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a peer that rejects requests for its remote write queue status as unsupported is
-/// assumed to be still starting, rather than running an older version.
-const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
 /// The result of a status request to a node.
 pub(super) enum Response {
     Status(Status),
-    /// The node runs a version that does not support status requests, or has only just started.
-    Unsupported,
-    Failed {
-        is_slow: bool,
-    },
+    Failed { is_slow: bool },
 }
 
 #[derive(Default)]
@@ -49,7 +42,6 @@ pub(super) struct Peer {
     /// The time since which the peer has held up this node's remote write without making progress,
     /// although the remote write endpoint is up.
     pub(super) stuck_since: Option<Instant>,
-    unsupported_since: Option<Instant>,
     reconnecting: JoinSet<()>,
 }
 
@@ -92,10 +84,8 @@ impl Peer {
             )
             .await
             {
-                Ok(Ok(Some(bytes))) => {
-                    Status::decode(&bytes).map_or(Response::Unsupported, Response::Status)
-                }
-                Ok(Ok(None)) => Response::Unsupported,
+                Ok(Ok(bytes)) => Status::decode(&bytes)
+                    .map_or(Response::Failed { is_slow: false }, Response::Status),
                 Ok(Err(_)) | Err(_) => Response::Failed {
                     is_slow: started_at.elapsed() > SLOW_FAILURE_THRESHOLD,
                 },
@@ -110,15 +100,9 @@ impl Peer {
         peers: &Arc<dyn Peers>,
         node: NodeId,
     ) {
-        let since = self.unsupported_since.take().unwrap_or_else(Instant::now);
-        self.unsupported_since = matches!(response, Response::Unsupported).then_some(since);
-
         let mut status = match response {
             Response::Status(status) => status,
-            Response::Unsupported if since.elapsed() >= STARTUP_GRACE => Status::default(),
-            Response::Unsupported | Response::Failed { is_slow: false } => {
-                return self.is_down = true;
-            }
+            Response::Failed { is_slow: false } => return self.is_down = true,
             Response::Failed { is_slow: true } => {
                 let peers = Arc::clone(peers);
                 self.reconnecting.spawn(async move {

@@ -10,7 +10,6 @@ enum Link {
     Up(Arc<RemoteWriter>),
     Down,
     Frozen,
-    OldVersion,
 }
 
 type Network = Arc<Mutex<BTreeMap<u64, Link>>>;
@@ -35,14 +34,13 @@ impl Peers for MockPeers {
         &self,
         node: NodeId,
         request: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let link = self.1.lock().get(&node.0).cloned().unwrap_or(Link::Down);
         Box::pin(async move {
             match link {
-                Link::Up(remote) => remote.handle_status_request(&request).map(Some),
+                Link::Up(remote) => remote.handle_status_request(&request),
                 Link::Down => Err(Failure::unavailable("connection refused", Duration::ZERO)),
                 Link::Frozen => std::future::pending().await,
-                Link::OldVersion => Ok(None),
             }
         })
     }
@@ -234,7 +232,7 @@ async fn remote_write_queues_stop_waiting_for_a_node_that_stays_down_or_cannot_c
 
 #[tokio::test(start_paused = true)]
 async fn remote_write_queues_without_a_backlog_do_not_wait_for_unavailable_nodes() {
-    for link in [Link::Down, Link::Frozen, Link::OldVersion] {
+    for link in [Link::Down, Link::Frozen] {
         let cluster = Cluster::new().await;
         cluster.stop_node(1, link).await;
         for offset in 0..6 {

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use model::message_markers::infer_reason;
 use model::{Code, Failure, Reason};
 use prost::Message;
 use tonic::Status;
@@ -62,10 +61,8 @@ pub(crate) fn failure_from_proto(failure: wire::Failure) -> Failure {
         .unwrap_or(Code::Internal);
     let retry_after =
         (failure.retry_after_ms != 0).then(|| Duration::from_millis(failure.retry_after_ms));
-    let reason = match FailureReason::try_from(failure.reason) {
-        Ok(FailureReason::Unreported) => infer_reason(code, &failure.message),
-        sent => REASONS.iter().find(|it| Ok(it.1) == sent).map(|it| it.0),
-    };
+    let sent = FailureReason::try_from(failure.reason);
+    let reason = REASONS.iter().find(|it| Ok(it.1) == sent).map(|it| it.0);
     Failure {
         code,
         reason,
@@ -128,15 +125,6 @@ pub(crate) fn from_grpc_status(status: &Status) -> Option<Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_the_message_of_an_earlier_version_is_searched_for_a_reason() {
-        let quoted = Failure::new(Code::WrongOwner, "shard 7 has been split");
-        let mut sent = failure_to_proto(&quoted);
-        assert_eq!(failure_from_proto(sent.clone()).reason, None);
-        sent.reason = 0;
-        assert!(failure_from_proto(sent).is_from_split_shard());
-    }
 
     #[test]
     fn failures_round_trip_through_bytes_and_status() {

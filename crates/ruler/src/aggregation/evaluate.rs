@@ -95,8 +95,7 @@ impl Report {
 pub(super) struct EvaluationTarget<'a> {
     pub(super) spec: &'a Arc<Aggregation>,
     pub(super) tenant: &'a TenantId,
-    /// The coordination store key under which earlier Isobar versions stored the aggregation's
-    /// progress checkpoint.
+    /// See [`super::legacy::checkpoint_key`].
     pub(super) legacy_key: &'a str,
 }
 

@@ -100,33 +100,6 @@ impl Aggregation {
         Ok(predecessors)
     }
 
-    /// Converts an aggregation checkpoint (persisted progress) written by an earlier Isobar
-    /// version, which holds only the time up to which the `total` outputs were final.
-    pub(super) fn convert_legacy_checkpoint(
-        &self,
-        bytes: &[u8],
-        time: i64,
-    ) -> Result<Checkpoint, Failure> {
-        let (settled_until, _): (i64, serde_json::Value) = serde_json::from_slice(bytes)
-            .map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))?;
-        Ok(Checkpoint {
-            selectors: self
-                .selectors
-                .iter()
-                .map(|(text, _)| text.clone())
-                .collect(),
-            relabeling: self.encode_relabeling(),
-            aggregated_until: time - self.interval,
-            settled_until: time,
-            frozen_until: if self.has_running_total_outputs() {
-                self.round_down_to_interval_boundary(settled_until)
-            } else {
-                0
-            },
-            ..Checkpoint::default()
-        })
-    }
-
     /// Returns the initial checkpoint for an aggregation whose first evaluation is at `time`.
     pub(super) fn build_initial_checkpoint(
         &self,

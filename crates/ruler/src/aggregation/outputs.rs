@@ -6,15 +6,13 @@ use std::sync::Arc;
 
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
-use model::{Failure, Labels, METRIC_NAME, TimeRange, stale_nan};
+use model::{Failure, Labels, TimeRange, stale_nan};
 
 use super::checkpoint::Checkpoint;
 use super::fold::{AggregatedRange, Cell, OutputGroup};
 use super::store::{AggregationStore, WriteMode, run_blocking};
 use super::sum::{Point, sample_value_at, samples_without_nan_or_infinity};
-use super::{
-    Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, labels_match_all_matchers,
-};
+use super::{Aggregation, AggregationOutput as Output, DAY, labels_match_all_matchers, legacy};
 use crate::sample::SampleValue::{self, Float};
 
 /// A stream aggregation's cumulative (`total`) output continues from its last value if its input
@@ -565,27 +563,8 @@ impl OutputWriter<'_> {
         );
 
         if range.after == start && !self.checkpoint.predecessor_selectors.is_empty() {
-            // Earlier Isobar versions left late-arriving samples out of a `total` output, but
-            // included them in a companion series with the suffix `:settled`.
-            let settled_labels = |labels: &Labels| {
-                labels.with_label(
-                    METRIC_NAME,
-                    &format!("{}{SETTLED_SUFFIX}", labels.metric_name()),
-                )
-            };
-            let names = totals()
-                .map(|series| settled_labels(&series.labels))
-                .collect();
-            let mut latest = store
-                .newest_samples(names, TimeRange::from_inclusive_bounds(start, start))
-                .await?;
-            for series in totals() {
-                bases.extend(
-                    latest
-                        .remove(&settled_labels(&series.labels))
-                        .map(|(_, value)| (series.labels.clone(), value)),
-                );
-            }
+            let totals = totals().map(|series| series.labels.clone()).collect();
+            bases.extend(legacy::read_settled_totals(store, totals, start).await?);
         }
 
         if let WritePurpose::History(spans) = &mut self.purpose {

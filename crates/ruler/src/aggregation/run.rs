@@ -182,7 +182,7 @@ impl RunningGroup {
             due: tokio::sync::Mutex::new(due),
             started,
         };
-        let legacy_key = format!("aggregation/{:032x}", self.group.id_hash());
+        let legacy_key = super::legacy::checkpoint_key(&self.group);
         let target = EvaluationTarget {
             spec,
             tenant,

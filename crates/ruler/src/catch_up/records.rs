@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `recovery/GROUP/regions` | JSON: the index and name of a global rule, a region that it waits for, and the period of its outage |
 //! | `recovery/GROUP/fill` | JSON: the start and end of the gap, and the depth of the rules that are filled |
-//! | `recovery/GROUP/gap` | the same without the end, from an earlier version |
+//! | `recovery/GROUP/gap` | the same without the end; only read |
 //! | `recovery/GROUP/RULE-ALERT` | a firing alert that is held, which no query can reproduce |
 //! | `wait-ended/TENANT` | JSON: the last time at which an operator ended the tenant's wait |
 

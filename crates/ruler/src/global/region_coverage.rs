@@ -120,8 +120,8 @@ impl Alert {
                     .extend(previous.degraded.difference(&evidence.regions).cloned());
                 evidence.regions.extend(previous.regions.iter().cloned());
             }
-            // A firing alert with no list of the regions that it depends on was created by an
-            // earlier Isobar version. Assume that it depends on the regions that are missing now.
+            // A stored firing alert may lack the list of the regions that it depends on. Assume
+            // that it depends on the regions that are missing now.
             None if self.state == AlertState::Firing => {
                 evidence.regions.extend(evidence.missing.clone())
             }

@@ -23,8 +23,7 @@ const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration:
 /// The relative error below which an SLO's recorded event counts are not corrected, because
 /// correcting a stored sample requires deleting it first.
 const CHECK_TOLERANCE: f64 = 1e-4;
-/// The stored value that marks an SLO backfill as done, as written by Isobar versions that did not
-/// record a revision of the SLO's queries.
+/// The stored value that marks an SLO backfill as done, without a revision of the SLO's queries.
 const DONE_WITHOUT_REVISION: [u8; 1] = [1];
 /// The stored value that marks an SLO backfill as replacing the series that were recorded before
 /// the SLO's queries were edited.

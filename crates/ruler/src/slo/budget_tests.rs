@@ -633,8 +633,7 @@ fn slo_query_edit_excludes_old_counts_with_expired_inputs_until_the_edit_is_reve
     let corrected = build_event_based_slo_rule_group(FAILED, TOTAL);
     let end = START + 120 * MINUTE;
     store.backfill_slo_event_counts(&first, end);
-    // Delete the query revision series, to simulate counts from an Isobar version that did not
-    // record it.
+    // Delete the query revision series, to simulate counts that were stored without it.
     store.expire_samples(REVISION, end + 1);
     store.expire_samples("requests", START + HOUR);
     store.backfill_slo_event_counts(&first, end);
@@ -836,7 +835,7 @@ fn latency_slo_error_ratio_is_one_when_the_histogram_has_no_successful_requests(
 }
 
 #[test]
-fn slo_backfill_keeps_counts_of_earlier_versions_except_those_from_query_fallbacks() {
+fn slo_backfill_keeps_counts_without_a_revision_except_those_from_query_fallbacks() {
     for total in ["clamp_min(Q, 0.001)", "Q or vector(0.001)"] {
         let store = MemoryStore::default();
         let group = build_event_based_slo_rule_group(FAILED, &total.replace('Q', TOTAL));

@@ -151,7 +151,7 @@ pub(crate) struct History {
     pub(super) period: SloPeriod,
     pub(super) revision: u64,
     /// The constants that fallbacks in the SLO's query, such as `or vector(1)`, yield without
-    /// traffic. Earlier Isobar versions recorded them as event rates.
+    /// traffic. Stored event rates may contain them.
     guard_values: Vec<f64>,
     /// The label matchers for the SLO's recorded series: in all regions for a global SLO.
     /// `local_matchers` selects them in this cluster only.

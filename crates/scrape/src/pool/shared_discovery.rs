@@ -259,7 +259,7 @@ impl Pool {
         loop {
             let response = match self.request_targets(store, node, kind, &request).await {
                 Ok(response) => response,
-                // The peer runs an older version that does not support this request.
+                // The peer rejects the request, so repeating it would not help.
                 Err(error) if error.code == Code::Invalid => return Some(false),
                 Err(_) => return None,
             };

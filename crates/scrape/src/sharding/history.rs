@@ -14,7 +14,6 @@ use model::wire::{Wire, decode_with_version_byte, encode_with_version_byte};
 use model::{Failure, NodeId};
 use topology::buckets::BUCKETS;
 
-use super::node_jobs::has_scraper_of_earlier_version;
 use super::{CLOCK_UNCERTAINTY_MS, CoordinationStore, RETRY_DELAY};
 use crate::shared::Shared;
 
@@ -170,11 +169,7 @@ pub(crate) async fn had_no_other_owner(
     };
     let mut history = shared.share.history.lock().await;
     if history.read_at <= token.due {
-        let mut fresh = History::read(store.records(), token.due, now).await?;
-        if has_scraper_of_earlier_version(&**store)? {
-            fresh.horizon.clear();
-        }
-        *history = fresh;
+        *history = History::read(store.records(), token.due, now).await?;
     }
     Ok(history.had_no_other_owner(token))
 }
@@ -220,23 +215,11 @@ async fn delete_old_events(records: &dyn KeyValueStore) -> Result<(), Failure> {
     try_join_all(deletions).await.map(drop)
 }
 
-/// Bounds the history, and marks it as incomplete while a scraper does not record its takeovers.
+/// Bounds the history whenever the owners of targets change.
 pub(crate) async fn maintain_history(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
     let mut owned = shared.share.subscribe_owned_buckets();
     while owned.changed().await.is_ok() {
-        let table = Arc::clone(&owned.borrow_and_update().table);
-        let update = async {
-            if has_scraper_of_earlier_version(&*store)? {
-                let epoch = |bucket| {
-                    table
-                        .bucket_ownership_start(bucket)
-                        .map_or(0, |since| since.epoch)
-                };
-                raise_horizon(store.records(), (0..BUCKETS as u16).map(epoch).collect()).await?;
-            }
-            delete_old_events(store.records()).await
-        };
-        if let Err(error) = update.await {
+        if let Err(error) = delete_old_events(store.records()).await {
             tracing::debug!(%error, "failed to update the history of target owners; will retry");
             tokio::time::sleep(RETRY_DELAY).await;
             owned.mark_changed();

@@ -11,8 +11,7 @@ use super::{CoordinationStore, RETRY_DELAY};
 
 /// The prefix of the key that lists a node's jobs. The node ID follows it.
 const JOBS_PREFIX: &str = "jobs/";
-/// The prefix of the key with a node's [`GapsByJob`], without the complete lists. Earlier versions
-/// neither write nor read it.
+/// The prefix of the key with a node's [`GapsByJob`], without the complete lists.
 const GAPS_PREFIX: &str = "gaps/";
 const VERSION: u8 = 1;
 
@@ -86,17 +85,6 @@ pub(super) fn read_configured_jobs(store: &dyn CoordinationStore) -> Result<Jobs
         .collect())
 }
 
-/// Returns whether a member has jobs but publishes no gaps.
-pub(super) fn has_scraper_of_earlier_version(
-    store: &dyn CoordinationStore,
-) -> Result<bool, Failure> {
-    let jobs = read_configured_jobs(store)?;
-    let gaps = read_by_node::<GapsByJob>(store, GAPS_PREFIX)?;
-    Ok(store.member_names().iter().any(|(node, _)| {
-        jobs.get(node).is_some_and(|jobs| !jobs.is_empty()) && !gaps.contains_key(node)
-    }))
-}
-
 /// Reads the jobs whose targets each reachable node may get. Omits the nodes that may get none.
 pub(super) fn read_assignable_jobs(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
     let peers = store.reachable_nodes();
@@ -105,23 +93,22 @@ pub(super) fn read_assignable_jobs(store: &dyn CoordinationStore) -> Result<Jobs
     Ok(keep_best_lists(jobs, &read_by_node(store, GAPS_PREFIX)?))
 }
 
-/// A node of an earlier version publishes no gaps. It keeps its jobs and displaces no other node,
-/// so that an upgrade moves no target.
+/// Keeps each job only on the nodes that have the most complete list of its targets.
 fn keep_best_lists(mut jobs: JobsByNode, gaps: &BTreeMap<NodeId, GapsByJob>) -> JobsByNode {
-    let gaps_of =
-        |node: &NodeId, job: &u64| Some(gaps.get(node)?.get(job).copied().unwrap_or_default());
+    let gaps_of = |node: &NodeId, job: &u64| {
+        let listed = gaps.get(node).and_then(|gaps| gaps.get(job));
+        listed.copied().unwrap_or_default()
+    };
     let mut best = GapsByJob::new();
     for (node, jobs) in &jobs {
-        for (job, gaps) in jobs
-            .iter()
-            .filter_map(|job| Some((*job, gaps_of(node, job)?)))
-        {
-            let best = best.entry(job).or_insert(gaps);
+        for job in jobs {
+            let gaps = gaps_of(node, job);
+            let best = best.entry(*job).or_insert(gaps);
             *best = gaps.min(*best);
         }
     }
     jobs.retain(|node, jobs| {
-        jobs.retain(|job| gaps_of(node, job).is_none_or(|gaps| gaps == best[job]));
+        jobs.retain(|job| gaps_of(node, job) == best[job]);
         !jobs.is_empty()
     });
     jobs
@@ -141,14 +128,14 @@ mod tests {
             sources: 0,
             parts: 2,
         };
-        let [a, b, c, old] = [1, 2, 3, 4].map(NodeId);
-        let jobs = [a, b, c, old].map(|node| (node, [1, 2].into()));
+        let [a, b, c] = [1, 2, 3].map(NodeId);
+        let jobs = [a, b, c].map(|node| (node, [1, 2].into()));
         let gaps = [
             (a, [(2, no_files)].into()),
             (b, [(1, no_files), (2, no_files)].into()),
             (c, [(1, no_list), (2, no_list)].into()),
         ];
-        let expected = [(a, [1, 2].into()), (b, [2].into()), (old, [1, 2].into())];
+        let expected = [(a, [1, 2].into()), (b, [2].into())];
         assert_eq!(keep_best_lists(jobs.into(), &gaps.into()), expected.into());
     }
 }

@@ -473,41 +473,27 @@ async fn node_gets_no_targets_while_its_file_is_missing_or_invalid() {
 
 #[tokio::test(start_paused = true)]
 async fn fenced_buffer_is_stored_for_the_time_before_the_takeover() {
-    for has_earlier_version in [false, true] {
-        let mut cluster = TestCluster::start_with_scrape_job(|_, _| {}).await;
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        let store = MockStore(Arc::clone(&cluster.state), NODES[1]);
-        let fence = Fence {
-            buckets: vec![0],
-            epoch: FENCED_EPOCH + 1,
-            from: 3000,
-        };
-        announce_takeover(&store, &fence).await.unwrap();
-        if has_earlier_version {
-            cluster.nodes[2].shutdown().await;
-            let key = format!("gaps/{:016x}", NODES[2].0);
-            let gaps = store.records().get(&key).unwrap();
-            store
-                .records()
-                .compare_and_set(key, gaps, None)
-                .await
-                .unwrap();
-        }
+    let mut cluster = TestCluster::start_with_scrape_job(|_, _| {}).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let store = MockStore(Arc::clone(&cluster.state), NODES[1]);
+    let fence = Fence {
+        buckets: vec![0],
+        epoch: FENCED_EPOCH + 1,
+        from: 3000,
+    };
+    announce_takeover(&store, &fence).await.unwrap();
 
-        let shared = cluster.nodes[0].shared_scrape_state_for_tests();
-        for due in [1000, 2000, 3000] {
-            let mut batch = WriteBatch::new(model::TenantId::anonymous());
-            batch.token = Some(FencingToken {
-                bucket: 0,
-                epoch: FENCED_EPOCH,
-                due,
-            });
-            crate::buffer::store_and_forward_scraped_samples(&shared, 7, batch, Duration::ZERO)
-                .await;
-        }
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        let stored = std::iter::from_fn(|| cluster.written.try_recv().ok()).count();
-        let expected = if has_earlier_version { (0, 3) } else { (2, 1) };
-        assert_eq!((stored, shared.metrics.fenced.get()), expected);
+    let shared = cluster.nodes[0].shared_scrape_state_for_tests();
+    for due in [1000, 2000, 3000] {
+        let mut batch = WriteBatch::new(model::TenantId::anonymous());
+        batch.token = Some(FencingToken {
+            bucket: 0,
+            epoch: FENCED_EPOCH,
+            due,
+        });
+        crate::buffer::store_and_forward_scraped_samples(&shared, 7, batch, Duration::ZERO).await;
     }
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let stored = std::iter::from_fn(|| cluster.written.try_recv().ok()).count();
+    assert_eq!((stored, shared.metrics.fenced.get()), (2, 1));
 }

@@ -100,7 +100,7 @@ fn the_end_of_a_deleted_tenant_never_goes_to_a_receiver_of_the_operator() {
 }
 
 #[test]
-fn versions_without_incidents_can_read_their_records() {
+fn an_incident_is_stored_with_an_empty_log_entry() {
     let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &[CRITICAL]);
     harness.flush_at_minute(1);
@@ -108,8 +108,8 @@ fn versions_without_incidents_can_read_their_records() {
     let kinds = (records.iter()).map(|(key, _)| key.split(|byte| *byte == b'/').next().unwrap());
     assert!(kinds.eq([&b"alert"[..], b"known", b"sending", b"timer"]));
 
-    // Those versions require these fields and ignore others. Without firing alerts, the entry
-    // suppresses no page, and `at` gives its resend the same idempotency key.
+    // A log record requires these fields. Without firing alerts, the entry suppresses no page, and
+    // `at` gives its resend the same idempotency key.
     let record: serde_json::Value = serde_json::from_slice(records[1].1.as_ref().unwrap()).unwrap();
     let expires_at = START + SILENCE_RETENTION_MS;
     assert_eq!(

@@ -197,14 +197,14 @@ fn silences_and_inhibition_apply_only_to_the_owning_tenant() {
 }
 
 #[test]
-fn rolling_upgrade_notifies_the_operator_only_once() {
+fn an_alert_that_gains_an_owner_notifies_the_operator_only_once() {
     for has_config in [false, true] {
         let mut harness = multi_tenant_harness(has_config);
         let mut records = BTreeMap::new();
         let mut sent = harness.insert_alert_and_flush(LABELS, None, 1, 999);
         harness.simulate_failover(&mut records, 2);
         sent.extend(harness.insert_alert_and_flush(LABELS, OPERATOR, 2, 999));
-        // The rule moves to a node that runs an earlier Isobar version, whose alerts have no owner.
+        // An update without an owner arrives in between.
         sent.extend(harness.insert_alert_and_flush(LABELS, None, 4, 999));
         harness.simulate_failover(&mut records, 6);
         sent.extend(harness.insert_alert_and_flush(LABELS, OPERATOR, 6, 999));
@@ -245,7 +245,7 @@ impl Harness {
 
 #[test]
 fn posted_alerts_neither_change_nor_end_that_of_a_rule_even_after_a_failover() {
-    // The record of an earlier version only says that the alert is held.
+    // A record without `is_from_rule` only says that the alert is held.
     for (text, is_from_rule) in [
         ("alertname=A", true),
         ("alertname=A", false),

@@ -142,14 +142,12 @@ impl PostedAlert {
                 Some(model::TenantId::ANONYMOUS.to_owned())
             },
             evidence: self.evidence.clone().filter(|_| from_rules),
-            // Nodes of earlier versions forward clients' alerts without marking them as such, so
-            // they look like alerts from rules. Unlike those, they have no `updatedAt`.
-            expiry: if from_rules && (1..ends_at).contains(&updated_at) {
+            expiry: if from_rules && updated_at < ends_at {
                 Expiry::Held
             } else {
                 Expiry::Unknown
             },
-            is_from_rule: from_rules && updated_at != 0,
+            is_from_rule: from_rules,
         })
     }
 }

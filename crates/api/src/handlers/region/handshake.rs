@@ -7,7 +7,6 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use http::HeaderValue;
-use model::TenantId;
 use model::message_markers::NOT_FRONTENDS_DEFAULT_TENANT;
 use query::headers::{CLUSTER, DEFAULT_TENANT, FRONTEND, NAMED};
 
@@ -23,12 +22,7 @@ pub(crate) async fn validate_frontend_request_and_add_cluster_id_header(
     request: Request,
     next: Next,
 ) -> Response {
-    // Frontends of earlier versions do not send the `FRONTEND` header, so they are recognized by
-    // their query parameters.
-    let has_scope = request.uri().query().is_some_and(|query| {
-        query.contains("own=true&region=") || query.split('&').any(|pair| pair == "nested=true")
-    });
-    if !has_scope && !request.headers().contains_key(FRONTEND) {
+    if !request.headers().contains_key(FRONTEND) {
         return next.run(request).await;
     }
 
@@ -77,13 +71,9 @@ fn check_frontend_request(
         }
     }
 
-    // Frontends of earlier versions do not indicate their default tenant.
-    let is_default = |tenant: &HeaderValue| match headers.contains_key(FRONTEND) {
-        true => headers.contains_key(DEFAULT_TENANT),
-        false => tenant == TenantId::anonymous().as_str(),
-    };
+    let is_default = headers.contains_key(DEFAULT_TENANT);
     match headers.get("x-scope-orgid") {
-        Some(tenant) if !state.settings.tenancy_enabled && !is_default(tenant) => Err(format!(
+        Some(tenant) if !state.settings.tenancy_enabled && !is_default => Err(format!(
             "this region has no tenants (--tenancy.enabled), and {tenant:?} {NOT_FRONTENDS_DEFAULT_TENANT}"
         )),
         _ => Ok(()),

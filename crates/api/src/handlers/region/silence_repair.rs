@@ -46,7 +46,7 @@ impl PolledRegion {
         let Ok(Ok(response)) = tokio::time::timeout(POLL_TIMEOUT, request).await else {
             return false;
         };
-        // A region that runs an earlier version responds with 404, whose body does not parse.
+        // The body of an error response does not parse.
         let Ok(latest) = serde_json::from_slice::<RegionSilencesResponse>(response.body()) else {
             return false;
         };

@@ -480,31 +480,6 @@ async fn aggregation_inputs_added_by_an_edit_are_retained_if_past_outputs_omit_t
 }
 
 #[tokio::test]
-async fn aggregated_total_continues_from_state_stored_by_an_earlier_version() {
-    let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
-    let mut world = Harness::default();
-    let output = |suffix: &str| {
-        Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_total{suffix}"))
-    };
-    world.write_counter_samples(&test_series_labels_with_pod("a"), -29..1);
-    for minute in -30..0 {
-        world.insert_sample(
-            &output(""),
-            START + minute * MINUTE,
-            Float(5028.0 + minute as f64),
-        );
-    }
-    world.insert_sample(&output(SETTLED_SUFFIX), START - 16 * MINUTE, Float(5014.0));
-    world.store.0.get_mut().keys.insert(
-        "legacy".into(),
-        format!("[{}, []]", START - 16 * MINUTE).into_bytes(),
-    );
-
-    world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    assert_eq!(world.last_value_of_total_output(), 5030.0);
-}
-
-#[tokio::test]
 async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
     let first = aggregation_dropping_pod_label(&["m"], &[Total]);
     let second = clone_aggregation_with_edit(

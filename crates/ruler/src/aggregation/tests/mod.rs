@@ -1,6 +1,7 @@
 //! Tests of aggregations over an in-memory store, in simulated time.
 
 mod examples;
+mod legacy;
 mod random;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -64,10 +64,9 @@ struct PostedAlert<'a> {
     updated_at: String,
     #[serde(rename = "generatorURL")]
     generator_url: &'a str,
-    /// The tenant that owns the alert. Earlier Isobar versions ignore this field.
+    /// The tenant that owns the alert.
     owner: Option<&'a str>,
-    /// The rule evaluation that last established the state of a global alert. Earlier Isobar
-    /// versions ignore this field.
+    /// The rule evaluation that last established the state of a global alert.
     #[serde(skip_serializing_if = "Option::is_none")]
     evidence: Option<&'a alert::Evidence>,
 }

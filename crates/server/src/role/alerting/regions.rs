@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use alert::{Alerting, PeerResponse, Standby};
 use anyhow::{Context as _, Result, ensure};
-use http::{Method, StatusCode};
+use http::Method;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use query::{Federation, Region};
@@ -100,16 +100,12 @@ impl PeerRegion {
             .await
             .context("no response")??;
 
-        // A 404 means that the region runs an earlier Isobar version, which has no global rules.
-        let mut latest = PeerResponse::default();
-        if response.status() != StatusCode::NOT_FOUND {
-            ensure!(
-                response.status().is_success(),
-                "HTTP status {}",
-                response.status()
-            );
-            latest = serde_json::from_slice(response.body())?;
-        }
+        ensure!(
+            response.status().is_success(),
+            "HTTP status {}",
+            response.status()
+        );
+        let latest: PeerResponse = serde_json::from_slice(response.body())?;
 
         self.last_response.is_catching_up = latest.is_catching_up;
         self.last_response

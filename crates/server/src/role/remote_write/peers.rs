@@ -55,17 +55,11 @@ impl remote::Peers for ClusterPeers {
         &self,
         node: NodeId,
         request: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
-        Box::pin(async move {
-            match self
-                .coordinator
-                .send_request_to_node(node, STATUS_HANDLER, request)
-                .await
-            {
-                Err(failure) if failure.reason == Some(model::Reason::NoHandler) => Ok(None),
-                response => response.map(Some),
-            }
-        })
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(
+            self.coordinator
+                .send_request_to_node(node, STATUS_HANDLER, request),
+        )
     }
 }
 

@@ -19,7 +19,7 @@ const SELF_MONITORING_PREFIX: &str = "Isobar";
 /// The properties of an alert that decide whether a restored cluster holds back its notification.
 pub(super) struct AlertFacts<'a> {
     pub(super) labels: &'a Labels,
-    /// The tenant that owns the alert; `None` for an alert from an earlier Isobar version.
+    /// The tenant that owns the alert, if its record names one.
     pub(super) owner: Option<&'a str>,
     pub(super) starts_at: i64,
     pub(super) updated_at: i64,

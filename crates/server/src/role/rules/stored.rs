@@ -8,6 +8,7 @@
 //! | `rules/stored/%slos` | empty; see [`HAD_SLOS_KEY`] |
 //! | `rules/version` | a change counter, which serializes the changes |
 
+mod legacy;
 mod shared;
 mod source_tenants;
 
@@ -82,9 +83,9 @@ fn parse_stored_rule_group_key(key: &[u8]) -> Option<(TenantId, String, String)>
     Some((tenant, name()?, name()?))
 }
 
-/// The first line of a stored group that uses keys which earlier versions ignore. It is not valid
-/// YAML, so such a version reports the group and leaves it to newer nodes, instead of evaluating it
-/// over the wrong tenant or at the wrong time.
+/// The first line of a stored group that uses keys which a reader must not ignore. It is not valid
+/// YAML, so a reader that does not know it reports the group, instead of evaluating it over the
+/// wrong tenant or at the wrong time.
 const NEWER_KEYS_MARKER: &str = "] requires a newer version of Isobar\n";
 
 fn encode_stored_group(group: &GroupSpec, text: &str) -> Vec<u8> {

@@ -129,8 +129,7 @@ impl MultiRegionRequest {
                 let response = source
                     .send_alertmanager_call(&self.state, self.tenant.as_ref(), call)
                     .await;
-                // Failures are ignored here: `request` already reports unavailable regions, and a
-                // region that runs an earlier version responds with 404.
+                // Failures are ignored here: `request` already reports unavailable regions.
                 let response = response
                     .ok()
                     .filter(|response| response.status().is_success())?;
@@ -558,8 +557,8 @@ impl MultiRegionRequest {
         };
 
         let mut response_body = self.build_silence_change_response(id, responses);
-        // Also report the silence IDs that differ from the requested one, because a region that
-        // runs an earlier Isobar version chooses its own ID.
+        // Also report the silence IDs that differ from the requested one, because the response of a
+        // region decides which ID the silence has there.
         response_body["otherIDs"] = ids
             .iter()
             .filter(|(_, region_id)| region_id != id)

@@ -3,7 +3,6 @@
 //! The operator's groups are exempt, so a group with `source_tenants` starts with a YAML comment
 //! that names its author. Shared groups have none, because regions compare their texts.
 
-use definitions::Key;
 use model::TenantId;
 use ruler::{Group, GroupSpec};
 
@@ -44,14 +43,8 @@ impl StoredRuleGroups {
         let record = String::from_utf8_lossy(record);
         let (by_operator, text) =
             split_author(record.strip_prefix(NEWER_KEYS_MARKER).unwrap_or(&record));
-        // Earlier versions named no author. The operator's requests name no tenant, so only a local
-        // group of the default tenant can be theirs.
-        let is_exempt = by_operator.unwrap_or_else(|| {
-            let key = Key::of_rule_group(group.tenant.as_str(), &group.file, &group.name);
-            let get = |key: &[u8]| self.coordinator.get(key);
-            group.tenant == *default_tenant
-                && definitions::is_applied_content(get, &key, text.as_bytes()) == Ok(false)
-        });
+        let is_exempt = by_operator
+            .unwrap_or_else(|| self.may_be_stored_by_operator(group, text, default_tenant));
         if is_exempt {
             return Ok(());
         }
