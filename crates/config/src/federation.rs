@@ -25,13 +25,12 @@ pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate
     };
     let region_label = federation.read_text_or("region_label", query::REGION_LABEL);
     if !["", query::REGION_LABEL].contains(&region_label.as_str()) {
-        // Only the default `region_label` is supported: any other label name could collide with a
-        // label of stored series.
-        federation.record_key_without_effect("region_label");
+        // Any other name could collide with a label of stored series.
+        let message = format!("region_label must be {:?} or \"\"", query::REGION_LABEL);
+        federation.report_validation_error("region_label", message);
     }
 
     federation.read_subsections("regions", "empty or null section in regions", |mut region| {
-        region.record_key_without_effect("policy");
         let name = region.read_text("name").unwrap_or_default();
         if name.is_empty() {
             region.report_validation_error("name", "a region requires a name");
@@ -61,7 +60,6 @@ pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate
 
 let timeout = duration_from_ms(region.read_positive_duration_or("timeout", DEFAULT_TIMEOUT_MS));
         let required = region.read_bool_or("required", true);
-        region.read_text("policy");
         let hedge_after = duration_from_ms(region.read_positive_duration_or("hedge_after", 500));
         let digest_max_age = duration_from_ms(region.read_duration_or("digest_max_age", 0));
         let kind = kind.map_or(StoreKind::Isobar, |(_, kind)| kind);
@@ -252,7 +250,7 @@ pub fn validate_query_frontend_config(loaded: &crate::LoadedConfig) -> Result<()
 }
 
 /// Returns the label of the region whose data this region duplicates, as named by its `copies_of`
-/// key. The key has no effect unless it names exactly one of `earlier_regions`: with several, the
+/// key. The key must name exactly one of `earlier_regions`: with several, the
 /// origin of a duplicated series would be ambiguous.
 fn resolve_copies_of_key_to_region_label(
     region: &mut Section<'_>,
@@ -266,7 +264,10 @@ fn resolve_copies_of_key_to_region_label(
     let source_region =
         source_region.filter(|other| ![kind, other.kind].contains(&StoreKind::Federation));
     if source_region.is_none() && !names.is_empty() {
-        region.record_key_without_effect("copies_of");
+        region.report_validation_error(
+            "copies_of",
+            "copies_of must name exactly one region that is listed before this one, and neither may be a federation",
+        );
     }
     source_region?.label.clone()
 }

@@ -108,7 +108,7 @@ const CLUSTER_FILE_KEYS: [(&str, &str); 4] = [
     ("tls_ca_file", "cluster.tls.ca-file"),
 ];
 
-/// Reads the `isobar:` block. Keys that the server does not use are reported as inactive.
+/// Reads the `isobar:` block.
 pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
     let mut isobar = Isobar::default();
     let Some(mut block) = top.subsection("isobar") else {
@@ -336,20 +336,10 @@ fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
             .filter(|(_, value)| value != "0" && value != "0s"),
     );
 
-    for key in [
-        "split_interval",
-        "cache_max_freshness",
-        "cache_size",
-        "max_series",
-        "partial_response",
-    ] {
-        query.record_key_without_effect(key);
-    }
-    query.read_duration_or("split_interval", 0);
-    query.read_duration_or("cache_max_freshness", 0);
-    query.read_size_or("cache_size", 0);
-    query.read_number_or("max_series", 0);
-    query.read_bool("partial_response");
+    // Here, zero is a value: it turns the cache off.
+    let has_cache_size = query.has_value("cache_size");
+    let cache_size = query.read_size_or("cache_size", 0).to_string();
+    (isobar.flags).extend(has_cache_size.then_some(("query.cache-size", cache_size)));
 
     let effective = query.into_effective_config();
     block.record_effective_value("query", effective);

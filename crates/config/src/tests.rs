@@ -1016,33 +1016,35 @@ fn fallback_receivers_and_delivery_modes_are_read() {
 }
 
 #[test]
-fn unsupported_region_settings_load_and_are_listed_as_inactive() {
-    let loaded = load_valid_config(
-        "isobar:
+fn region_settings_take_effect_or_are_rejected() {
+    let config = |own: &str, third: &str| {
+        format!(
+            "isobar:
   federation:
-    region_label: site
+    {own}
     regions:
-    - {name: a, endpoints: ['http://a']}
-    - {name: b, endpoints: ['http://b'], copies_of: [a]}
-    - {name: c, endpoints: ['http://c'], copies_of: [a, b]}
-    - {name: d, endpoints: ['http://d'], copies_of: [nobody]}
-",
-    );
-
+    - {{name: a, endpoints: ['http://a']}}
+    - {{name: b, endpoints: ['http://b'], copies_of: [a]}}
+    - {{name: c, endpoints: ['http://c'], {third}}}
+"
+        )
+    };
+    let loaded = load_valid_config(&config("", ""));
     let regions = &loaded.isobar.regions;
-    assert!(
-        regions
-            .iter()
-            .filter_map(|region| region.label.as_deref())
-            .eq(["a", "a", "c", "d"])
-    );
+    let labels = regions.iter().filter_map(|region| region.label.as_deref());
+    assert!(labels.eq(["a", "a", "c"]) && loaded.inactive_keys.is_empty());
     assert_eq!(regions[0].timeout, Duration::from_secs(30));
-    let is_inactive = |key: &str| loaded.inactive_keys.iter().any(|line| line.ends_with(key));
-    assert!(
-        is_inactive("region_label") && is_inactive("copies_of"),
-        "{:?}",
-        loaded.inactive_keys
-    );
+
+    for (text, key) in [
+        (config("region_label: site", ""), "region_label"),
+        (config("", "copies_of: [a, b]"), "copies_of"),
+        (config("", "copies_of: [nobody]"), "copies_of"),
+        (config("", "policy: a"), "policy"),
+    ] {
+        let loaded = load_config_from_str(&text, "p.yml", "/etc".as_ref(), &|_| None);
+        let error = loaded.unwrap_err().to_string();
+        assert!(error.contains(key), "{error}");
+    }
 }
 
 #[test]

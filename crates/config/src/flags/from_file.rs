@@ -125,7 +125,7 @@ fn merge_config_file_values_with_command_line(
             "isobar.cluster: tls_cert_file, tls_key_file and tls_ca_file must be set together"
                 .to_owned()
         }
-        _ => format!("isobar.cluster: {error}"),
+        _ => format!("the isobar block: {error}"),
     })?;
     Ok(ServeFlags {
         file_values: values,
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_flag_values_in_the_config_file_are_rejected_and_ignored_keys_are_listed() {
+    fn invalid_flag_values_in_the_config_file_are_rejected() {
         for key in [
             "shards: 0",
             "replication_factor: 2",
@@ -279,11 +279,28 @@ mod tests {
                 .unwrap_err()
                 .ends_with("must be set together")
         );
-        assert_eq!(
-            load_config_with_isobar_section("{query: {timeout: 1s, max_series: 5}}")
+    }
+
+    #[test]
+    fn query_keys_take_effect_or_are_rejected() {
+        for (size, bytes) in [("0", "0"), ("64MiB", "67108864")] {
+            let section = format!("{{query: {{cache_size: {size}}}}}");
+            let values = load_config_with_isobar_section(&section)
                 .unwrap()
-                .inactive_keys,
-            ["isobar.query.max_series"]
-        );
+                .isobar
+                .flags;
+            assert_eq!(values["query.cache-size"], bytes);
+            check_config_file_flags(&values).unwrap();
+        }
+        for key in [
+            "split_interval",
+            "cache_max_freshness",
+            "max_series",
+            "partial_response",
+        ] {
+            let section = format!("{{query: {{{key}: 1}}}}");
+            let error = load_config_with_isobar_section(&section).unwrap_err();
+            assert!(error.contains(key), "{error}");
+        }
     }
 }
