@@ -58,34 +58,33 @@ def install() -> None:
     sh(guide("Kubernetes", "get-started/install.md"))
 
 
-def install_earlier_chart(commit: str, values: str) -> None:
+def install_chart_of_release(values: str) -> None:
     """The flag gives the pods the access that the image of that chart gave them."""
     push_image()
-    sh(f"mkdir released && git -C {ROOT} archive {commit} deploy/helm/isobar | tar --extract --directory released")
+    sh(f"mkdir released && git -C {ROOT} archive d66c025c deploy/helm/isobar | tar --extract --directory released")
     common = "frontends.enabled=true,resources.requests.cpu=100m,extraArgs={--web.anonymous-roles=admin}"
     sh(f"cd released && {INSTALL} {REGISTRY} --set '{common},{values}' --wait")
 
 
-def upgrade_from_earlier_chart(flags: str = "") -> None:
-    """`--reuse-values` leaves out the defaults of all newer values."""
+def upgrade_to_this_chart(flags: str = "") -> None:
     before = processes()
-    upgrade = "helm upgrade isobar deploy/helm/isobar --namespace monitoring --reuse-values --wait --timeout 10m"
+    upgrade = "helm upgrade isobar deploy/helm/isobar --namespace monitoring --reset-then-reuse-values --wait --timeout 10m"
     sh(f"{upgrade} --set-json 'extraArgs=[]' {flags}")
     wait_healthy(3)
     assert restarted(before) == ALL
 
 
 def install_released_chart() -> None:
-    install_earlier_chart("26dc860b", "scrapers.enabled=true,service.aliases={prometheus}")
+    install_chart_of_release("scrapers.enabled=true,service.aliases={prometheus}")
 
 
 def upgrade_from_released_chart() -> None:
-    upgrade_from_earlier_chart()
+    upgrade_to_this_chart()
     assert query("vector(1)", "prometheus.monitoring")
 
 
 def install_chart_with_one_port() -> None:
-    install_earlier_chart("d66c025c", "service.aliases[0].name=outside,service.aliases[0].type=NodePort")
+    install_chart_of_release("service.aliases[0].name=outside,service.aliases[0].type=NodePort")
 
 
 def upgrade_with_a_sender_outside() -> None:
@@ -93,7 +92,7 @@ def upgrade_with_a_sender_outside() -> None:
     writer = Writer([], OUTSIDE, "from_outside")
     eventually("the Service responds", lambda: query("vector(1)", OUTSIDE))
     writer.start()
-    upgrade_from_earlier_chart("--set 'web.externalRoles={write}'")
+    upgrade_to_this_chart("--set 'web.externalRoles={write}'")
     writer.verify()
     silence = {"matchers": [{"name": "a", "value": "b", "isRegex": False}], "createdBy": "a", "comment": "b"}
     body = json.dumps(silence | {"startsAt": "2000-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z"}).encode()

@@ -297,7 +297,7 @@ def check_upgrades(program):
     single = only(render(program, "--set=replicas=1"), "StatefulSet")
     assert single["spec"]["template"] == state["spec"]["template"], "scaling restarts pods"
     with api_server() as there:
-        # The Secret and the role of an earlier version of the chart.
+        # A Secret and a role that the Helm release already has.
         metadata = {"name": "isobar-peers", "annotations": {"meta.helm.sh/release-name": "isobar"}}
         place({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"secret": "b2xk"}})
         second = only(render(program, *there), "Secret")
@@ -324,9 +324,6 @@ def check_upgrades(program):
         place({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data-isobar-6"}})
         refused(program, "data-isobar-6 is left from before", *there, "--set", "replicas=7")
         render(program, *there, "--set", "replicas=7,persistence.reuse=true")
-        state["spec"]["template"]["spec"]["containers"][0]["args"] = []
-        place_running(state)
-        refused(program, "earlier version of the chart", *there, "--set=replicas=3")
 
 
 def check_web(program):
@@ -351,7 +348,6 @@ def check_web(program):
     source = yaml.safe_load(only(things, "ConfigMap", "isobar-grafana-datasource")["data"]["isobar.yaml"])["datasources"][0]
     assert source["url"] == "https://isobar-query.monitoring:9090", source
     assert source["secureJsonData"]["httpHeaderValue1"] == "Bearer $ISOBAR_TOKEN", source
-    render(program, "--set=web=null,ingress.frontends=null,httpRoute.frontends=null")
     refused(program, "web.configSecret is missing", "--set=web.client.tokenSecret=a")
     refused(program, "not both", *secure, "--set=web.client.basicAuthSecret=a")
 

@@ -6,7 +6,7 @@ A Service resolves a port's name for each pod. What leads in from outside goes t
 upgrade, including those that have only one listener, under that name. Everything else goes to a number.
 */}}
 {{- define "isobar.listeners" -}}
-{{- $external := prepend ((.Values.web).externalRoles | default list) "read" | uniq | toJson -}}
+{{- $external := prepend (.Values.web.externalRoles | default list) "read" | uniq | toJson -}}
 - {name: internal, port: 9090, roles: {{ $external }}, internalRoles: [admin]}
 - {name: http, port: 9092, roles: {{ $external }}}
 - {name: alertmanager, port: 9093, roles: [read, alerts, silence], qualifier: "@only"}
@@ -15,7 +15,7 @@ upgrade, including those that have only one listener, under that name. Everythin
 {{/* An HTTP port of a Service: (list $ name number access). The access is internal, external or alertmanager. */}}
 {{- define "isobar.servicePort" -}}
 {{- $port := dict "name" (index . 1) "port" (int (index . 2)) "targetPort" (get (dict "internal" 9090 "external" "http" "alertmanager" 9093) (last .)) }}
-{{- if ((first .).Values.web).tlsSecret }}{{ $_ := set $port "appProtocol" "https" }}{{ end }}
+{{- if (first .).Values.web.tlsSecret }}{{ $_ := set $port "appProtocol" "https" }}{{ end }}
 {{- toJson $port }}
 {{- end }}
 
@@ -39,7 +39,7 @@ upgrade, including those that have only one listener, under that name. Everythin
 {{/* The Service that has `service.type`, unless that is ClusterIP. One port cannot give pods more access than it gives other clients. */}}
 {{- define "isobar.exposedService" -}}
 {{- if ne .Values.service.type "ClusterIP" }}
-{{- $hasSameAccess := or (include "isobar.web" . | fromYaml).authenticates (has "admin" ((.Values.web).externalRoles | default list)) }}
+{{- $hasSameAccess := or (include "isobar.web" . | fromYaml).authenticates (has "admin" (.Values.web.externalRoles | default list)) }}
 {{- include "isobar.fullname" . }}{{ if not $hasSameAccess }}-external{{ end }}
 {{- end }}
 {{- end }}

@@ -56,7 +56,7 @@
 {{- $_ := merge $config (dict "isobar" (dict "federation" (dict "regions" .))) }}
 {{- end }}
 {{- end }}
-{{- if (.Values.dashboardConfigMaps).enabled }}
+{{- if .Values.dashboardConfigMaps.enabled }}
 {{- $namespaces := .Values.dashboardConfigMaps.namespaces | default (list .Release.Namespace) }}
 {{- $source := dict "selector" .Values.dashboardConfigMaps.selector "namespaces" (ternary list $namespaces (has "*" $namespaces)) }}
 {{- range list $config $frontend }}{{ $_ := merge . (dict "isobar" (dict "dashboard_configmaps" $source)) }}{{ end }}

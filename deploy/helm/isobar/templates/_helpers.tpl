@@ -112,7 +112,7 @@ annotations:
 {{- define "isobar.publicUrl" -}}
 {{- $urls := list .Values.externalUrl }}
 {{- if .Values.ingress.enabled }}
-{{- range list (.Values.ingress.frontends | default dict) .Values.ingress }}
+{{- range list .Values.ingress.frontends .Values.ingress }}
 {{- if .host }}{{ $urls = append $urls (printf "%s://%s" (ternary "http" "https" (empty .tlsSecret)) .host) }}{{ end }}
 {{- end }}
 {{- end }}

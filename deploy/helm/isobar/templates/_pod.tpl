@@ -17,7 +17,7 @@
 {{- $web := include "isobar.web" . | fromYaml }}
 {{- $listeners := include "isobar.listeners" . | fromYamlArray }}
 {{- $readsObjects := and .Values.operatorObjects.enabled (ne $component "query") }}
-{{- $usesApi := or (.Values.dashboardConfigMaps).enabled (and (or $stores .Values.kubernetesDiscovery .Values.operatorObjects.enabled) (ne $component "query")) -}}
+{{- $usesApi := or .Values.dashboardConfigMaps.enabled (and (or $stores .Values.kubernetesDiscovery .Values.operatorObjects.enabled) (ne $component "query")) -}}
 metadata:
   {{- include "isobar.podMetadata" (list . $component $own) | nindent 2 }}
 spec:
@@ -81,7 +81,7 @@ spec:
     env:
     - name: POD_NAME
       valueFrom: {fieldRef: {fieldPath: metadata.name}}
-    # Kubernetes 1.35 and later expose the zone to the pod; on older versions it is empty, and the node reads it.
+    # Kubernetes 1.35 and later expose the zone to the pod; before that it is empty, and the node reads it.
     - name: ZONE
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
     # Not an argument, so that scaling restarts no pod.

@@ -38,8 +38,6 @@
 {{- range dig "status" "conditions" list $pod }}{{ if eq .type "Ready" }}{{ $isReady = eq .status "True" }}{{ end }}{{ end }}
 {{- if not $isReady }}
 {{- $down = append $down $podName }}
-{{- else if and (ne $wanted $running) (not (contains "--cluster.statefulset=" (toJson $pod.spec.containers))) }}
-{{- fail (printf "replicas: pod %s is from an earlier version of the chart; complete the upgrade with replicas=%d first" $podName $running) }}
 {{- else if and $down $restarts (gt (mul 2 $ready) $running) (not $root.Values.allowDegradedUpgrade) }}
 {{- fail (printf "this upgrade would restart %s while %s is not ready. Repair that first. If this upgrade is the repair, set allowDegradedUpgrade=true and then delete the failing pod" $podName (join ", " $down)) }}
 {{- end }}

@@ -1,7 +1,7 @@
-{{/* The values of `web` with their defaults, as YAML. `helm upgrade --reuse-values` from an earlier chart has none of them. */}}
+{{/* The values of `web` and what follows from them, as YAML. */}}
 {{- define "isobar.web" -}}
-{{- $web := .Values.web | default dict }}
-{{- $client := $web.client | default dict }}
+{{- $web := .Values.web }}
+{{- $client := $web.client }}
 {{- $secrets := dict "basicAuthSecret" $client.basicAuthSecret "tokenSecret" $client.tokenSecret "certificateSecret" $client.certificateSecret }}
 {{- toYaml (merge (dict
   "configSecret" $web.configSecret
@@ -21,7 +21,7 @@
 
 {{/* The target of a probe: (list $ path). A kubelet has no credentials, so with a web configuration it gets a port of its own. */}}
 {{- define "isobar.probe" -}}
-{{- if ((first .).Values.web).configSecret -}}
+{{- if (first .).Values.web.configSecret -}}
 {path: {{ last . }}, port: probes}
 {{- else -}}
 {path: {{ include "isobar.prefix" (first .) }}{{ last . }}, port: internal}
@@ -140,15 +140,15 @@ projected:
 {{- $isProtected = or $hasUsers (eq $clientAuth "RequireAndVerifyClientCert") (and $web.authenticates $file.isobar) }}
 {{- end }}
 
-{{- if and (has "--web.enable-admin-api" .Values.extraArgs) (not $isProtected) (not (.Values.web).allowUnauthenticatedAdminApi) }}
+{{- if and (has "--web.enable-admin-api" .Values.extraArgs) (not $isProtected) (not .Values.web.allowUnauthenticatedAdminApi) }}
 {{- $exposedBy := list }}
-{{- $hasAdmin := has "admin" ((.Values.web).externalRoles | default list) }}
+{{- $hasAdmin := has "admin" (.Values.web.externalRoles | default list) }}
 {{- if and $hasAdmin (ne .Values.service.type "ClusterIP") }}{{ $exposedBy = append $exposedBy "service.type" }}{{ end }}
 {{- if and $hasAdmin .Values.httpRoute.enabled }}{{ $exposedBy = append $exposedBy "httpRoute" }}{{ end }}
 {{- range include "isobar.aliases" . | fromYamlArray }}
 {{- if and .isExposed (or (eq .access "internal") (and $hasAdmin (eq .access "external"))) }}{{ $exposedBy = append $exposedBy "service.aliases" }}{{ end }}
 {{- end }}
-{{- range list .Values.ingress (.Values.ingress.frontends | default dict) }}
+{{- range list .Values.ingress .Values.ingress.frontends }}
 {{- /* Other controllers ignore these annotations. */}}
 {{- $annotations := merge dict (.annotations | default dict) ($.Values.ingress.annotations | default dict) }}
 {{- $authUrl := get $annotations "nginx.ingress.kubernetes.io/auth-url" }}

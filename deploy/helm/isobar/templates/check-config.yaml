@@ -9,7 +9,7 @@
 {{- if .Values.operatorObjects.enabled }}{{ $_ := set $container "env" (list (include "isobar.scrapeTokenVariable" . | fromYaml)) }}{{ end }}
 {{- $spec := dict "restartPolicy" "Never" "volumes" (list (dict "name" "config" "configMap" (dict "name" $name))) }}
 {{- /* The web configuration is checked too, if its Secrets exist already. */}}
-{{- $webSecrets := list (.Values.web).configSecret (.Values.web).tlsSecret | compact }}
+{{- $webSecrets := list .Values.web.configSecret .Values.web.tlsSecret | compact }}
 {{- $checksWeb := not (empty $webSecrets) }}
 {{- range $webSecrets }}{{ if not (lookup "v1" "Secret" $.Release.Namespace .) }}{{ $checksWeb = false }}{{ end }}{{ end }}
 {{- $jobs := dict "check" (include "isobar.command" (list . $container $spec)) }}

@@ -3,7 +3,7 @@
 {{- /* The only port of this Service is already for clients outside the cluster. */}}
 {{- $exposed := include "isobar.exposedService" . }}
 {{- if .Values.ingress.enabled }}
-{{- range $service, $own := dict $name .Values.ingress (print $name "-query") (.Values.ingress.frontends | default dict) }}
+{{- range $service, $own := dict $name .Values.ingress (print $name "-query") .Values.ingress.frontends }}
 {{- if $own.host }}
 {{- $annotations := merge dict ($own.annotations | default dict) ($.Values.ingress.annotations | default dict) }}
 {{- if $web.tlsSecret }}{{ $_ := merge $annotations (dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS") }}{{ end }}

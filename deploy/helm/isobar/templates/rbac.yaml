@@ -23,7 +23,7 @@ automountServiceAccountToken: false
 {{- end }}
 {{- if $objects.enabled }}{{ $_ := set $grants "objects" ($objects.namespaces | default $all) }}{{ end }}
 {{- if .Values.standaloneFrontend }}{{ $grants = dict }}{{ end }}
-{{- if (.Values.dashboardConfigMaps).enabled }}{{ $_ := set $grants "dashboards" (.Values.dashboardConfigMaps.namespaces | default (list .Release.Namespace)) }}{{ end }}
+{{- if .Values.dashboardConfigMaps.enabled }}{{ $_ := set $grants "dashboards" (.Values.dashboardConfigMaps.namespaces | default (list .Release.Namespace)) }}{{ end }}
 {{- $permissions := include "isobar.permissions" . | fromYaml }}
 {{- $roles := dict }}
 {{- range $purpose, $namespaces := $grants }}

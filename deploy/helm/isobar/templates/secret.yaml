@@ -4,7 +4,7 @@
 {{- $name := printf "%s-peers" (include "isobar.fullname" .) }}
 {{- $existing := lookup "v1" "Secret" .Release.Namespace $name }}
 {{- if dig "metadata" "annotations" "meta.helm.sh/release-name" "" $existing }}
-{{- /* Earlier versions of the chart made the Secret part of the release. Helm would delete it if it were left out. */}}
+{{- /* The Secret belongs to the Helm release, so Helm would delete it if it were left out. */}}
 {{- $data := merge $existing.data (dict "secret" (randAlphaNum 43 | b64enc)) }}
 {{- if and $ownTls (not (hasKey $data "tls.crt")) }}
 {{- $ca := genCA "isobar peers" 3650 }}

@@ -2,7 +2,7 @@
 {{- $url := include "isobar.url" (list . (include "isobar.queries" .)) }}
 {{- $container := dict "args" (list "query" "instant" $url "up") }}
 {{- $spec := dict "restartPolicy" "OnFailure" "activeDeadlineSeconds" 120 }}
-{{- if (.Values.web).configSecret }}
+{{- if .Values.web.configSecret }}
 {{- $_ := set $container "args" (append $container.args "--http.config.file=/etc/isobar/client/http-client.yml") }}
 {{- $_ := set $container "volumeMounts" (list (dict "name" "client" "mountPath" "/etc/isobar/client")) }}
 {{- $_ := set $spec "volumes" (list (include "isobar.clientVolume" . | fromYaml)) }}
