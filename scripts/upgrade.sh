@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Three storage nodes and a stateless node of the release under load are upgraded to this version, rolled back, and
-# upgraded again. The steps and the flag are those of docs/operate/upgrades.md.
+# upgraded again. The steps are those of docs/operate/upgrades.md.
 # A frontend of each version queries them as a region. The exit code is 1 if a query fails, a sample or a page is lost, an
 # incident resolves, or nodes of different versions report drift although they have the same configuration.
 # In the last upgrade, the new nodes have cold storage.
@@ -15,18 +15,7 @@ old=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/isobar-$released
 . scripts/demo/background.sh
 trap 'exit 1' INT TERM
 
-includes() { git merge-base --is-ancestor "$1" "$released"; } # includes COMMIT: whether the earlier version does
-
-includes d66c025c || { echo "RELEASED must be d66c025c or later"; exit 1; }
-
-# The table in step 1 of the manual has the newest version first.
-manual=docs/operate/upgrades.md
-rollback_flag=
-while read -r version flag; do
-    if [ -z "$rollback_flag" ] && includes "$version"; then rollback_flag=$flag; fi
-done < <(sed -nE 's/^ *\| ([0-9a-f]{7,}|v[0-9.]+) \| .(--storage\.format=[0-9]+).*/\1 \2/p' "$manual")
-[ -n "$rollback_flag" ] || { echo "$manual names no flag for an upgrade from $released"; exit 1; }
-echo "upgrading from $released with $rollback_flag"
+git merge-base --is-ancestor d66c025c "$released" || { echo "RELEASED must be d66c025c or later"; exit 1; }
 
 if [ ! -x "$old" ]; then
     echo "building $released, once"
@@ -131,7 +120,7 @@ has_cold_files() { # has_cold_files NAME
 is_healthy() {
     "$new" cluster status --server=http://127.0.0.1:9490 | grep -F '(healthy)' >/dev/null
 }
-roll() { # roll NAMES WHAT BINARY FLAGS...: steps 2 to 5 of the upgrade, and all steps of the rollback
+roll() { # roll NAMES WHAT BINARY FLAGS...: steps 3 to 6 of the upgrade, or the rollback
     for name in $1; do
         await "the cluster is healthy" is_healthy
         restart "$name" "${@:3}"
@@ -166,20 +155,17 @@ ready old 9494
 pids[load]=$!
 sleep 5
 
-# Step 1.
+# Step 2.
 curl -fsS -o /dev/null -X POST http://127.0.0.1:9490/api/v1/admin/tsdb/snapshot
 "$new" check config "$folder/$config" >/dev/null
-roll "a b c s" new "$new" "$rollback_flag"
-# Gives time to the features that start once all nodes support them.
-sleep 15
+roll "a b c s" new "$new"
 roll "a b c s" "$released again" "$old"
 
-# Without the flag, as after step 6.
 config=cold.yml
 roll "s a b c" new "$new"
 for name in a b c; do await "node $name has a cold day" has_cold_files "$name"; done
 curl -fsS "http://127.0.0.1:9490/api/v1/query?query=old&time=$old_time" | grep '"42"' >/dev/null
-echo "the old version's day is read from the bucket"
+echo "the release's day is read from the bucket"
 kill -0 "${pids[load]}" || { echo "the load ended before the last node was back"; exit 1; }
 touch "$folder/upgraded"
 wait "${pids[load]}"
