@@ -369,13 +369,13 @@ impl Manager {
 
     /// Encodes the views of the groups that this node evaluates, for
     /// [`Manager::cluster_group_views`] on other nodes.
-    pub fn encode_owned_group_views(&self, with_holds: bool) -> Vec<u8> {
+    pub fn encode_owned_group_views(&self) -> Vec<u8> {
         let running = self.running_groups();
         let owned = running
             .iter()
             .filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed));
         let views = owned.map(|group| group.to_rules_api_view());
-        wire::encode_group_views(views.collect(), with_holds)
+        wire::encode_group_views(views.collect())
     }
 
     /// Returns the groups of all nodes, sorted by tenant, file and name, each as reported by its

@@ -339,7 +339,7 @@ impl CoordinationStore for NodeCoordination {
             .managers
             .lock()
             .get(&peer.node)
-            .map(|manager| manager.encode_owned_group_views(true));
+            .map(|manager| manager.encode_owned_group_views());
         Box::pin(async move { views.ok_or_else(|| Failure::unavailable("gone", SECOND)) })
     }
 }

@@ -71,10 +71,7 @@ fn hold_reasons(groups: &mut [GroupView]) -> impl Iterator<Item = &mut String> {
     })
 }
 
-pub(crate) fn encode_group_views(mut groups: Vec<GroupView>, with_holds: bool) -> Vec<u8> {
-    if !with_holds {
-        return encode_versioned_rule_status(&groups);
-    }
+pub(crate) fn encode_group_views(mut groups: Vec<GroupView>) -> Vec<u8> {
     let reasons = Vec::from_iter(hold_reasons(&mut groups).map(std::mem::take));
     model::wire::encode_with_version_byte(VERSION_WITH_HOLDS, &(groups, reasons))
 }
@@ -144,9 +141,8 @@ mod tests {
         hold_reasons(&mut held)
             .enumerate()
             .for_each(|(n, reason)| *reason = n.to_string());
-        assert_eq!(encode_group_views(held.clone(), false), bytes);
         assert_eq!(
-            decode_group_views(&encode_group_views(held.clone(), true)),
+            decode_group_views(&encode_group_views(held.clone())),
             Some(held)
         );
         assert_eq!(decode_group_views(&bytes), None);
