@@ -3,6 +3,7 @@
 # upgraded again. The steps are those of docs/operate/upgrades.md.
 # A frontend of each version queries them as a region. The exit code is 1 if a query fails, a sample or a page is lost, an
 # incident resolves, or nodes of different versions report drift although they have the same configuration.
+# While the versions are mixed, a frozen scraper must be fenced, and replicas must move from each version to the other.
 # In the last upgrade, the new nodes have cold storage.
 # Usage: scripts/upgrade.sh     RELEASED=COMMIT names a later version, ISOBAR_BIN another new binary
 set -euo pipefail
@@ -31,6 +32,7 @@ fi
 [ -n "${RECEIVERS_BIN:-}" ] || cargo build --profile quick --locked --quiet -p example-services --bin example-receivers
 
 declare -A web=([a]=9490 [b]=9491 [c]=9492 [s]=9484)
+extra_port=9483
 cat >"$folder/prometheus.yml" <<EOF
 global: {external_labels: {cluster: upgrade}}
 rule_files: [rules.yml]
@@ -41,6 +43,9 @@ scrape_configs:
   static_configs: [{targets: ['127.0.0.1:9490'], labels: {instance: a}}]
   basic_auth: {username: user, password: secret}
   metric_relabel_configs: [{source_labels: [__name__], regex: 'process_.*', action: drop}]
+- job_name: closed
+  scrape_interval: 1s
+  static_configs: [$(for n in $(seq 40); do echo -n "{targets: ['127.0.0.1:9486'], labels: {n: '$n'}},"; done)]
 isobar:
   alertmanager_file: alertmanager.yml
   ha: {enabled: true}
@@ -135,6 +140,39 @@ roll() { # roll NAMES WHAT BINARY FLAGS...: steps 3 to 6 of the upgrade, or the 
         done
     done
 }
+fenced_scrapes() {
+    curl -fsS "http://127.0.0.1:${web[s]}/metrics" | sed -n 's/^isobar_scrape_fenced_total //p'
+}
+is_fenced_since() { [ "$(fenced_scrapes)" -gt "$1" ]; }
+scrapes_targets() { # scrapes_targets NAME: whether node a sees that node as the owner of a target
+    curl -fsS "http://127.0.0.1:${web[a]}/api/v1/targets" | grep -F "\"node\":\"$1\"" >/dev/null
+}
+has_lost_targets() { ! scrapes_targets s; }
+check_mixed_versions() { # check_mixed_versions BINARY: nodes a and b run it, and c and s the other version
+    local before url_of_c=--server=http://127.0.0.1:${web[c]}
+    await "node s has targets" scrapes_targets s
+    before=$(fenced_scrapes)
+    kill -STOP "${pids[s]}"
+    await "the targets of node s have moved" has_lost_targets
+    sleep 5
+    kill -CONT "${pids[s]}"
+    await "the overdue scrapes of node s are fenced" is_fenced_since "$before"
+    echo "a frozen scraper is fenced"
+
+    local name=d$((++added))
+    web[$name]=$extra_port
+    node "$name" "$1"
+    ready "$name" "$extra_port"
+    await "the cluster is healthy" is_healthy
+    "$old" cluster move "$url_of_c" 1 c "$name" >/dev/null
+    "$new" cluster drain "$url_of_c" "$name" >/dev/null
+    kill "${pids[$name]}"
+    wait "${pids[$name]}"
+    "$new" cluster remove "$url_of_c" "$name" >/dev/null
+    unset "web[$name]" "pids[$name]"
+    echo "a replica has moved from each version to the other"
+}
+added=0
 
 "${RECEIVERS_BIN:-$target/example-receivers}" 0 9485 >"$folder/pages.log" &
 pids[pager]=$!
@@ -158,8 +196,12 @@ sleep 5
 # Step 2.
 curl -fsS -o /dev/null -X POST http://127.0.0.1:9490/api/v1/admin/tsdb/snapshot
 "$new" check config "$folder/$config" >/dev/null
-roll "a b c s" new "$new"
-roll "a b c s" "$released again" "$old"
+roll "a b" new "$new"
+check_mixed_versions "$new"
+roll "c s" new "$new"
+roll "a b" "$released again" "$old"
+check_mixed_versions "$old"
+roll "c s" "$released again" "$old"
 
 config=cold.yml
 roll "s a b c" new "$new"
