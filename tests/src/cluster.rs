@@ -15,6 +15,7 @@ use testkit::power::Disk;
 
 use crate::alerts::Alerts;
 use crate::clock::Clocks;
+use crate::launcher::{Launcher, Member};
 use crate::packets::PacketNetwork;
 use crate::proxy::{LinkEnd, Proxy};
 use crate::tls::Security;
@@ -27,20 +28,6 @@ pub const SHARDS: u32 = 3;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The node names, by node index.
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-
-/// Returns the flags for a node of a cluster that bootstraps with `expect` nodes.
-pub fn node_flags(name: &str, expect: usize, extra_flags: &[String]) -> Vec<String> {
-    let mut flags = vec![
-        "--config.file=/dev/null".to_owned(),
-        "--cluster.name=eu".to_owned(),
-        format!("--cluster.bootstrap-expect={expect}"),
-        format!("--cluster.shards={SHARDS}"),
-        "--web.enable-admin-api".to_owned(),
-        format!("--node.name={name}"),
-    ];
-    flags.extend_from_slice(extra_flags);
-    flags
-}
 
 /// Fetches the cluster status from a node.
 pub fn fetch_status(node: &Node) -> Result<Value> {
@@ -333,6 +320,11 @@ impl Cluster {
             .collect()
     }
 
+    fn member(&self, name: &str) -> Member {
+        let launcher = Launcher::new(self.dir.path(), &[]).founders(&NAMES[..self.len()]);
+        launcher.member(name).join(&self.advertised_addresses)
+    }
+
     fn spawn_node(&mut self, index: usize) -> Result<()> {
         let launch = match (&self.clocks, &self.packets) {
             (Some(clocks), _) => clocks.launch_options(index),
@@ -392,12 +384,15 @@ impl Cluster {
     /// # Errors
     /// The node exits or times out before it serves HTTP.
     pub fn spawn_node_with_options(&mut self, index: usize, launch: &LaunchOptions) -> Result<()> {
+        let config = self.config_path(index);
         let mut extra_flags = vec![
             format!(
                 "--cluster.advertise-address={}",
                 self.advertised_addresses[index]
             ),
-            format!("--cluster.join={}", self.advertised_addresses.join(",")),
+            format!("--cluster.shards={}", self.options.shards),
+            format!("--config.file={}", config.display()),
+            "--web.enable-admin-api".to_owned(),
             "--web.enable-lifecycle".to_owned(),
         ];
         if let Some(packets) = &self.packets {
@@ -408,10 +403,6 @@ impl Cluster {
             // particular debug line appears.
             extra_flags.push("--log.level=debug".to_owned());
         }
-        extra_flags.extend(
-            self.node_zone(index)
-                .map(|zone| format!("--node.zone=zone-{zone}")),
-        );
 
         let mut launch = launch.clone();
         if let Some(security) = &self.options.security {
@@ -427,8 +418,6 @@ impl Cluster {
         }
         extra_flags.extend_from_slice(&self.options.flags);
 
-        let mut flags = node_flags(NAMES[index], self.len(), &extra_flags);
-        let config = self.config_path(index);
         if !config.try_exists()? {
             std::fs::write(
                 &config,
@@ -436,23 +425,12 @@ impl Cluster {
             )?;
         }
 
-        for flag in flags
-            .iter_mut()
-            .filter(|flag| *flag == "--config.file=/dev/null")
-        {
-            *flag = format!("--config.file={}", config.display());
+        let mut member = self.member(NAMES[index]).data_dir(self.data_dir(index));
+        if let Some(zone) = self.node_zone(index) {
+            member = member.zone(zone);
         }
-        if let Some(flag) = flags
-            .iter_mut()
-            .find(|flag| flag.starts_with("--cluster.shards="))
-        {
-            *flag = format!("--cluster.shards={}", self.options.shards);
-        }
-
-        let (mut node, peer_address) = Node::builder(&self.data_dir(index))
-            .flags(&flags)
-            .launch(&launch)
-            .spawn_member()?;
+        let member = member.flags(&extra_flags).launch(&launch);
+        let (mut node, peer_address) = member.spawn_with_address()?;
         node.wait_for_http()?;
         if self.options.security.is_some() {
             node.address.clone_from(&self.addresses[index]);
@@ -469,19 +447,12 @@ impl Cluster {
     pub fn start_scrape_node(&self, name: &str, config: &Path) -> Result<Node> {
         let mut flags = vec![
             "--role=scrape".to_owned(),
-            "--cluster.name=eu".to_owned(),
-            format!("--node.name={name}"),
             format!("--config.file={}", config.display()),
-            format!("--cluster.join={}", self.advertised_addresses.join(",")),
         ];
         let security = (self.options.security.iter()).flat_map(|it| it.node_flags());
         let shared = security.chain(self.options.flags.iter().cloned());
         flags.extend(shared.filter(|flag| flag.starts_with("--cluster.")));
-        let (mut node, _) = Node::builder(&self.dir.path().join(name))
-            .flags(&flags)
-            .spawn_member()?;
-        node.wait_until_ready()?;
-        Ok(node)
+        self.member(name).without_bootstrap().flags(&flags).start()
     }
 
     /// Starts all stopped nodes before waiting for any, and returns once all nodes are ready.

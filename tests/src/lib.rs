@@ -1,8 +1,8 @@
 //! The harness of the scenario tests. It runs real processes of the binary, sends them input, and
 //! checks that acknowledged data survives.
 //!
-//! - Processes: `three_nodes` starts a plain cluster of three [`testkit::node`]s, and `cluster` a
-//!   cluster behind the fault-injecting `proxy`. `peer` starts third-party binaries.
+//! - Processes: `launcher` starts the [`testkit::node`]s of a cluster, and `cluster` puts them
+//!   behind the fault-injecting `proxy`. `peer` starts third-party binaries.
 //! - Mocks: `receivers` records notifications, `scrape_targets` serves scrape targets,
 //!   `mock_kubernetes` is a Kubernetes API server that lists them, and `sink` is a remote write
 //!   endpoint.
@@ -30,6 +30,7 @@ pub mod cluster;
 pub mod endpoints;
 pub mod faults;
 pub mod history;
+pub mod launcher;
 pub mod limits;
 pub mod load;
 pub mod mock_kubernetes;
@@ -50,7 +51,6 @@ pub mod scrape_targets;
 pub mod simulated_cluster;
 pub mod sink;
 pub mod stored_state;
-pub mod three_nodes;
 pub mod tls;
 pub mod trace;
 pub mod wire;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use testkit::http::percent_encode;
 use testkit::node::{LaunchOptions, Node, free_loopback_address};
 
-use crate::cluster::poll_healthy;
+use crate::launcher::{Launcher, Member, wait_until_healthy};
 use crate::mock_kubernetes::MockKubernetes;
 use crate::receivers::Receivers;
 use crate::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
@@ -125,28 +125,28 @@ impl Installation {
     /// # Errors
     /// A node does not start or become ready.
     pub fn start(&self, launch: &LaunchOptions) -> Result<Vec<Node>> {
-        let (mut nodes, mut flags) = (Vec::new(), vec!["--cluster.bootstrap-expect=3".to_owned()]);
+        let (mut nodes, mut peers) = (Vec::new(), Vec::new());
         for name in &NODES[..3] {
-            let (node, address) = self.spawn(name, launch, &flags)?;
-            flags.push(format!("--cluster.join={address}"));
+            let member = self.member(name, launch).join(&peers);
+            let (node, address) = member.spawn_with_address()?;
+            peers.push(address);
             nodes.push(node);
         }
-        nodes.push(self.spawn("us", launch, &[])?.0);
+        nodes.push(self.spawn("us", launch)?);
         nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-        nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
+        wait_until_healthy(&mut nodes[..3])?;
         Ok(nodes)
     }
 
-    /// Starts one of [`NODES`], and returns it with its peer address.
+    /// Starts one of [`NODES`] on its own.
     ///
     /// # Errors
     /// The node does not start.
-    pub fn spawn(
-        &self,
-        name: &str,
-        launch: &LaunchOptions,
-        flags: &[String],
-    ) -> Result<(Node, String)> {
+    pub fn spawn(&self, name: &str, launch: &LaunchOptions) -> Result<Node> {
+        self.member(name, launch).without_bootstrap().spawn()
+    }
+
+    fn member(&self, name: &str, launch: &LaunchOptions) -> Member {
         const ANY_PORT: &str = "127.0.0.1:0";
         let (region, address) = match name {
             "a" => ("eu", self.regions[0].as_str()),
@@ -158,13 +158,13 @@ impl Installation {
             ..launch.clone()
         };
         // Relative paths, because the name of a rule file is part of the identity of its groups.
-        Node::builder(&self.dir.join(name))
+        Launcher::new(&self.dir, &[])
+            .member(name)
             .launch(&launch)
             .flags(&[
                 format!("--config.file={region}.yml"),
                 format!("--region={region}"),
                 format!("--cluster.name={region}"),
-                format!("--node.name={name}"),
             ])
             .flags(&[
                 "--cluster.secret-file=secret",
@@ -175,8 +175,6 @@ impl Installation {
                 "--web.enable-admin-api",
                 "--web.external-url=http://localhost:9090",
             ])
-            .flags(flags)
-            .spawn_member()
     }
 }
 

@@ -8,8 +8,8 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::receivers::{ReceiverBehavior, Receivers};
-use tests::three_nodes;
 
 /// The number of rule groups, each with one alert. It is large enough that every node evaluates
 /// some.
@@ -107,7 +107,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_config_files(dir.path(), &receivers.address)?;
-    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &[&config])?;
+    let (mut nodes, _) = Launcher::new(dir.path(), &[&config]).start()?;
 
     // As in Prometheus, a new rule group lists its alerts in the API two evaluations before it
     // writes their `ALERTS_FOR_STATE` series. Wait for those, because only stored alert state
@@ -155,24 +155,9 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     for node in nodes.drain(..) {
         node.kill()?;
     }
-    drop(address);
-    let (first, address) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), killed, None, &[&config])?;
-    nodes.push(first);
-    for name in names {
-        nodes.push(
-            three_nodes::spawn_node_of_three_node_cluster(
-                dir.path(),
-                name,
-                Some(&address),
-                &[&config],
-            )?
-            .0,
-        );
-    }
-    for node in &mut nodes {
-        node.wait_until_ready()?;
-    }
+    names.insert(0, killed);
+    let mut cluster = Launcher::new(dir.path(), &[&config]).founders(&names);
+    nodes = cluster.start_founders(|_, member| member)?;
 
     nodes[0].wait_for_some("all alerts keep firing", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
@@ -397,16 +382,12 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
         "--cluster.shards=2",
     ];
 
-    let (first, address) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
+    let cluster = Launcher::new(dir.path(), &flags);
+    let (first, address) = cluster.member("a").spawn_with_address()?;
     let mut nodes = vec![("a", first, address.clone())];
     for name in ["b", "c"] {
-        let (node, address) = three_nodes::spawn_node_of_three_node_cluster(
-            dir.path(),
-            name,
-            Some(&address),
-            &flags,
-        )?;
+        let member = cluster.member(name).join(&[&address]);
+        let (node, address) = member.spawn_with_address()?;
         nodes.push((name, node, address));
     }
     nodes
@@ -458,16 +439,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
         |_| Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(())),
     )?;
 
-    let restart =
-        |name: &&str| {
-            Ok(three_nodes::spawn_node_of_three_node_cluster(
-                dir.path(),
-                name,
-                Some(&address),
-                &flags,
-            )?
-            .0)
-        };
+    let restart = |name: &&str| cluster.member(name).join(&[&address]).spawn();
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
     survivor.wait_for_some("the built-in alert is resolved", |_| {
         Ok(notification_idempotency_keys(&receivers, "resolved").remove(QUORUM_LOST))
@@ -523,7 +495,7 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
         "--web.anonymous-roles=admin",
         "--cluster.shards=2",
     ];
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (mut nodes, _) = Launcher::new(dir.path(), &flags).start()?;
 
     nodes[0].wait_for_some("all other alerts arrive", |_| {
         let accepted_externally = externally_accepted_alerts(&receivers, 0)
@@ -565,13 +537,10 @@ fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
     let config =
         write_config_with_external_alertmanager(dir.path(), &receivers.address, "groups: []")?;
     let flags = [config.as_str(), "--cluster.shards=1"];
-    three_nodes::start_cluster(dir.path(), &flags)?
-        .0
-        .into_iter()
-        .try_for_each(Node::kill)?;
+    let (nodes, cluster) = Launcher::new(dir.path(), &flags).start()?;
+    nodes.into_iter().try_for_each(Node::kill)?;
 
-    let (mut node, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
+    let mut node = cluster.member("a").without("--cluster.join").spawn()?;
     // The timeout is doubled, because a restarted node waits a minute for the other nodes before it
     // reports the lost quorum.
     let notification =

@@ -8,9 +8,9 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use testkit::eventually;
 use testkit::node::{Node, binary_path};
+use tests::launcher::Launcher;
 use tests::receivers::Receivers;
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
-use tests::three_nodes;
 
 const SENDER: &str = "192.0.2.7";
 
@@ -42,7 +42,7 @@ fn a_rejected_sender_pages_from_any_node_if_it_sends_alerts_or_its_tenant_had_se
         json!({"isobar": {"alertmanager_file": "routes.yml", "built_in_alerts": {"for": "1s"}}});
     let config = write_flag("config.file", &dir.path().join("config.yml"), &config)?;
     let flags = [&config, "--tenancy.enabled", "--cluster.shards=1"];
-    let (nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (nodes, _) = Launcher::new(dir.path(), &flags).start()?;
 
     let series =
         Series::from_labels(&[("__name__", "sent")]).with_float(SystemClock::new().now_ms(), 1.0);
@@ -96,18 +96,11 @@ fn a_node_without_the_web_configuration_does_not_open_the_cluster() -> Result<()
         "0123456789abcdef0123456789abcdef\n",
     )?;
     let secret = format!("--cluster.secret-file={}/secret", dir.path().display());
-    let member = |name: &str| {
-        let flags = [
-            "--config.file=/dev/null",
-            &secret,
-            &format!("--node.name={name}"),
-        ];
-        Node::builder(&dir.path().join(name)).flags(&flags)
-    };
-    let (_storage, address) = member("a").flag(web).spawn_member()?;
-    let join = format!("--cluster.join={address}");
+    let mut cluster = Launcher::without_defaults(dir.path(), &["--config.file=/dev/null", &secret]);
+    let (_storage, address) = cluster.member("a").flag(web).spawn_with_address()?;
+    cluster.join.push(address);
 
-    let forgotten = member("b").flags(&["--role=query", &join]).start()?;
+    let forgotten = cluster.member("b").flag("--role=query").start()?;
     eventually("the node rejects other machines", || {
         let (status, text) = send(&forgotten, "anonymous", "GET /api/v1/query?query=1", "")?;
         ensure!(
@@ -122,8 +115,9 @@ fn a_node_without_the_web_configuration_does_not_open_the_cluster() -> Result<()
         Ok(())
     })?;
 
-    let open = member("c")
-        .flags(&["--role=query", &join, "--web.anonymous-roles=read"])
+    let open = cluster
+        .member("c")
+        .flags(&["--role=query", "--web.anonymous-roles=read"])
         .start()?;
     let (status, text) = send(&open, "anonymous", "GET /api/v1/query?query=1", "")?;
     ensure!(status == 200, "{text}");

@@ -8,8 +8,8 @@ use model::seam::{Clock as _, SystemClock};
 use tests::cluster::{
     CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders,
 };
+use tests::launcher::Launcher;
 use tests::oracle::Writer;
-use tests::three_nodes;
 
 const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api"];
 
@@ -46,7 +46,7 @@ fn write_until_acknowledged(writer: &mut Writer, address: &str, count: usize) ->
 #[test]
 fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), FLAGS)?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), FLAGS).start()?;
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 60)).collect();
     for (writer, node) in writers.iter_mut().zip(&nodes) {
         write_until_acknowledged(writer, &node.address, 5)?;
@@ -142,9 +142,7 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("a member's address")?
         .to_owned();
-    let (mut restarted, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&peer), FLAGS)?;
-    restarted.wait_until_ready()?;
+    let mut restarted = cluster.member(name).join(&[peer]).start()?;
     nodes[0].wait_for_some("the cluster is healthy again", poll_healthy)?;
     restarted.wait_for_some("the restarted node sees a healthy cluster", |node| {
         Ok(run_cluster_command(node, &["status"])?
@@ -174,9 +172,7 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
 #[test]
 fn first_node_reports_that_bootstrap_waits_for_the_other_two() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut node, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, FLAGS)?;
-    node.wait_for_http()?;
+    let mut node = Launcher::new(dir.path(), FLAGS).member("a").serve()?;
     node.wait_for_some("the status reports the missing nodes", |node| {
         let status = fetch_status(node)?;
         Ok(status["waitsFor"]

@@ -2,28 +2,14 @@
 //! read API. Covers floats, integer and float native histograms, exemplars, metadata and start
 //! timestamps, sent by remote write 2.0 and OTLP.
 
-use std::path::Path;
-
 use anyhow::{Context as _, Result, ensure};
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
 use serde_json::Value;
 use testkit::http::percent_encode;
-use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
-use tests::three_nodes;
 use tests::wire::encode_read_request;
-
-fn start_cluster(dir: &Path) -> Result<Vec<Node>> {
-    let config = dir.join("prometheus.yml");
-    std::fs::write(&config, "otlp: {promote_resource_attributes: [zone]}\n")?;
-    let flags = [
-        &*format!("--config.file={}", config.display()),
-        "--cluster.shards=4",
-        "--enable-feature=use-start-timestamps,promql-experimental-functions",
-    ];
-    Ok(three_nodes::start_cluster(dir, &flags)?.0)
-}
 
 fn example_exponential_histogram(step: u32) -> Histogram {
     let base_count = f64::from(step);
@@ -186,7 +172,14 @@ fn sort_object_arrays_in_json_response(mut response: Value) -> Value {
 #[test]
 fn every_sample_type_reads_back_identically_from_every_node() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let nodes = start_cluster(dir.path())?;
+    let config = dir.path().join("prometheus.yml");
+    std::fs::write(&config, "otlp: {promote_resource_attributes: [zone]}\n")?;
+    let flags = [
+        &*format!("--config.file={}", config.display()),
+        "--cluster.shards=4",
+        "--enable-feature=use-start-timestamps,promql-experimental-functions",
+    ];
+    let (nodes, _) = Launcher::new(dir.path(), &flags).start()?;
     let now = nodes[0].get_api_data("/api/v1/query?query=time()")?["result"][0]
         .as_f64()
         .context("a time")?;

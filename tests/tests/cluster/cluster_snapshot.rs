@@ -12,10 +12,10 @@ use testkit::http::percent_encode;
 use testkit::node::Node;
 use testkit::power::{Disk, missing_loop_mount_prerequisite};
 use testkit::{Random, has_test_prerequisites};
-use tests::cluster::{fetch_status, poll_healthy};
+use tests::cluster::fetch_status;
+use tests::launcher::{Launcher, wait_until_healthy};
 use tests::oracle::Writer;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
-use tests::three_nodes;
 
 const SHARDS: &str = "--cluster.shards=4";
 const ADMIN: &str = "--web.enable-admin-api";
@@ -59,7 +59,7 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let factor_flag = format!("--cluster.replication-factor={factor}");
     let flags = [SHARDS, ADMIN, &*factor_flag];
-    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), &flags).start()?;
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 40)).collect();
     for (writer, node) in writers.iter_mut().zip(&nodes) {
         for _ in 0..150 {
@@ -183,28 +183,17 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
         "the original cluster has no samples written to the restored one"
     );
 
-    let mut join_flags: Vec<String> = restored_flags.map(str::to_owned).to_vec();
-    join_flags.retain(|flag| !flag.starts_with("--node.name"));
-    join_flags.extend([
-        "--node.name=d".to_owned(),
-        format!("--cluster.join={restored_address}"),
-    ]);
-    let (mut joined, _) = Node::builder(&dir.path().join("d"))
-        .flags(&join_flags)
-        .spawn_member()?;
-    joined.wait_until_ready()?;
+    let member = Launcher::new(dir.path(), &[ADMIN])
+        .member("d")
+        .without_bootstrap();
+    let joined = member.clone().join(&[restored_address]).start()?;
     check_same_samples(&joined, &nodes[0])?;
     ensure!(fetch_status(&joined)?["members"].as_array().map(Vec::len) == Some(2));
 
     // A member of the restored cluster stays in it, even when started with the join address of the
     // original.
     joined.kill()?;
-    join_flags.retain(|flag| !flag.starts_with("--cluster.join"));
-    join_flags.push(format!("--cluster.join={address}"));
-    let (mut joined, _) = Node::builder(&dir.path().join("d"))
-        .flags(&join_flags)
-        .spawn_member()?;
-    joined.wait_until_ready()?;
+    let joined = member.join(&cluster.join).start()?;
     ensure!(fetch_status(&nodes[0])?["members"].as_array().map(Vec::len) == Some(3));
     joined.kill()?;
     restored.kill()?;
@@ -268,25 +257,13 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
         "--storage.min-free=0",
     ];
 
-    let other_nodes_dir = dir.path();
-    let (first, address) =
-        three_nodes::spawn_node_of_three_node_cluster(&disk.mount_point(), "a", None, &flags)?;
-    let mut nodes = vec![first];
-    for name in ["b", "c"] {
-        nodes.push(
-            three_nodes::spawn_node_of_three_node_cluster(
-                other_nodes_dir,
-                name,
-                Some(&address),
-                &flags,
-            )?
-            .0,
-        );
-    }
-    for node in &mut nodes {
-        node.wait_until_ready()?;
-    }
-    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
+    let data = disk.mount_point().join("a");
+    let mut cluster = Launcher::new(dir.path(), &flags);
+    let mut nodes = cluster.start_founders(|index, member| match index {
+        0 => member.data_dir(data.clone()),
+        _ => member,
+    })?;
+    wait_until_healthy(&mut nodes)?;
 
     // Write incompressible values, so that the snapshot has enough data to fetch from other nodes.
     let mut random = Random::new(7);
@@ -316,7 +293,6 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
         );
     }
 
-    let data = disk.mount_point().join("a");
     let client = nodes[0].client();
     let request = std::thread::spawn(move || {
         let mut client = client;
@@ -358,12 +334,8 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("an address")?
         .to_owned();
-    let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(
-        &disk.mount_point(),
-        "a",
-        Some(&peer),
-        &flags,
-    )?;
+    let member = cluster.member("a").data_dir(data.clone());
+    let mut restarted = member.join(&[peer]).spawn()?;
     restarted.wait_until_ready()?;
     ensure!(
         snapshot_names(&data).is_empty(),

@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use testkit::node::Node;
 use tests::cluster::{self, run_cluster_command};
+use tests::launcher::{Launcher, Member};
 use tests::receivers::Receivers;
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
-use tests::three_nodes;
 
 /// Starts three nodes. Each has a separate configuration directory with `files` and its entry of
 /// `configs` as `prometheus.yml`.
@@ -19,24 +19,17 @@ fn start_nodes_with_configs(
     files: &[(&str, &str)],
     configs: [&str; 3],
 ) -> Result<Vec<Node>> {
-    let mut nodes = Vec::new();
-    let mut join = None;
+    let mut flags = Vec::new();
     for (name, config) in ["a", "b", "c"].into_iter().zip(configs) {
         let dir = root.join(format!("{name}-config"));
         std::fs::create_dir(&dir)?;
         for (file, text) in files.iter().chain(&[("prometheus.yml", config)]) {
             std::fs::write(dir.join(file), text)?;
         }
-
-        let flag = format!("--config.file={}", dir.join("prometheus.yml").display());
-        let (node, address) =
-            three_nodes::spawn_node_of_three_node_cluster(root, name, join.as_deref(), &[&flag])?;
-        nodes.push(node);
-        join.get_or_insert(address);
+        let file = dir.join("prometheus.yml");
+        flags.push(format!("--config.file={}", file.display()));
     }
-
-    nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-    Ok(nodes)
+    Launcher::new(root, &[]).start_founders(|index, member| member.flag(&flags[index]))
 }
 
 fn node_metrics_contain_line(node: &Node, line: &str) -> Result<bool> {
@@ -176,6 +169,12 @@ fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Resul
     Ok(())
 }
 
+/// Describes a node that has the default name, in a cluster that has the default name.
+fn unnamed_member(root: &Path, dir: &str, flags: &[&str]) -> Member {
+    let member = Launcher::without_defaults(root, flags).member(dir);
+    member.without("--node.name")
+}
+
 #[test]
 fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<()> {
     let root = tempfile::tempdir()?;
@@ -186,9 +185,8 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
     std::fs::write(root.path().join("p.yml"), "rule_files: [r.yml]")?;
     let config = format!("--config.file={}", root.path().join("p.yml").display());
 
-    let (mut store, address) = Node::builder(&root.path().join("a"))
-        .flags(&[config.clone(), "--role=store".to_owned()])
-        .spawn_member()?;
+    let (mut store, address) =
+        unnamed_member(root.path(), "a", &[&config, "--role=store"]).spawn_with_address()?;
     store.wait_until_ready()?;
 
     wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
@@ -202,13 +200,8 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
         r#"isobar_cluster_role_unassigned{role="rule"} 1"#
     )?);
 
-    let _ruler = Node::builder(&root.path().join("b"))
-        .flags(&[
-            config,
-            "--role=rule".to_owned(),
-            format!("--cluster.join={address}"),
-        ])
-        .spawn_member()?;
+    let member = unnamed_member(root.path(), "b", &[&config, "--role=rule"]);
+    let _ruler = member.join(&[address]).spawn()?;
     store.wait_for_some("the banner is gone", |node| {
         Ok(node
             .get_api_data("/api/v1/notifications")?
@@ -222,21 +215,13 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
 fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Result<()> {
     let root = tempfile::tempdir()?;
     let config = "--config.file=/dev/null".to_owned();
-    let (mut store, address) = Node::builder(&root.path().join("a"))
-        .flags(&[config.clone(), "--role=store,alert".to_owned()])
-        .spawn_member()?;
+    let (mut store, address) =
+        unnamed_member(root.path(), "a", &[&config, "--role=store,alert"]).spawn_with_address()?;
     store.wait_until_ready()?;
 
-    let flags = [
-        "--role=rule",
-        "--rules.alert.resend-delay=2s",
-        &format!("--cluster.join={address}"),
-        &config,
-    ]
-    .map(str::to_owned);
-    let (ruler, _) = Node::builder(&root.path().join("b"))
-        .flags(&flags)
-        .spawn_member()?;
+    let flags = ["--role=rule", "--rules.alert.resend-delay=2s", &config];
+    let member = unnamed_member(root.path(), "b", &flags).join(&[address]);
+    let ruler = member.spawn()?;
 
     let group = b"{name: g, interval: 1s, rules: [{alert: Incident, expr: vector(1)}]}";
     ensure!(

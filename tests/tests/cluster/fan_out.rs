@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use testkit::http::percent_encode;
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::oracle::Writer;
-use tests::three_nodes;
 
 const SERIES: u64 = 100;
 const ROUNDS: usize = 30;
@@ -35,7 +35,7 @@ fn query_with_stats(node: &Node, writer: &Writer, expression: &str) -> Result<Va
 #[test]
 fn query_fragments_run_on_the_nodes_that_hold_the_series() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), FLAGS)?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), FLAGS).start()?;
     let status = nodes[0].get_api_data("/api/v1/cluster/status")?;
     for shard in status["shards"].as_array().context("shards")? {
         ensure!(
@@ -103,8 +103,7 @@ fn query_fragments_run_on_the_nodes_that_hold_the_series() -> Result<()> {
     ensure!(code == 503 && body.contains("shard"), "{code} {body}");
 
     // Queries succeed again after the node restarts at another address.
-    let (restarted, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), FLAGS)?;
+    let restarted = cluster.member("c").spawn()?;
     nodes.push(restarted);
     nodes[2].wait_until_ready()?;
     nodes[0].wait_for_some("all shards respond again", |node| {

@@ -16,7 +16,7 @@ use support::*;
 use testkit::node::Node;
 use testkit::power::{self, Disk};
 use tests::cluster;
-use tests::three_nodes;
+use tests::launcher::Launcher;
 
 #[test]
 fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() -> Result<()> {
@@ -66,7 +66,7 @@ fn replicas_write_identical_day_files_and_get_a_lost_one_back() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let flags = [TWO_SHARDS, QUICK_SEALING, QUICK_MAINTENANCE];
-    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), &flags).start()?;
     history.write_samples(&nodes[0])?;
     let before = history.run_range_queries(&nodes[0])?;
     let data = ["a", "b", "c"].map(|name| dir.path().join(name));
@@ -81,9 +81,7 @@ fn replicas_write_identical_day_files_and_get_a_lost_one_back() -> Result<()> {
     // A replica that has lost a day file is rebuilt from the other replicas.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
-    let mut node =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &flags)?.0;
-    node.wait_until_ready()?;
+    let mut node = cluster.member("c").start()?;
     node.wait_for_some("the file is back", |_| {
         Ok((day_file_names(&data[2]) == files).then_some(()))
     })?;

@@ -10,8 +10,8 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use testkit::node::Node;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status, run_cluster_command};
+use tests::launcher::Launcher;
 use tests::oracle::Writer;
-use tests::three_nodes;
 
 const FLAGS: &[&str] = &[
     "--cluster.shards=3",
@@ -24,11 +24,8 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
 
 /// Bootstraps a cluster of three nodes and joins a fourth node to it.
 fn start_four_nodes(dir: &Path, flags: &[&str]) -> Result<Vec<Node>> {
-    let (mut nodes, join) = three_nodes::start_cluster(dir, flags)?;
-    let (mut fourth, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir, "d", Some(&join), flags)?;
-    fourth.wait_until_ready()?;
-    nodes.push(fourth);
+    let (mut nodes, cluster) = Launcher::new(dir, flags).start()?;
+    nodes.push(cluster.member("d").start()?);
     Ok(nodes)
 }
 
@@ -206,9 +203,8 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
     let peer = peer
         .and_then(|member| member["address"].as_str())
         .context("a member's address")?;
-    let (mut rejoined, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(peer), FLAGS)?;
-    rejoined.wait_until_ready()?;
+    let member = Launcher::new(dir.path(), FLAGS).member("b");
+    let mut rejoined = member.join(&[peer]).start()?;
 
     run_cluster_command(&nodes[0], &["rebalance"])?;
     rejoined.wait_for_some("the rejoined node has replicas", |node| {

@@ -11,6 +11,7 @@ use serde_json::Value;
 use testkit::Random;
 use testkit::http::{Client, percent_encode};
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Version, encode_remote_write_v2, memory_source_to_remote_write_series, send_write_request,
@@ -93,7 +94,7 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     let single_node = Node::start(&dir.path().join("one"), FLAGS)?;
     let factor_flag = format!("--cluster.replication-factor={replication_factor}");
     let flags = [&[&*factor_flag, "--cluster.shards=8"], FLAGS].concat();
-    let (nodes, _) = tests::three_nodes::start_cluster(dir.path(), &flags)?;
+    let (nodes, _) = Launcher::new(dir.path(), &flags).start()?;
     let mut single_client = [single_node.client()];
     let mut clients: Vec<Client> = nodes.iter().map(Node::client).collect();
 

@@ -21,10 +21,10 @@ use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::http::{Client, percent_encode};
 use testkit::node::{Node, free_loopback_address};
+use tests::launcher::Launcher;
 use tests::peer::{
     ChildGuard, debian_package_binary, debian_prometheus_server_path, start_prometheus,
 };
-use tests::three_nodes;
 use tests::wire::WriteRequest;
 
 /// The name of each region, and the offset of its instance numbers.
@@ -270,7 +270,7 @@ fn query_over_three_regions_matches_a_single_store_with_all_data() -> Result<()>
     let reference = start_node("whole")?;
     // The region `ap` is a cluster of three nodes, each of which stores a part of the series.
     let flags = ["--cluster.replication-factor=1", "--cluster.shards=6"];
-    let (ap, _) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (ap, _) = Launcher::new(dir.path(), &flags).start()?;
     for (node, region) in [&ap[1], &eu, &us].into_iter().zip(REGIONS) {
         send_remote_write_to_node(
             node,

@@ -7,83 +7,20 @@ mod salvage;
 mod security;
 mod slow_disks;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use testkit::node::{Node, free_loopback_address};
+use testkit::node::Node;
 use tests::cluster::{fetch_status, poll_healthy, run_cluster_command};
 use tests::faults::stale_directory::copy_dir;
+use tests::launcher::Launcher;
 use tests::oracle::Writer;
 
-/// The location of a node: a data directory and a peer address that successive processes reuse.
-struct NodeSite {
-    name: &'static str,
-    data: PathBuf,
-    peer_address: String,
-    join: String,
-}
+const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api"];
 
-/// Creates a data directory path and a peer address for each node name. Every node joins the peer
-/// addresses of all nodes.
-fn allocate_node_dirs_and_addresses(dir: &Path, names: &[&'static str]) -> Result<Vec<NodeSite>> {
-    let addresses = names
-        .iter()
-        .map(|_| free_loopback_address())
-        .collect::<Result<Vec<_>>>()?;
-    let join = addresses.join(",");
-    let site = |(name, peer_address): (&&'static str, &String)| NodeSite {
-        name,
-        data: dir.join(name),
-        peer_address: peer_address.clone(),
-        join: join.clone(),
-    };
-    Ok(names.iter().zip(&addresses).map(site).collect())
-}
-
-impl NodeSite {
-    /// Returns the site of a further node, which joins the same addresses.
-    fn add_site(&self, name: &'static str) -> Result<Self> {
-        Ok(Self {
-            name,
-            data: self.data.with_file_name(name),
-            peer_address: free_loopback_address()?,
-            join: self.join.clone(),
-        })
-    }
-
-    fn spawn_node(&self, extra_flags: &[&str]) -> Result<Node> {
-        let name = format!("--node.name={}", self.name);
-        let join = format!("--cluster.join={}", self.join);
-        let mut flags = vec![
-            "--cluster.name=eu",
-            "--cluster.bootstrap-expect=3",
-            "--cluster.shards=3",
-            "--web.enable-admin-api",
-            &name,
-            &join,
-        ];
-        if !extra_flags.iter().any(|it| it.starts_with("--config.file")) {
-            flags.push("--config.file=/dev/null");
-        }
-        flags.extend(extra_flags);
-
-        let mut node = Node::builder(&self.data)
-            .flags(&flags)
-            .peer_address(&self.peer_address)
-            .spawn()?;
-        node.wait_for_http()?;
-        Ok(node)
-    }
-}
-
-fn start_cluster(sites: &[NodeSite], extra_flags: &[&str]) -> Result<Vec<Node>> {
-    let mut nodes = sites
-        .iter()
-        .map(|site| site.spawn_node(extra_flags))
-        .collect::<Result<Vec<_>>>()?;
-    nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
-    Ok(nodes)
+/// Describes a cluster whose nodes keep their peer addresses, as the machines of a real one do.
+fn describe_cluster(dir: &Path, extra_flags: &[&str]) -> Result<Launcher> {
+    Launcher::new(dir, &[FLAGS, extra_flags].concat()).with_fixed_ports(&["d", "e"])
 }
 
 /// Writes until `count` more write requests are acknowledged, retrying those that fail.
@@ -130,17 +67,16 @@ fn wait_for_not_ready_reason(node: &mut Node, text: &str) -> Result<()> {
 #[test]
 fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let mut nodes = start_cluster(&sites, &[])?;
+    let (mut nodes, cluster) = describe_cluster(dir.path(), &[])?.start()?;
     let mut writer = Writer::new(1, 60);
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     let backup = dir.path().join("backup");
     nodes.remove(1).stop()?;
-    copy_dir(&sites[1].data, &backup)?;
+    copy_dir(&cluster.data_dir("b"), &backup)?;
     // Node `c` must not see the restart, or it could tell that the backup is stale.
     nodes.remove(1).kill()?;
-    let mut b = sites[1].spawn_node(&[])?;
+    let mut b = cluster.member("b").serve()?;
     b.wait_until_ready()?;
 
     // Nodes `a` and `b` acknowledge writes while `c` is down. Then `b` reverts to its backup, `a`
@@ -148,11 +84,11 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     write_until_requests_acknowledged(&mut writer, &b.address, 30)?;
     b.kill()?;
     nodes.remove(0).kill()?;
-    std::fs::remove_dir_all(&sites[1].data)?;
-    std::fs::rename(&backup, &sites[1].data)?;
+    std::fs::remove_dir_all(cluster.data_dir("b"))?;
+    std::fs::rename(&backup, cluster.data_dir("b"))?;
 
-    let mut b = sites[1].spawn_node(&[])?;
-    let mut c = sites[2].spawn_node(&[])?;
+    let mut b = cluster.member("b").serve()?;
+    let mut c = cluster.member("c").serve()?;
     wait_for_not_ready_reason(&mut b, "was copied")?;
     let (ready, _) = b.http_get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
@@ -161,7 +97,7 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
         "one node of three must not be ready"
     );
 
-    let mut a = sites[0].spawn_node(&[])?;
+    let mut a = cluster.member("a").serve()?;
     b.wait_for_log("is a stale state of this node")?;
     for node in [&mut a, &mut b, &mut c] {
         node.wait_until_ready()?;
@@ -183,8 +119,7 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
 #[test]
 fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let mut nodes = start_cluster(&sites, &[])?;
+    let (mut nodes, cluster) = describe_cluster(dir.path(), &[])?.start()?;
     let mut writer = Writer::new(1, 60);
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
@@ -192,12 +127,12 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     ensure!(error.to_string().contains("still responds at"), "{error}");
     nodes.remove(1).kill()?;
     let old_data = dir.path().join("before");
-    std::fs::rename(&sites[1].data, &old_data)?;
+    std::fs::rename(cluster.data_dir("b"), &old_data)?;
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     // A node that starts with an empty data directory counts as a different node with the same
     // name, until an operator declares the original node lost.
-    let mut b = sites[1].spawn_node(&[])?;
+    let mut b = cluster.member("b").serve()?;
     wait_for_not_ready_reason(&mut b, "a node named \"b\" already exists")?;
     run_cluster_command(&nodes[0], &["replace", "b"])?;
     b.wait_until_ready()?;
@@ -207,18 +142,14 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
 
     // `--cluster.replace` has the same effect as `isobar cluster replace`. A node with the old data
     // directory cannot rejoin.
-    std::fs::remove_dir_all(&sites[1].data)?;
-    let mut b = sites[1].spawn_node(&["--cluster.replace"])?;
+    std::fs::remove_dir_all(cluster.data_dir("b"))?;
+    let mut b = cluster.member("b").flag("--cluster.replace").serve()?;
     b.wait_until_ready()?;
     nodes[0].wait_for_some("the cluster is healthy again", poll_healthy)?;
 
-    let old_node = NodeSite {
-        name: "b",
-        data: old_data,
-        peer_address: "127.0.0.1:0".to_owned(),
-        join: sites[0].peer_address.clone(),
-    };
-    let mut old_node = old_node.spawn_node(&[])?;
+    let old_node = cluster.member("b").data_dir(old_data);
+    let old_node = old_node.peer_address("127.0.0.1:0");
+    let mut old_node = old_node.join(&cluster.join[..1]).serve()?;
     wait_for_not_ready_reason(&mut old_node, "permanently")?;
     ensure!(
         old_node.http_get("/-/ready")?.0 == 503,
@@ -234,7 +165,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     b.kill()?;
     nodes.remove(0).kill()?;
     let recover = |extra_flags: &[&str]| {
-        let data = format!("--storage.tsdb.path={}", sites[1].data.display());
+        let data = format!("--storage.tsdb.path={}", cluster.data_dir("b").display());
         let output = std::process::Command::new(testkit::node::binary_path())
             .args(["cluster", "recover", &data])
             .args(extra_flags)
@@ -255,7 +186,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
         "{text}"
     );
 
-    let mut b = sites[1].spawn_node(&[])?;
+    let mut b = cluster.member("b").serve()?;
     b.wait_until_ready()?;
     writer.check_stored_samples(&b)?;
     write_until_requests_acknowledged(&mut writer, &b.address, 5)?;
@@ -266,12 +197,11 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
 #[test]
 fn a_removed_node_rejects_requests_and_reports_its_removal() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let nodes = start_cluster(&sites, &[])?;
+    let (nodes, cluster) = describe_cluster(dir.path(), &[])?.start()?;
     let mut writer = Writer::new(1, 60);
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
-    let mut d = sites[0].add_site("d")?.spawn_node(&[])?;
+    let mut d = cluster.member("d").serve()?;
     d.wait_until_ready()?;
     write_until_requests_acknowledged(&mut writer, &d.address, 5)?;
     writer.check_stored_samples(&d)?;

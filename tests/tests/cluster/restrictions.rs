@@ -8,6 +8,7 @@ use serde_json::Value;
 use testkit::Random;
 use testkit::http::percent_encode;
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     ProtoWriter, Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series,
@@ -306,7 +307,7 @@ fn restricted_requests_equal_those_of_a_smaller_tenant_on_one_node_and_through_a
 #[test]
 fn restricted_requests_equal_those_of_a_smaller_tenant_on_three_nodes() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (nodes, _) = tests::three_nodes::start_cluster(dir.path(), &FLAGS)?;
+    let (nodes, _) = Launcher::new(dir.path(), &FLAGS).start()?;
     let start = write_tenants(&nodes[0], 3)?;
     compare_with_references(&nodes[1], start, 3, 100)
 }

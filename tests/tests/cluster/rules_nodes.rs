@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::receivers::Receivers;
-use tests::three_nodes;
 
 /// The number of rule groups. They are assigned by a hash of the nodes' random IDs, so with 30
 /// groups a node gets none in about one run in 60,000.
@@ -101,7 +101,7 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     let dir = tempfile::tempdir()?;
     let config = write_rules_and_alerting_config(dir.path(), &external.address, &dropped.address)?;
     let (mut nodes, _) =
-        three_nodes::start_cluster(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
+        Launcher::new(dir.path(), &[&config, "--rules.alert.resend-delay=1h"]).start()?;
 
     let (first, others) = nodes.split_at_mut(1);
     // Wait for a stable assignment: rule groups move while nodes are joining, and a moving group is
@@ -251,7 +251,7 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
 #[test]
 fn rule_groups_stored_through_the_config_api_reach_all_nodes() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[])?;
+    let (mut nodes, _) = Launcher::new(dir.path(), &[]).start()?;
     let group = "name: api\ninterval: 1s\nrules:\n- {record: 'stored', expr: 'vector(5)'}\n";
     let request = |node: &Node, method: &str, path: &str, body: &str| -> Result<(u16, String)> {
         let (status, body) =

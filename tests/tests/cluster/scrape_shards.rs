@@ -11,9 +11,9 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use testkit::node::Node;
 use tests::cluster::{fetch_status, run_cluster_command};
+use tests::launcher::Launcher;
 use tests::mock_kubernetes::MockKubernetes;
 use tests::scrape_targets::{METRIC, PID_HEADER_CONFIG, Stubs};
-use tests::three_nodes;
 
 /// The scrape interval in milliseconds.
 const INTERVAL_MS: i64 = 5000;
@@ -232,7 +232,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let clock = SystemClock::new();
     let dir = tempfile::tempdir()?;
     let config = write_shared_scrape_config(dir.path(), &stubs)?;
-    let (mut nodes, peer) = three_nodes::start_cluster(dir.path(), &[&config])?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), &[&config]).start()?;
     let total_targets = STATIC_TARGETS + FILE_TARGETS;
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
     wait_for_stored_targets(&mut nodes[0], total_targets)?;
@@ -291,10 +291,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     })?;
 
     // A fourth node joins.
-    let (mut fourth, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "d", Some(&peer), &[&config])?;
-    fourth.wait_until_ready()?;
-    nodes.push(fourth);
+    nodes.push(cluster.member("d").start()?);
     let shares = wait_for_balanced_targets(&mut nodes[0], &["a", "b", "d"], STATIC_TARGETS)?;
 
     // The fourth node stops gracefully: it keeps scraping until the other nodes take over its
@@ -368,8 +365,8 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let stubs = Stubs::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_shared_scrape_config(dir.path(), &stubs)?;
-    let (mut stores, peer) =
-        three_nodes::start_cluster(dir.path(), &["--role=store,rule,alert", &config])?;
+    let (mut stores, cluster) =
+        Launcher::new(dir.path(), &["--role=store,rule,alert", &config]).start()?;
 
     // Mistakes in files that the scrapers do not use do not stop them.
     let file = dir.path().join("scraper.yml");
@@ -381,16 +378,8 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     )?;
     std::fs::write(dir.path().join("bad.yml"), "[")?;
     let config = format!("--config.file={}", file.display());
-    let start_scraper = |name: &str| -> Result<Node> {
-        let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(
-            dir.path(),
-            name,
-            Some(&peer),
-            &["--role=scrape", &config],
-        )?;
-        node.wait_until_ready()?;
-        Ok(node)
-    };
+    let flags = ["--role=scrape", &config];
+    let start_scraper = |name: &str| cluster.member(name).flags(&flags).start();
     let mut first = start_scraper("s1")?;
     let log = first.read_log().join("\n");
     ensure!(log.contains("ignoring an invalid Alertmanager"), "{log}");
@@ -489,7 +478,7 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
 
     let dir = tempfile::tempdir()?;
     let config = write_pods_config(dir.path(), &api)?;
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&config])?;
+    let (mut nodes, _) = Launcher::new(dir.path(), &[&config]).start()?;
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], PODS)?;
 
     let discovering_pids = |since: i64| -> std::collections::BTreeSet<u32> {

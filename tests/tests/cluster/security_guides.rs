@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use testkit::http::percent_encode;
 use testkit::node::{LaunchOptions, Node, binary_path, free_loopback_address};
-use tests::cluster::{node_flags, poll_healthy, run_cluster_command};
+use tests::cluster::{poll_healthy, run_cluster_command};
+use tests::launcher::Launcher;
 use tests::oracle::Writer;
 
 const PEER_GUIDE: &str = include_str!("../../../docs/operate/peer-security.md");
@@ -152,11 +153,9 @@ impl Site {
 
     fn flags(&self, machine: &Machine, printed: &[&str]) -> Vec<String> {
         let peers = Vec::from_iter(self.machines.iter().map(|it| it.peer_address.as_str()));
-        let mut flags = node_flags(
-            machine.name,
-            3,
-            &[format!("--cluster.join={}", peers.join(","))],
-        );
+        let common = ["--cluster.shards=3", "--web.enable-admin-api"];
+        let cluster = Launcher::new(&self.desk, &common);
+        let mut flags = cluster.member(machine.name).join(&peers).flags;
         flags.retain(|flag| !printed.contains(&flag.as_str()));
         flags.extend(printed.iter().map(|flag| (*flag).to_owned()));
         flags

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use testkit::node::{Node, binary_path};
 use tests::cluster::{fetch_status, is_healthy_status, run_cluster_command};
+use tests::launcher::Launcher;
 use tests::mock_kubernetes::MockKubernetes;
 use tests::oracle::Writer;
 
@@ -19,8 +20,8 @@ struct StatefulSet {
     api: MockKubernetes,
     /// Running pods and their peer addresses, by ordinal.
     pods: BTreeMap<usize, (Node, String)>,
-    /// Flags for all pods.
-    flags: Vec<String>,
+    /// Addresses that all pods join, besides those of the running pods.
+    extra_peers: Vec<String>,
 }
 
 impl StatefulSet {
@@ -29,7 +30,7 @@ impl StatefulSet {
             dir: tempfile::tempdir()?,
             api: MockKubernetes::start()?,
             pods: BTreeMap::new(),
-            flags: Vec::new(),
+            extra_peers: Vec::new(),
         };
         std::fs::write(set.kubeconfig_path(), set.api.kubeconfig())?;
         set.set_replicas(replicas);
@@ -54,29 +55,18 @@ impl StatefulSet {
             "v1/pods",
             json!({"metadata": {"namespace": "ns", "name": name}, "spec": {"nodeName": format!("m{ordinal}")}}),
         );
-        let mut flags = [
+        let kubeconfig = format!("--cluster.kubeconfig-file={}", self.kubeconfig_path());
+        let flags = [
             "--config.file=/dev/null",
             "--cluster.shards=3",
             "--cluster.statefulset=ns/db",
-        ]
-        .map(String::from)
-        .to_vec();
-        flags.extend(self.flags.clone());
-        flags.extend([
-            format!("--node.name={name}"),
-            format!("--cluster.kubeconfig-file={}", self.kubeconfig_path()),
-        ]);
-        flags.extend(
-            self.pods
-                .values()
-                .map(|(_, address)| format!("--cluster.join={address}")),
-        );
-        self.pods.insert(
-            ordinal,
-            Node::builder(&self.dir.path().join(name))
-                .flags(&flags)
-                .spawn_member()?,
-        );
+            &kubeconfig,
+        ];
+        let mut peers = self.extra_peers.clone();
+        peers.extend(self.pods.values().map(|(_, address)| address.clone()));
+        let member = Launcher::without_defaults(self.dir.path(), &flags).member(&name);
+        self.pods
+            .insert(ordinal, member.join(&peers).spawn_with_address()?);
         Ok(())
     }
 
@@ -303,10 +293,7 @@ fn without_the_api_server_a_pod_waits_for_its_quorum_unless_all_pods_stop() -> R
 #[test]
 fn a_pod_bootstraps_only_once_it_knows_that_no_other_pod_can_be_a_member() -> Result<()> {
     let mut set = StatefulSet::new(1)?;
-    set.flags = vec![format!(
-        "--cluster.join={}",
-        testkit::node::free_loopback_address()?
-    )];
+    set.extra_peers = vec![testkit::node::free_loopback_address()?];
     let surplus = json!({"metadata": {"namespace": "ns", "name": "db-1"}});
     set.api.put_object("v1/pods", surplus);
     let waits = |status: &Value| status["waitsFor"].to_string().contains("--cluster.join");

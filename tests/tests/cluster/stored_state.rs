@@ -161,8 +161,8 @@ fn every_kind_of_state_in_the_backup_of_the_release_is_in_force() -> Result<()> 
 
     // A backup has no copy of the operator objects, and rules wait for those.
     stored.installation.kubernetes.fail_requests(None);
-    let (mut eu, _) = stored.installation.spawn("a", &launch, &[])?;
-    let (mut us, _) = stored.installation.spawn("us", &launch, &[])?;
+    let mut eu = stored.installation.spawn("a", &launch)?;
+    let mut us = stored.installation.spawn("us", &launch)?;
     eu.wait_until_ready()?;
     us.wait_until_ready()?;
     let needs_objects = |view: &str| {

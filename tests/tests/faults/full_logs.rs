@@ -10,9 +10,9 @@ use testkit::http::HttpResponse;
 use testkit::node::Node;
 use testkit::power::{Disk, missing_loop_mount_prerequisite};
 use testkit::{Random, has_test_prerequisites};
-use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, shard_leaders};
+use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, shard_leaders};
+use tests::launcher::{Launcher, wait_until_healthy};
 use tests::remote_write::{Series, encode_remote_write_v2};
-use tests::three_nodes;
 
 /// The number of series per request. Each has `LABEL_BYTES` bytes of labels, so that the WALs grow
 /// fast.
@@ -52,28 +52,10 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
     let disks = [Disk::new(400)?, Disk::new(400)?, Disk::new(400)?];
     let names = ["north", "east", "west"];
     let flags = ["--cluster.shards=1", "--storage.min-free=4MiB"];
-    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(
-        &disks[0].mount_point(),
-        names[0],
-        None,
-        &flags,
-    )?;
-    let mut nodes = vec![first];
-    for i in [1, 2] {
-        nodes.push(
-            three_nodes::spawn_node_of_three_node_cluster(
-                &disks[i].mount_point(),
-                names[i],
-                Some(&address),
-                &flags,
-            )?
-            .0,
-        );
-    }
-    for node in &mut nodes {
-        node.wait_until_ready()?;
-    }
-    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
+    let data_dir = |index: usize| disks[index].mount_point().join(names[index]);
+    let mut cluster = Launcher::new(&disks[0].mount_point(), &flags).founders(&names);
+    let mut nodes = cluster.start_founders(|index, member| member.data_dir(data_dir(index)))?;
+    wait_until_healthy(&mut nodes)?;
     let initial_bytes = testkit::disk_usage_bytes(&disks[0].mount_point())?;
     ensure!(
         initial_bytes < 56 << 20,

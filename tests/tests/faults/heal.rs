@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use testkit::node::Node;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
+use tests::launcher::Launcher;
 use tests::oracle::Writer;
-use tests::three_nodes;
 
 const FLAGS: &[&str] = &[
     "--cluster.shards=2",
@@ -129,7 +129,7 @@ fn repaired_corruption_count(node: &Node) -> Result<u64> {
 #[test]
 fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, join) = three_nodes::start_cluster(dir.path(), FLAGS)?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), FLAGS).start()?;
     let mut writer = Writer::new(1, 60);
 
     for corruption in Corruption::ALL {
@@ -146,8 +146,7 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
         write_samples_until_acknowledged(&mut writer, &nodes[0], 5)?;
 
         let clock = SystemClock::new();
-        let (mut victim, _) =
-            three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&join), FLAGS)?;
+        let mut victim = cluster.member("b").spawn()?;
         if matches!(corruption, Corruption::Table) {
             // The first read detects the corruption. The process then restarts and listens on
             // another port.

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tempfile::TempDir;
-use testkit::node::{Node, free_loopback_address};
+use testkit::node::Node;
 use tests::cluster::{self, fetch_status, is_healthy_status, run_cluster_command};
+use tests::launcher::{Launcher, Member};
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const DAY_MS: i64 = 86_400_000;
@@ -20,19 +21,22 @@ const SAMPLES: f64 = (SERIES * (DAYS * 24 + 1)) as f64;
 /// A cluster of nodes `n0`, `n1`, … in three zones, with a few days of samples.
 struct ZonedCluster {
     nodes: BTreeMap<usize, Node>,
-    addresses: Vec<String>,
+    launcher: Launcher,
+    count: usize,
     dir: TempDir,
 }
 
 impl ZonedCluster {
     fn start(count: usize) -> Result<Self> {
-        let addresses = (0..count)
-            .map(|_| free_loopback_address())
-            .collect::<Result<_>>()?;
+        let dir = tempfile::tempdir()?;
+        let shards = format!("--cluster.shards={}", cluster::SHARDS);
+        let names = Vec::from_iter((0..count).map(|node| format!("n{node}")));
+        let launcher = Launcher::new(dir.path(), &[&shards, "--web.enable-admin-api"]);
         let mut zones = Self {
             nodes: BTreeMap::new(),
-            addresses,
-            dir: tempfile::tempdir()?,
+            launcher: launcher.founders(&names).with_fixed_ports(&[])?,
+            count,
+            dir,
         };
         zones.start_all_nodes()?;
         zones.write_samples()?;
@@ -42,30 +46,17 @@ impl ZonedCluster {
         Ok(zones)
     }
 
-    fn spawn_node(&self, node: usize, data_dir_name: &str, extra_flags: &[&str]) -> Result<Node> {
-        let mut flags = vec![
-            format!("--node.zone=zone-{}", node % 3),
-            format!("--cluster.join={}", self.addresses.join(",")),
-        ];
-        flags.extend(extra_flags.iter().map(|flag| (*flag).to_owned()));
-        let flags = cluster::node_flags(&format!("n{node}"), self.addresses.len(), &flags);
-
-        let mut node = Node::builder(&self.dir.path().join(data_dir_name))
-            .flags(&flags)
-            .peer_address(&self.addresses[node])
-            .spawn()?;
-        node.wait_for_http()?;
-        Ok(node)
+    fn member(&self, node: usize) -> Member {
+        self.launcher.member(&format!("n{node}")).zone(node % 3)
     }
 
     fn start_node(&mut self, node: usize) -> Result<()> {
-        self.nodes
-            .insert(node, self.spawn_node(node, &node.to_string(), &[])?);
+        self.nodes.insert(node, self.member(node).serve()?);
         Ok(())
     }
 
     fn start_all_nodes(&mut self) -> Result<()> {
-        (0..self.addresses.len()).try_for_each(|node| self.start_node(node))?;
+        (0..self.count).try_for_each(|node| self.start_node(node))?;
         self.wait_until_healthy()
     }
 
@@ -183,7 +174,10 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
     zones.kill_node(first)?;
     zones.kill_node(second)?;
     zones
-        .spawn_node(first, "replacement", &["--cluster.replace"])?
+        .member(first)
+        .data_dir(zones.launcher.data_dir("replacement"))
+        .flag("--cluster.replace")
+        .serve()?
         .wait_for_log("could make that final")?;
 
     // Restart the node with the only surviving replica. It cannot become ready until
@@ -208,7 +202,8 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
         "{report}"
     );
     zones
-        .spawn_node(first, &first.to_string(), &[])?
+        .member(first)
+        .serve()?
         .wait_for_log("permanently removed")?;
     zones.wait_until_healthy()?;
     zones.wait_for_samples()?;
@@ -251,7 +246,7 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
     let mut zones = ZonedCluster::start(3)?;
     let root = zones.dir.path().to_path_buf();
     let day_files = |node: usize| -> Result<Vec<PathBuf>> {
-        let entries = std::fs::read_dir(root.join(format!("{node}/db/days")))?;
+        let entries = std::fs::read_dir(root.join(format!("n{node}/db/days")))?;
         let mut files = entries
             .map(|entry| Ok(entry?.path()))
             .collect::<Result<Vec<_>>>()?;

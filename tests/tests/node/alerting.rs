@@ -9,9 +9,9 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use testkit::eventually;
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::peer;
 use tests::receivers::{Receivers, rule_file_with_threshold_alert};
-use tests::three_nodes;
 
 const CONFIG: &str = "\
 global: {evaluation_interval: 1s, external_labels: {region: eu}}
@@ -618,7 +618,7 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
         directory.path().join("prometheus.yml").display()
     );
     let flags = [&config, "--web.anonymous-roles=silence"];
-    let (nodes, _) = three_nodes::start_cluster(directory.path(), &flags)?;
+    let (nodes, _) = Launcher::new(directory.path(), &flags).start()?;
     let node = &nodes[(eventually("a node holds the lease", || {
         find_lease_holder(&nodes)?.context("no holder")
     })? + 1)
@@ -749,7 +749,7 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         "--config.file={}",
         dir.path().join("prometheus.yml").display()
     );
-    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &[&config])?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), &[&config]).start()?;
 
     let mut names = vec!["a", "b", "c"];
     for round in 0..3 {
@@ -786,13 +786,7 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         let silences = nodes[1].http_get("/api/v2/silences")?;
         ensure!(silences.0 == 200, "{silences:?}");
 
-        let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(
-            dir.path(),
-            name,
-            Some(&address),
-            &[&config],
-        )?;
-        restarted.wait_until_ready()?;
+        let restarted = cluster.member(name).start()?;
         names.push(name);
         nodes.push(restarted);
     }

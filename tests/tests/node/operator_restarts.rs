@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use testkit::node::Node;
+use tests::launcher::{Launcher, Member};
 use tests::mock_kubernetes::MockKubernetes;
 use tests::receivers::Receivers;
 
@@ -105,18 +106,10 @@ impl Setup {
         Node::start(&self.dir.path().join("data"), &[&config])
     }
 
-    /// Starts a member of a cluster, and returns it with its peer address.
-    fn start_member(&self, name: &str, flags: &[&str]) -> Result<(Node, String)> {
+    fn member(&self, name: &str) -> Member {
         let config = self.dir.path().join("prometheus.yml");
-        let (mut node, address) = Node::builder(&self.dir.path().join(name))
-            .flags(flags)
-            .flags(&[
-                format!("--config.file={}", config.display()),
-                format!("--node.name={name}"),
-            ])
-            .spawn_member()?;
-        node.wait_until_ready()?;
-        Ok((node, address))
+        let config = format!("--config.file={}", config.display());
+        Launcher::without_defaults(self.dir.path(), &[&config]).member(name)
     }
 
     /// Returns the status of each notification of the alert `name` at `path`.
@@ -248,20 +241,26 @@ fn objects_that_missed_a_change_count_as_none() -> Result<()> {
     const OUTDATED: &str = "Operator objects are outdated";
     const LACKING: &str = "has the Prometheus Operator objects";
     let setup = Setup::new(json!({}))?;
-    let flags = ["--role=store,query,scrape", "--cluster.bootstrap-expect=1"];
-    let (mut store, address) = setup.start_member("store", &flags)?;
-    let flags = ["--role=rule,alert", &format!("--cluster.join={address}")];
-    let (mut outdated, _) = setup.start_member("outdated", &flags)?;
+    let store = setup.member("store").flag("--role=store,query,scrape");
+    let (mut store, address) = store.spawn_with_address()?;
+    store.wait_until_ready()?;
+    let ruler = |name| {
+        setup
+            .member(name)
+            .flag("--role=rule,alert")
+            .join(&[&address])
+    };
+    let mut outdated = ruler("outdated").start()?;
     setup.wait_for_page(&mut outdated, "/team", "Team")?;
     outdated.stop()?;
 
     let rule = json!({"alert": "New", "expr": "vector(1)", "labels": {"namespace": "shop"}});
     let groups = json!({"groups": [{"name": "g", "rules": [rule]}]});
     setup.api.put_object(RULES, object("shop", "pay", &groups));
-    let (mut current, _) = setup.start_member("current", &flags)?;
+    let mut current = ruler("current").start()?;
     setup.wait_for_page(&mut current, "/team", "New")?;
     setup.api.fail_requests(Some(503));
-    let (mut outdated, _) = setup.start_member("outdated", &flags)?;
+    let mut outdated = ruler("outdated").start()?;
     ensure!(outdated.wait_for_log(OUTDATED)?.contains("in_use=false"));
 
     current.kill()?;
@@ -271,7 +270,7 @@ fn objects_that_missed_a_change_count_as_none() -> Result<()> {
     wait_until_shown(&mut outdated, "/api/v1/alerts", "FromFile", true)?;
     wait_until_shown(&mut outdated, "/api/v1/alerts", "Watchdog", false)?;
 
-    let (mut current, _) = setup.start_member("current", &flags)?;
+    let mut current = ruler("current").start()?;
     wait_until_shown(&mut store, "/api/v1/notifications", LACKING, false)?;
     wait_until_shown(&mut current, "/api/v1/alerts", "Watchdog", true)?;
     wait_until_shown(&mut outdated, "/api/v1/alerts", "Team", false)?;

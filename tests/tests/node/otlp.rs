@@ -9,8 +9,8 @@ use serde_json::json;
 use testkit::has_test_prerequisites;
 use testkit::node::Node;
 use tests::cluster::{fetch_status, shard_leaders};
+use tests::launcher::Launcher;
 use tests::peer::script_path;
-use tests::three_nodes;
 
 /// Returns the path of a Python interpreter with the OpenTelemetry SDK, or the reason that none is
 /// available.
@@ -159,7 +159,7 @@ fn otlp_deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<
         &*format!("--config.file={}", config.display()),
         "--cluster.shards=1",
     ];
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (mut nodes, _) = Launcher::new(dir.path(), &flags).start()?;
     let now = nodes[0]
         .query_value("vector(time())", None)?
         .context("the time")? as i64;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::promqltest::{self, Mode, Outcome, RemoteRunner};
 
 /// The modes in which each script runs: local evaluation over all series, and distributed
@@ -138,8 +139,9 @@ fn assert_promql_scripts_pass_on_three_nodes(dir: &Path, replication_factor: u32
     let data = tempfile::tempdir().expect("a temporary directory");
     let factor_flag = format!("--cluster.replication-factor={replication_factor}");
     let flags = [&[&*factor_flag, "--cluster.shards=8"], promqltest::FLAGS].concat();
-    let (nodes, _) =
-        tests::three_nodes::start_cluster(data.path(), &flags).expect("the cluster bootstraps");
+    let (nodes, _) = Launcher::new(data.path(), &flags)
+        .start()
+        .expect("the cluster bootstraps");
     let mut remote = RemoteRunner::new(nodes.iter().map(|node| node.address.as_str()));
     assert_promql_test_scripts_pass(dir, |text| remote.run_promql_test_script(text));
 }

@@ -12,6 +12,7 @@ use testkit::Random;
 use testkit::http::percent_encode;
 use testkit::node::Node;
 use tests::cluster::{self};
+use tests::launcher::{Launcher, wait_until_healthy};
 use tests::random_query::{QueryGenerator, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
     Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series,
@@ -263,22 +264,13 @@ fn cached_responses_equal_uncached_ones_whatever_changes() -> Result<()> {
         "cluster.yml",
         json!({"storage": {"tsdb": {"out_of_order_time_window": "7d"}}}),
     )?;
-    let storage_flags = [&config, "--cluster.shards=4", "--web.enable-admin-api"];
-    let (mut nodes, peer_address) =
-        tests::three_nodes::start_cluster(dir.path(), &[&common[..], &storage_flags].concat())?;
+    let storage_flags = ["--cluster.shards=4", "--web.enable-admin-api"];
+    let mut cluster = Launcher::new(dir.path(), &[&common[..], &[&config]].concat());
+    let mut nodes = cluster.start_founders(|_, member| member.flags(&storage_flags))?;
+    wait_until_healthy(&mut nodes)?;
 
-    let join = format!("--cluster.join={peer_address}");
-    let query_flags = [
-        "--role=query",
-        "--cluster.name=eu",
-        "--node.name=query",
-        &join,
-        &config,
-    ];
-    nodes.push(Node::start(
-        &dir.path().join("query"),
-        &[&common[..], &query_flags].concat(),
-    )?);
+    let query_node = cluster.member("query").without_bootstrap();
+    nodes.push(query_node.flag("--role=query").start()?);
     let region = json!({"name": "eu", "endpoints": [format!("http://{}", nodes[0].address)]});
     let regions = config_flag(
         "global.yml",

@@ -8,10 +8,10 @@ use testkit::Random;
 use testkit::node::Node;
 use tests::clock::{self, Clocks};
 use tests::cluster::{fetch_status, run_cluster_command};
+use tests::launcher::Launcher;
 use tests::remote_write::{
     Series, Version, WriteResponse, encode_remote_write_v2, send_write_request,
 };
-use tests::three_nodes;
 
 const DAY: i64 = 86_400_000;
 const FLAGS: [&str; 2] = ["--config.file=/dev/null", "--web.enable-admin-api"];
@@ -245,10 +245,11 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     };
     write_retention("1y")?;
     let flag = format!("--config.file={}", config.display());
-    let (mut nodes, _) = three_nodes::start_cluster(
+    let (mut nodes, _) = Launcher::new(
         dir.path(),
         &[&flag, "--web.enable-admin-api", "--cluster.shards=3"],
-    )?;
+    )
+    .start()?;
 
     let base = now_ms();
     ensure!(

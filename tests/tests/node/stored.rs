@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use tempfile::TempDir;
 use testkit::node::{Node, binary_path};
-use tests::cluster::poll_healthy;
+use tests::launcher::{Launcher, wait_until_healthy};
 
 const FLAGS: &[&str] = &[
     "--config.file=/dev/null",
@@ -352,30 +352,17 @@ fn cluster_data_directories_of_earlier_versions_open_without_loss() -> Result<()
         let secret = dir.path().join("secret");
         std::fs::write(&secret, SECRET)?;
 
-        let mut nodes: Vec<Node> = Vec::new();
-        let mut peer_addresses: Vec<String> = Vec::new();
+        let secret = format!("--cluster.secret-file={}", secret.display());
+        let flags = [FLAGS, &["--cluster.name=bar", &secret]].concat();
+        let cluster = Launcher::new(dir.path(), &flags);
+        let (mut nodes, mut peers) = (Vec::new(), Vec::new());
         for name in ["n0", "n1", "n2"] {
-            let mut flags: Vec<String> = FLAGS.iter().map(|flag| (*flag).to_owned()).collect();
-            flags.extend([
-                format!("--node.name={name}"),
-                "--cluster.name=bar".to_owned(),
-                "--cluster.bootstrap-expect=3".to_owned(),
-                format!("--cluster.secret-file={}", secret.display()),
-            ]);
-            if !peer_addresses.is_empty() {
-                flags.push(format!("--cluster.join={}", peer_addresses.join(",")));
-            }
-            let (node, address) = Node::builder(&dir.path().join(name))
-                .flags(&flags)
-                .spawn_member()?;
+            let (node, address) = cluster.member(name).join(&peers).spawn_with_address()?;
             nodes.push(node);
-            peer_addresses.push(address);
+            peers.push(address);
         }
-
-        for node in &mut nodes {
-            node.wait_until_ready()?;
-        }
-        nodes[0].wait_for_some("the cluster is healthy", poll_healthy)?;
+        nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
+        wait_until_healthy(&mut nodes)?;
         for (index, node) in nodes.iter().enumerate() {
             check_queries_match_recorded_results(node, &results)
                 .with_context(|| format!("node n{index}"))?;

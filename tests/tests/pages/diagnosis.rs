@@ -4,8 +4,8 @@
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::remote_write::{Version, encode_remote_write_v2, send_write_request};
-use tests::three_nodes;
 
 use super::browser::{self, Browser, CTRL};
 use super::{
@@ -22,10 +22,11 @@ route: {receiver: team, routes: [{matchers: [severity=critical], receiver: pager
 #[test]
 fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (nodes, _) = three_nodes::start_cluster(
+    let (nodes, _) = Launcher::new(
         dir.path(),
         &["--tenancy.enabled", "--cluster.replication-factor=1"],
-    )?;
+    )
+    .start()?;
     let now = SystemClock::new().now_ms();
     ensure!(
         send_write_request(

@@ -32,8 +32,8 @@ use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use serde_json::{Value, json};
 use testkit::node::Node;
+use tests::launcher::Launcher;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
-use tests::three_nodes;
 
 /// A string with markup that would change the page title if it were executed, and with control
 /// characters that would reverse or hide the surrounding text.
@@ -166,7 +166,7 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
     )?;
     std::fs::write(dir.path().join("r.yml"), "groups: []\n")?;
 
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&flag])?;
+    let (mut nodes, _) = Launcher::new(dir.path(), &[&flag]).start()?;
     // Every node scrapes a target with a loopback address itself, as a separate target.
     nodes[0].wait_for_some("each node has scraped its own target", |node| {
         let names = node.instant_query("count by (instance) (up == 0)", None)?;

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use testkit::Random;
 use testkit::node::Node;
-use tests::three_nodes;
+use tests::launcher::Launcher;
 
 use super::browser::{self, Browser};
 use super::{js_for_element_with_text, js_for_first_matching_element, open_and_check_page};
@@ -45,7 +45,7 @@ fn random_digits(length: usize) -> String {
 #[test]
 fn saved_dashboards_are_replicated_private_and_limited() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &["--tenancy.enabled"])?;
+    let (mut nodes, _) = Launcher::new(dir.path(), &["--tenancy.enabled"]).start()?;
     let first = dashboard("a/b ü", "First");
     let read = "GET uid=a%2Fb+%C3%BC";
     for _repeated in 0..2 {

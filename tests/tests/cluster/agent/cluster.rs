@@ -1,18 +1,16 @@
 //! Tests remote write from a cluster while the endpoint or the cluster's storage is unavailable.
 
-use std::path::Path;
-
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use testkit::has_test_prerequisites;
 use testkit::node::Node;
 use tests::cluster::run_cluster_command;
+use tests::launcher::Launcher;
 use tests::peer::{debian_prometheus_server_path, start_prometheus};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
-use tests::three_nodes;
 
 use super::{
     query_prometheus_value, sequence_numbers_of_forwarded_scrapes, write_scrape_and_forward_config,
@@ -35,22 +33,6 @@ fn sum_exposed_metric_of_node(node: &Node, name: &str) -> Result<f64> {
         .filter(|line| line.starts_with(name))
         .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
         .sum())
-}
-
-/// Starts a node named `d` that joins the cluster through the peer address `join`.
-fn start_node_joining_cluster(dir: &Path, join: &str, flags: &[&str]) -> Result<Node> {
-    let node_flags = [
-        "--cluster.name=eu".to_owned(),
-        "--node.name=d".to_owned(),
-        format!("--cluster.join={join}"),
-    ];
-    let args: Vec<String> = node_flags
-        .into_iter()
-        .chain(flags.iter().map(|flag| (*flag).to_owned()))
-        .collect();
-    let (mut node, _) = Node::builder(&dir.join("d")).flags(&args).spawn_member()?;
-    node.wait_until_ready()?;
-    Ok(node)
 }
 
 #[test]
@@ -76,7 +58,7 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
     let url = format!("http://{}/api/v1/write", proxy.listen_for_clients(0)?);
     let config = write_scrape_and_forward_config(dir.path(), &Stubs::start()?, &[], &url)?;
     let flags = [config.as_str(), "--cluster.shards=2"];
-    let (mut nodes, join) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), &flags).start()?;
 
     let start = SystemClock::new().now_ms() - 120_000;
     for i in 0..60 {
@@ -93,9 +75,7 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
     nodes.pop().context("three nodes")?.kill()?;
     proxy.heal_links();
     nodes[1].wait_for_log("remote write waits for older samples of another node")?;
-    nodes.push(
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&join), &flags)?.0,
-    );
+    nodes.push(cluster.member("c").spawn()?);
     nodes[0].wait_for_some("Prometheus has all samples", |_| {
         Ok(
             query_prometheus_value(&prometheus_address, "count_over_time(sent[1h])")?
@@ -121,8 +101,8 @@ fn drain_and_remove_wait_for_the_remote_write_queue() -> Result<()> {
         "--web.enable-admin-api",
         "--cluster.shards=2",
     ];
-    let (nodes, join) = three_nodes::start_cluster(dir.path(), &flags)?;
-    let leaving = start_node_joining_cluster(dir.path(), &join, &flags)?;
+    let (nodes, cluster) = Launcher::new(dir.path(), &flags).start()?;
+    let leaving = cluster.member("d").without_bootstrap().start()?;
     let now = SystemClock::new().now_ms();
     (0..5).try_for_each(|at| send_one_sample_by_remote_write(&leaving, now + at))?;
 
@@ -152,16 +132,8 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
     let dir = tempfile::tempdir()?;
     let stubs = Stubs::start()?;
     let sink = Sink::start()?;
-    let flags = [
-        "--cluster.name=eu",
-        "--cluster.bootstrap-expect=1",
-        "--node.name=a",
-        "--config.file=/dev/null",
-    ];
-    let (mut store, join) = Node::builder(&dir.path().join("a"))
-        .flags(&flags)
-        .spawn_member()?;
-    store.wait_until_ready()?;
+    let mut cluster = Launcher::new(dir.path(), &[]).founders(&["a"]);
+    let mut store = cluster.start_founders(|_, member| member)?.remove(0);
 
     let config = write_scrape_and_forward_config(
         dir.path(),
@@ -169,7 +141,8 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
         &["a"],
         &format!("http://{}/write", sink.address),
     )?;
-    let mut scraper = start_node_joining_cluster(dir.path(), &join, &[&config, "--role=scrape"])?;
+    let scraper = cluster.member("d").without_bootstrap();
+    let mut scraper = scraper.flags(&[&config, "--role=scrape"]).start()?;
     scraper.wait_for_some("scrapes arrive", |_| {
         Ok((sequence_numbers_of_forwarded_scrapes(&sink, "a").len() > 3).then_some(()))
     })?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 use testkit::node::{Node, binary_path};
-use tests::three_nodes;
+use tests::launcher::Launcher;
 
 use crate::history::s3::S3Server;
 use crate::history::support::*;
@@ -186,7 +186,7 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
         "--web.enable-lifecycle",
         ADMIN,
     ];
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (mut nodes, _) = Launcher::new(dir.path(), &flags).start()?;
     history.write_samples(&nodes[0])?;
     let before = history.run_range_queries(&nodes[0])?;
 

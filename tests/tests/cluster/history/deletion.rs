@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use testkit::node::Node;
 use testkit::power::{self, Disk};
 use tests::cluster::{self};
-use tests::three_nodes;
+use tests::launcher::Launcher;
 
 use crate::history::support::*;
 
@@ -178,7 +178,7 @@ fn replica_that_missed_a_reverted_retention_change_has_the_same_samples() -> Res
         TWO_SHARDS,
         QUICK_MAINTENANCE,
     ];
-    let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &flags)?;
+    let (mut nodes, cluster) = Launcher::new(dir.path(), &flags).start()?;
     history.write_samples(&nodes[0])?;
     cluster::run_cluster_command(&nodes[0], &["settings", "retention-delay=0s"])?;
     nodes.remove(2).stop()?;
@@ -209,9 +209,7 @@ fn replica_that_missed_a_reverted_retention_change_has_the_same_samples() -> Res
         remote_write_series_to_node(node, &old_samples).map(Some)
     })?;
 
-    nodes.push(
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &flags)?.0,
-    );
+    nodes.push(cluster.member("c").spawn()?);
     nodes[2].wait_until_ready()?;
     for node in &mut nodes {
         let found = node.wait_for_some("the query succeeds", count_first_day_samples)?;

@@ -8,11 +8,11 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
 use testkit::node::Node;
 use tests::cluster::{self, poll_healthy};
+use tests::launcher::Launcher;
 use tests::mock_kubernetes::MockKubernetes;
 use tests::receivers::Receivers;
 use tests::remote_write::Series;
 use tests::sink::Sink;
-use tests::three_nodes;
 
 use crate::history::backup::{
     ensure_error_message_contains, format_server_url_flag, run_tsdb_command,
@@ -27,7 +27,7 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
     let location = format!("file://{}/backups", dir.path().display());
     let flags = [ADMIN, "--cluster.shards=4"];
     std::fs::create_dir(dir.path().join("original"))?;
-    let (original, _) = three_nodes::start_cluster(&dir.path().join("original"), &flags)?;
+    let (original, _) = Launcher::new(&dir.path().join("original"), &flags).start()?;
     history.write_samples(&original[0])?;
     let expected = history.run_range_queries(&original[0])?;
     run_tsdb_command(&["backup", &format_server_url_flag(&original[0]), &location])?;
@@ -53,11 +53,10 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
     // Two of the three restored nodes are a quorum, but they must wait for the third before they
     // bootstrap: it may be the only node that knows that their shards were already restored
     // earlier.
-    let (first, address) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
-    let (mut second, _) =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&address), &flags)?;
-    second.wait_for_http()?;
+    let mut launcher = Launcher::new(dir.path(), &flags);
+    let (first, address) = launcher.member("a").spawn_with_address()?;
+    launcher.join.push(address);
+    let mut second = launcher.member("b").serve()?;
     second.wait_for_some("only the third part is missing", |node| {
         Ok(node
             .http_get("/-/ready")?
@@ -68,11 +67,7 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
 
     check_restore_onto_a_lost_volume(dir.path(), restore_into)?;
 
-    let mut nodes = vec![
-        first,
-        second,
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &flags)?.0,
-    ];
+    let mut nodes = vec![first, second, launcher.member("c").spawn()?];
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     ensure!(cluster::fetch_status(&nodes[0])?["settings"]["replication-factor"] == "3");
     nodes[1].wait_for_some("every shard has three replicas", poll_healthy)?;
@@ -156,7 +151,7 @@ fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> 
             let id = format!("--restore-id={cluster_name}");
             run_tsdb_restore_command(&root.join(name), &[part, &id, &backup, &location])?;
         }
-        let (mut nodes, _) = three_nodes::start_cluster(&root, &[ADMIN, TWO_SHARDS])?;
+        let (mut nodes, _) = Launcher::new(&root, &[ADMIN, TWO_SHARDS]).start()?;
         nodes[0].wait_for_some("every shard has three replicas", poll_healthy)?;
         run_tsdb_command(&[
             "backup",

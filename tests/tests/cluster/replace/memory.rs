@@ -5,7 +5,7 @@ use testkit::node::Node;
 use tests::cluster::{fetch_status, is_healthy_status, run_cluster_command};
 use tests::oracle::Writer;
 
-use super::{allocate_node_dirs_and_addresses, start_cluster, write_until_requests_acknowledged};
+use super::{describe_cluster, write_until_requests_acknowledged};
 
 const NO_MEMORY: &[&str] = &["--ingest.memory-limit=1MiB"];
 
@@ -27,21 +27,22 @@ fn replica_count(node: &Node, name: &str) -> Result<Option<u64>> {
 fn drains_moves_splits_and_replacements_wait_for_memory_and_a_full_node_is_relieved() -> Result<()>
 {
     let dir = tempfile::tempdir()?;
-    let mut sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let mut nodes = start_cluster(&sites, &[])?;
+    let (mut nodes, cluster) = describe_cluster(dir.path(), &[])?.start()?;
     let mut writer = Writer::new(1, 60);
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     nodes.remove(2).kill()?;
-    std::fs::remove_dir_all(&sites[2].data)?;
-    let mut c = sites[2].spawn_node(&[NO_MEMORY[0], "--cluster.replace"])?;
+    std::fs::remove_dir_all(cluster.data_dir("c"))?;
+    let mut c = cluster
+        .member("c")
+        .flags(&[NO_MEMORY[0], "--cluster.replace"])
+        .serve()?;
     wait_for_status_text(&mut c, "do not fit within its --ingest.memory-limit")?;
     c.kill()?;
-    let mut c = sites[2].spawn_node(&["--cluster.replace"])?;
+    let mut c = cluster.member("c").flag("--cluster.replace").serve()?;
     c.wait_until_ready()?;
 
-    sites.push(sites[0].add_site("d")?);
-    let mut d = sites[3].spawn_node(NO_MEMORY)?;
+    let mut d = cluster.member("d").flags(NO_MEMORY).serve()?;
     d.wait_until_ready()?;
     let a = &mut nodes[0];
     let wait_until_healthy = |node: &mut Node| {
@@ -60,13 +61,13 @@ fn drains_moves_splits_and_replacements_wait_for_memory_and_a_full_node_is_relie
     ensure!(replica_count(a, "d")? == Some(0));
 
     d.stop()?;
-    let mut d = sites[3].spawn_node(&[])?;
+    let mut d = cluster.member("d").serve()?;
     d.wait_until_ready()?;
     run_cluster_command(a, &["drain", "c"])?;
     ensure!(replica_count(a, "d")? == Some(3));
 
     d.stop()?;
-    let mut d = sites[3].spawn_node(NO_MEMORY)?;
+    let mut d = cluster.member("d").flags(NO_MEMORY).serve()?;
     d.wait_until_ready()?;
     wait_until_healthy(a)?;
     run_cluster_command(a, &["settings", "shards=4"])?;

@@ -6,11 +6,10 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use testkit::node::binary_path;
 use tests::cluster::{fetch_status, poll_healthy, run_cluster_command};
+use tests::launcher::Launcher;
 use tests::oracle::Writer;
 
-use super::{
-    NodeSite, allocate_node_dirs_and_addresses, start_cluster, write_until_requests_acknowledged,
-};
+use super::{describe_cluster, write_until_requests_acknowledged};
 
 /// The three founders have the first replica ids in the meta group.
 const LAST_META_REPLICA: u64 = 3;
@@ -66,10 +65,10 @@ fn run_offline(arguments: &[&str], data: &Path) -> Result<String> {
 
 /// Lets `a` and `b` acknowledge writes without `c`, stops them, and salvages the corrupt WAL of `b`.
 fn salvage_after_writes_that_one_node_missed(
-    sites: &[NodeSite],
+    cluster: &Launcher,
     of_meta_group: bool,
 ) -> Result<Writer> {
-    let mut nodes = start_cluster(sites, &[])?;
+    let (mut nodes, _) = cluster.clone().start()?;
     let mut writer = Writer::new(1, 60);
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
     nodes.remove(2).kill()?;
@@ -82,11 +81,11 @@ fn salvage_after_writes_that_one_node_missed(
     nodes.into_iter().try_for_each(testkit::node::Node::kill)?;
 
     corrupt_last_entries(
-        &sites[1].data,
+        &cluster.data_dir("b"),
         of_meta_group,
         if of_meta_group { 1 } else { 20 },
     )?;
-    let report = run_offline(&["tsdb", "salvage"], &sites[1].data)?;
+    let report = run_offline(&["tsdb", "salvage"], &cluster.data_dir("b"))?;
     ensure!(
         report.contains("are discarded") && report.contains("does not vote"),
         "{report}"
@@ -96,9 +95,9 @@ fn salvage_after_writes_that_one_node_missed(
 
 fn check_salvaged_wal(of_meta_group: bool) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let writer = salvage_after_writes_that_one_node_missed(&sites, of_meta_group)?;
-    check_salvaged_node_waits_for_the_intact_one(&sites, &writer, of_meta_group)
+    let cluster = describe_cluster(dir.path(), &[])?;
+    let writer = salvage_after_writes_that_one_node_missed(&cluster, of_meta_group)?;
+    check_salvaged_node_waits_for_the_intact_one(&cluster, &writer, of_meta_group)
 }
 
 /// An earlier wait may have consumed the log line that `wait_until_ready` needs.
@@ -109,11 +108,11 @@ fn poll_until_ready(node: &mut testkit::node::Node) -> Result<()> {
 }
 
 fn check_salvaged_node_waits_for_the_intact_one(
-    sites: &[NodeSite],
+    cluster: &Launcher,
     writer: &Writer,
     includes_meta_group: bool,
 ) -> Result<()> {
-    let (mut b, mut c) = (sites[1].spawn_node(&[])?, sites[2].spawn_node(&[])?);
+    let (mut b, mut c) = (cluster.member("b").serve()?, cluster.member("c").serve()?);
     b.wait_for_some("the status says why it waits", |node| {
         Ok(fetch_status(node)?
             .to_string()
@@ -130,7 +129,7 @@ fn check_salvaged_node_waits_for_the_intact_one(
         ensure!(status == 503, "{status} {body}");
     }
 
-    let mut a = sites[0].spawn_node(&[])?;
+    let mut a = cluster.member("a").serve()?;
     for node in [&mut a, &mut b, &mut c] {
         poll_until_ready(node)?;
     }
@@ -153,8 +152,7 @@ fn a_salvaged_meta_replica_does_not_overrule_an_intact_one() -> Result<()> {
 #[test]
 fn a_replica_with_a_salvaged_database_does_not_overrule_an_intact_one() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let mut nodes = start_cluster(&sites, &[])?;
+    let (mut nodes, cluster) = describe_cluster(dir.path(), &[])?.start()?;
     let mut writer = Writer::new(1, 60);
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
     nodes.remove(2).kill()?;
@@ -164,7 +162,7 @@ fn a_replica_with_a_salvaged_database_does_not_overrule_an_intact_one() -> Resul
     nodes.remove(0).kill()?;
 
     let mut tables = Vec::new();
-    for entry in sites[1].data.join("db").read_dir()? {
+    for entry in cluster.data_dir("b").join("db").read_dir()? {
         let path = entry?.path();
         if path.extension().is_some_and(|it| it == "sst") {
             tables.push((std::fs::read(&path)?, path));
@@ -174,20 +172,20 @@ fn a_replica_with_a_salvaged_database_does_not_overrule_an_intact_one() -> Resul
     let (mut bytes, path) = largest.context("a table")?;
     bytes[10] ^= 0x10;
     std::fs::write(path, bytes)?;
-    let report = run_offline(&["tsdb", "salvage"], &sites[1].data)?;
+    let report = run_offline(&["tsdb", "salvage"], &cluster.data_dir("b"))?;
     ensure!(
         report.contains("database") && report.contains("does not vote"),
         "{report}"
     );
 
-    check_salvaged_node_waits_for_the_intact_one(&sites, &writer, true)
+    check_salvaged_node_waits_for_the_intact_one(&cluster, &writer, true)
 }
 
 #[test]
 fn offline_recovery_continues_from_salvaged_replicas() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let writer = salvage_after_writes_that_one_node_missed(&sites, false)?;
+    let cluster = describe_cluster(dir.path(), &[])?;
+    let writer = salvage_after_writes_that_one_node_missed(&cluster, false)?;
     run_offline(
         &[
             "cluster",
@@ -195,10 +193,10 @@ fn offline_recovery_continues_from_salvaged_replicas() -> Result<()> {
             "--accept-data-loss",
             "--storage.tsdb.path",
         ],
-        &sites[1].data,
+        &cluster.data_dir("b"),
     )?;
 
-    let mut b = sites[1].spawn_node(&[])?;
+    let mut b = cluster.member("b").serve()?;
     b.wait_until_ready()?;
     let loss = format!(
         "{:#}",

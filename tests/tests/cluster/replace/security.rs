@@ -13,34 +13,32 @@ use tests::cluster::{
 use tests::oracle::Writer;
 use tests::remote_write::{self, Series, Version, encode_remote_write_v1};
 
-use super::{
-    NodeSite, allocate_node_dirs_and_addresses, wait_for_not_ready_reason,
-    write_until_requests_acknowledged,
-};
+use super::{describe_cluster, wait_for_not_ready_reason, write_until_requests_acknowledged};
 
 #[test]
 fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
+    let cluster = describe_cluster(dir.path(), &[])?;
     let old_secret = "the old secret of the cluster\n";
     let new_secret = "the new secret of the cluster, a longer one\n";
-    let secret_file = |site: &NodeSite| dir.path().join(format!("secret-{}", site.name));
+    let secret_file = |name: &str| dir.path().join(format!("secret-{name}"));
+    let serve = |name: &str| {
+        let flag = format!("--cluster.secret-file={}", secret_file(name).display());
+        cluster.member(name).flag(flag).serve()
+    };
 
     let mut nodes = Vec::new();
-    for site in &sites {
-        std::fs::write(secret_file(site), old_secret)?;
-        nodes.push(site.spawn_node(&[&format!(
-            "--cluster.secret-file={}",
-            secret_file(site).display()
-        )])?);
+    for name in ["a", "b", "c"] {
+        std::fs::write(secret_file(name), old_secret)?;
+        nodes.push(serve(name)?);
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     let mut writer = Writer::new(1, 60);
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     for text in [format!("{old_secret}\n{new_secret}"), new_secret.to_owned()] {
-        for (site, node) in sites.iter().zip(&mut nodes) {
-            std::fs::write(secret_file(site), &text)?;
+        for (name, node) in ["a", "b", "c"].into_iter().zip(&mut nodes) {
+            std::fs::write(secret_file(name), &text)?;
             node.wait_for_log("reloaded the cluster secret file")?;
             write_until_requests_acknowledged(&mut writer, &node.address, 5)?;
         }
@@ -60,14 +58,11 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
 
     // A node that has only the old secret can no longer connect.
     nodes.remove(2).kill()?;
-    std::fs::write(secret_file(&sites[2]), old_secret)?;
-    let mut c = sites[2].spawn_node(&[&format!(
-        "--cluster.secret-file={}",
-        secret_file(&sites[2]).display()
-    )])?;
+    std::fs::write(secret_file("c"), old_secret)?;
+    let mut c = serve("c")?;
     wait_for_not_ready_reason(&mut c, "waiting for a response from a, b")?;
     wait_for_not_ready_reason(&mut c, "does not know the cluster's secret")?;
-    std::fs::write(secret_file(&sites[2]), new_secret)?;
+    std::fs::write(secret_file("c"), new_secret)?;
     c.wait_until_ready()
 }
 
@@ -122,12 +117,12 @@ impl CertificateAuthority {
 #[test]
 fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
+    let cluster = describe_cluster(dir.path(), &[])?;
     let authority = CertificateAuthority::new()?;
     let mut nodes = Vec::new();
-    for (site, days) in sites.iter().zip([1000, 12, 1000]) {
-        let flags = authority.write_node_certificate(dir.path(), site.name, days)?;
-        nodes.push(site.spawn_node(&flags.iter().map(String::as_str).collect::<Vec<_>>())?);
+    for (name, days) in ["a", "b", "c"].into_iter().zip([1000, 12, 1000]) {
+        let flags = authority.write_node_certificate(dir.path(), name, days)?;
+        nodes.push(cluster.member(name).flags(&flags).serve()?);
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
 
@@ -182,12 +177,12 @@ fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
 #[test]
 fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
+    let cluster = describe_cluster(dir.path(), &[])?;
     let authority = CertificateAuthority::new()?;
     let mut nodes = Vec::new();
-    for site in &sites {
-        let flags = authority.write_node_certificate(dir.path(), site.name, 1000)?;
-        nodes.push(site.spawn_node(&flags.iter().map(String::as_str).collect::<Vec<_>>())?);
+    for name in ["a", "b", "c"] {
+        let flags = authority.write_node_certificate(dir.path(), name, 1000)?;
+        nodes.push(cluster.member(name).flags(&flags).serve()?);
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
 

@@ -12,7 +12,7 @@ use tests::oracle::Writer;
 use tests::receivers::Receivers;
 use tests::trace::{SyscallInjector, reason_fault_injection_is_unavailable};
 
-use super::{allocate_node_dirs_and_addresses, start_cluster, write_until_requests_acknowledged};
+use super::{describe_cluster, write_until_requests_acknowledged};
 
 fn find_member(node: &Node, matches: impl Fn(&Value) -> bool) -> Result<Option<Value>> {
     let status = fetch_status(node)?;
@@ -86,10 +86,10 @@ fn a_stalled_leader_gives_up_its_work_is_named_and_returns() -> Result<()> {
         return Ok(());
     }
     let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let mut nodes = start_cluster(&sites, &[&write_config(dir.path(), &receivers, "written")?])?;
+    let config = write_config(dir.path(), &receivers, "written")?;
+    let (mut nodes, _) = describe_cluster(dir.path(), &[&config])?.start()?;
     let leader = meta_leader(&mut nodes[0])?;
-    let (name, mut stalled) = (sites[leader].name, nodes.remove(leader));
+    let (name, mut stalled) = (["a", "b", "c"][leader], nodes.remove(leader));
 
     let injector = delay_fsyncs(&stalled, 5000)?;
     stalled.wait_for_log("other nodes do its work")?;
@@ -127,8 +127,8 @@ fn a_cluster_of_slow_disks_elects_leaders_and_pages() -> Result<()> {
         return Ok(());
     }
     let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let mut nodes = start_cluster(&sites, &[&write_config(dir.path(), &receivers, "written")?])?;
+    let config = write_config(dir.path(), &receivers, "written")?;
+    let (mut nodes, _) = describe_cluster(dir.path(), &[&config])?.start()?;
     let leader = meta_leader(&mut nodes[0])?;
     let leader = nodes.remove(leader);
     let injectors = [
@@ -154,9 +154,8 @@ fn the_replicas_of_a_running_node_with_a_failed_wal_are_rebuilt_elsewhere() -> R
     }
     let flags = ["--cluster.repair-after=5s", "--cluster.rebalance-after=1h"];
     let dir = tempfile::tempdir()?;
-    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
-    let mut nodes = start_cluster(&sites, &flags)?;
-    let mut spare = sites[0].add_site("d")?.spawn_node(&flags)?;
+    let (mut nodes, cluster) = describe_cluster(dir.path(), &flags)?.start()?;
+    let mut spare = cluster.member("d").serve()?;
     spare.wait_until_ready()?;
 
     let injector =

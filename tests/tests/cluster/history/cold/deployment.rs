@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use testkit::node::{LaunchOptions, Node, free_loopback_address};
+use testkit::node::{LaunchOptions, Node};
 use tests::cluster::{fetch_status, is_healthy_status};
+use tests::launcher::Launcher;
 
 use crate::history::backup::build_isobar_tsdb_command;
 use crate::history::support::*;
@@ -24,8 +25,8 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 pub(crate) struct Deployment {
     dir: PathBuf,
-    /// The peer address of each node that may be started. A single node has none.
-    peers: BTreeMap<&'static str, String>,
+    /// `None` for a single node.
+    cluster: Option<Launcher>,
     pub(crate) environment: Vec<(String, String)>,
     /// Whether the nodes that start from now on have the admin API.
     pub(crate) has_admin_api: bool,
@@ -54,7 +55,7 @@ impl Deployment {
         }
         let deployment = Self {
             dir: dir.to_owned(),
-            peers: BTreeMap::new(),
+            cluster: None,
             environment: vec![("AWS_EC2_METADATA_DISABLED".to_owned(), "true".to_owned())],
             has_admin_api: true,
             nodes: BTreeMap::new(),
@@ -67,9 +68,7 @@ impl Deployment {
     /// Prepares a cluster that bootstraps with `a`, `b` and `c`, and that `d` may join.
     pub(crate) fn cluster(dir: &Path, bucket: &Value) -> Result<Self> {
         let mut deployment = Self::single_node(dir, bucket)?;
-        for name in NAMES {
-            deployment.peers.insert(name, free_loopback_address()?);
-        }
+        deployment.cluster = Some(Launcher::new(dir, &[]).with_fixed_ports(&["d"])?);
         Ok(deployment)
     }
 
@@ -119,29 +118,25 @@ impl Deployment {
     /// Starts a node, without waiting until it is ready.
     pub(crate) fn spawn(&mut self, name: &'static str, extra_flags: &[&str]) -> Result<()> {
         let config = self.dir.join(name).join("config.yml");
-        let mut flags = vec![format!("--config.file={}", config.display())];
-        let peer = self.peers.get(name).cloned();
-        if peer.is_some() {
-            let peers = Vec::from_iter(self.peers.values().take(3).cloned());
-            flags.push(format!("--node.name={name}"));
-            flags.push(format!("--cluster.join={}", peers.join(",")));
-            flags.extend(["--cluster.name=eu", "--cluster.bootstrap-expect=3"].map(str::to_owned));
-        }
-        let mut flags = Vec::from_iter(flags.iter().map(String::as_str));
+        let config = format!("--config.file={}", config.display());
+        let mut flags = vec![config.as_str()];
         flags.extend(self.has_admin_api.then_some(ADMIN));
         flags.extend([TWO_SHARDS, "--web.enable-lifecycle"]);
         flags.extend([QUICK_SEALING, QUICK_MAINTENANCE]);
         flags.extend(extra_flags);
         let options = LaunchOptions {
             environment: self.environment.clone(),
-            listen: peer.map(|peer| ("127.0.0.1:0".to_owned(), peer)),
             ..LaunchOptions::default()
         };
-        let node = Node::builder(&self.data_dir(name))
-            .flags(&flags)
-            .launch(&options)
-            .spawn()?;
-        self.nodes.insert(name, node);
+        let data = self.data_dir(name);
+        let builder = match &self.cluster {
+            Some(cluster) => {
+                let member = cluster.member(name).data_dir(data);
+                member.flags(&flags).launch(&options).builder()
+            }
+            None => Node::builder(&data).flags(&flags).launch(&options),
+        };
+        self.nodes.insert(name, builder.spawn()?);
         Ok(())
     }
 
@@ -190,7 +185,7 @@ impl Deployment {
 
     /// Starts the first nodes, and writes `history` to day files. Returns its query results.
     pub(crate) fn start_with_history(&mut self, history: &History) -> Result<Vec<Value>> {
-        self.start(&NAMES[..self.peers.len().clamp(1, 3)])?;
+        self.start(&NAMES[..if self.cluster.is_some() { 3 } else { 1 }])?;
         history.write_samples(self.node())?;
         self.wait_until_sealed()?;
         history.run_range_queries(self.node())

@@ -9,6 +9,7 @@ use testkit::bucket::MockBucket;
 use testkit::eventually;
 use testkit::node::{Node, binary_path, free_loopback_address};
 use tests::cluster::{fetch_status, is_healthy_status, run_cluster_command};
+use tests::launcher::Launcher;
 
 use crate::history::support::{ADMIN, QUICK_MAINTENANCE, post_json};
 
@@ -88,21 +89,18 @@ impl Cluster {
 
     /// Starts a node that joins `others`, without waiting for it.
     pub(super) fn spawn(&mut self, name: &str, peer: String, others: &[String]) -> Result<()> {
-        let data = self.dir.join(name);
-        let join = (!others.is_empty()).then(|| format!("--cluster.join={}", others.join(",")));
-        let node = Node::builder(&data)
-            .peer_address(&peer)
-            .flags(&[
-                ADMIN,
-                QUICK_MAINTENANCE,
-                "--storage.seal-delay=1s",
-                "--web.enable-lifecycle",
-            ])
+        let flags = [
+            ADMIN,
+            QUICK_MAINTENANCE,
+            "--storage.seal-delay=1s",
+            "--web.enable-lifecycle",
             // Only the step `replicate` raises the factor.
-            .flags(&["--cluster.replication-factor=1", "--cluster.shards=2"])
-            .flag(format!("--node.name={name}"))
-            .flags(join.as_slice())
-            .spawn()?;
+            "--cluster.replication-factor=1",
+            "--cluster.shards=2",
+        ];
+        let launcher = Launcher::without_defaults(&self.dir, &flags);
+        let member = launcher.member(name).peer_address(&peer).join(others);
+        let (data, node) = (launcher.data_dir(name), member.builder().spawn()?);
         let name = name.to_owned();
         self.nodes.push(Member {
             name,
