@@ -59,7 +59,7 @@ test-slow: ## the other tests: clusters, faults, the production scenario, peers 
 stress: deps ## repeat tests under CPU load (TESTS="NAME..." RUNS=20)
 	@scripts/testing/stress.sh
 
-seeds: deps ## the property tests of storage and the simulations with more seeds (FIRST=2 SEEDS=200)
+seeds: deps ## the property tests of storage and the simulations with more seeds (ISOBAR_SEED=1000 SEEDS=200)
 	@scripts/testing/seeds.sh
 
 test-kubernetes: image ## the chart and the release image on a one-node Kubernetes (root; SUITES="guide growth" selects)
@@ -69,7 +69,7 @@ test-kubernetes: image ## the chart and the release image on a one-node Kubernet
 compare-discovery: $(if $(ISOBAR_BIN),deps,quick) ## service discovery beside Prometheus, on the same mocks (MECHANISMS="ec2 consul" selects)
 	@prometheus=$$(scripts/install/prometheus3.sh prometheus-all-sd) && python3 -B tests/discovery/compare.py "$$prometheus" "$${ISOBAR_BIN:-$${CARGO_TARGET_DIR:-target}/quick/isobar}" $(MECHANISMS)
 
-soak: deps ## long fault runs and a week of churn (MINUTES=30 SEED=N), and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production, failover, churn or operations selects one
+soak: deps ## long fault runs and a week of churn (MINUTES=30 ISOBAR_SEED=N), and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production, failover, churn or operations selects one
 	@scripts/install/deps.sh test-slow
 	@scripts/soak.sh $(what)
 

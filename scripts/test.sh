@@ -19,6 +19,8 @@ slow)
 any) selection=(--profile any) ;;
 *) sed -n '2,4p' "$0" >&2; exit 2 ;;
 esac
+# proptest reads only its own variable. .cargo/config.toml has its usual seed.
+[ -z "${ISOBAR_SEED:-}" ] || export PROPTEST_RNG_SEED=$((1 + ISOBAR_SEED))
 read -ra names <<<"${TESTS:-}"
 report=target/nextest/$tier/junit.xml
 . scripts/testing/stages.sh

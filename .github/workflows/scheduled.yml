@@ -10,11 +10,21 @@ permissions:
 
 jobs:
   check:
-    name: make ${{ matrix.target }}
+    name: make ${{ matrix.target }} ${{ matrix.arguments }}
     strategy:
       fail-fast: false
       matrix:
-        target: [seeds, soak, seeded-bugs, upgrade, compare-discovery, doc-tests, advisories]
+        include:
+          - target: test
+          - target: test-slow
+          - target: seeds
+          - target: soak
+          - { target: soak, arguments: what=operations }
+          - target: seeded-bugs
+          - target: upgrade
+          - target: compare-discovery
+          - target: doc-tests
+          - target: advisories
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
@@ -30,7 +40,9 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           cache: ${{ matrix.target }}
-      - run: FIRST=$((GITHUB_RUN_NUMBER * 200)) .ci/run ${{ matrix.target }}
+      # No test takes 100,000 seeds, so each night has new ones.
+      - run: echo "ISOBAR_SEED=$((GITHUB_RUN_NUMBER * 100000))" | tee -a "$GITHUB_ENV"
+      - run: .ci/run ${{ matrix.target }} ${{ matrix.arguments }}
 
   kubernetes:
     name: make test-kubernetes

@@ -275,7 +275,7 @@ impl WholeFile for Whole<'_> {
 
 #[tokio::test(start_paused = true)]
 async fn no_needed_object_is_deleted_and_all_others_are() {
-    for seed in 0..SEEDS {
+    for seed in testkit::vary_seeds(0..SEEDS) {
         let world = World::new(seed);
         world.run().await;
         assert_eq!(*world.losses.lock(), BTreeSet::new(), "seed {seed}");
@@ -308,7 +308,7 @@ async fn no_needed_object_is_deleted_and_all_others_are() {
 
 #[tokio::test(start_paused = true)]
 async fn the_simulation_notices_a_missing_safeguard() {
-    for seed in 0..4 * SEEDS {
+    for seed in testkit::vary_seeds(0..4 * SEEDS) {
         let mut world = World::new(seed);
         world.ignores_announcements = true;
         world.run().await;

@@ -264,7 +264,7 @@ async fn simulate(seed: u64) -> BTreeMap<&'static str, usize> {
 fn regions_converge_on_the_acknowledged_edits_and_undo_none_unconfirmed() {
     let number =
         |name| testkit::simulation::read_env_var(name).map(|it| it.parse::<u64>().unwrap());
-    let first = number("ISOBAR_SIM_FIRST").unwrap_or(0);
+    let first = testkit::seed_offset();
     let mut totals = BTreeMap::<_, usize>::new();
     // A run is short, so there are ten for each seed.
     for seed in first * 10..(first + number("ISOBAR_SIM_SEEDS").unwrap_or(20)) * 10 {

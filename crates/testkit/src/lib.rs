@@ -14,5 +14,5 @@ mod wait;
 
 pub use disk_usage::disk_usage_bytes;
 pub use prerequisites::has_test_prerequisites;
-pub use random::Random;
+pub use random::{Random, seed_offset, vary_seeds};
 pub use wait::{HANG_TIMEOUT, Outcome, Wait, eventually, eventually_async};

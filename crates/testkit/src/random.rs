@@ -2,6 +2,17 @@
 
 use std::ops::Range;
 
+/// Returns the value of `ISOBAR_SEED`, or 0. Every random test adds it to its usual seeds.
+pub fn seed_offset() -> u64 {
+    crate::simulation::read_env_number("ISOBAR_SEED").unwrap_or(0)
+}
+
+/// Returns the `usual` seeds of a test, moved by [`seed_offset`].
+pub fn vary_seeds(usual: Range<u64>) -> Range<u64> {
+    let offset = seed_offset();
+    usual.start + offset..usual.end + offset
+}
+
 /// A generator whose sequence is determined by its seed.
 ///
 /// New tests use [`Random::new`]. The other constructors exist because pinned seeds and published

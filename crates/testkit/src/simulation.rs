@@ -1,6 +1,7 @@
-//! Runs the seeds of a deterministic simulation, each in a process of its own, and summarizes them.
+//! Runs the seeds and scripts of a deterministic simulation, each in a process of its own, and
+//! summarizes them.
 //!
-//! The test that calls [`Simulation::run_seeds`] starts itself once for each seed. Its binary must
+//! The test that calls [`Simulation::run_seeds`] starts itself once for each run. Its binary must
 //! invoke [`replace_getrandom`](crate::replace_getrandom). docs/internals/faults.md lists the environment
 //! variables that select seeds.
 
@@ -19,20 +20,20 @@ use serde::{Deserialize, Serialize};
 pub use self::entropy::{next_seeded_byte, splitmix64_mix};
 pub use self::log::set_log_context;
 
-/// The environment variables that pass the seed and the directory to the process of a run.
-const RUN_SEED_VAR: &str = "ISOBAR_SIM_RUN";
+/// The environment variables that pass the case and the directory to the process of a run.
+const RUN_CASE_VAR: &str = "ISOBAR_SIM_RUN";
 const RUN_DIR_VAR: &str = "ISOBAR_SIM_FOLDER";
 
 /// How often each event occurred.
 pub type EventCounts = BTreeMap<String, u64>;
 
-/// What one seed has produced.
+/// What one seed or script has produced.
 #[derive(Serialize, Deserialize)]
 pub struct Run {
     /// What happened, for a person who looks into a failure.
     #[serde(skip)]
     pub trace: Vec<String>,
-    /// A hash of all that must be equal in two runs of the seed.
+    /// A hash of all that must be equal in two runs of the same case.
     pub hash: u64,
     /// The events of the run, or the promise that it broke.
     pub result: Result<EventCounts, String>,
@@ -53,74 +54,109 @@ pub struct Simulation {
     pub simulate: fn(u64, &Path) -> Run,
 }
 
+/// Scenarios that are written by hand. No seed changes them.
+pub struct Scripts {
+    /// The name of each script. None is a number.
+    pub names: Vec<&'static str>,
+    /// Runs the script with a name, with a directory for its files.
+    pub simulate: fn(&str, &Path) -> Run,
+}
+
 type Outcome = (u64, Result<EventCounts, String>);
+
+/// Returns the occurrences of each event, and the number of runs that had it.
+fn sum_events(outcomes: &[Outcome]) -> BTreeMap<String, (u64, u64)> {
+    let mut totals = BTreeMap::<String, (u64, u64)>::new();
+    for (event, count) in outcomes.iter().flat_map(|(_, it)| it.iter().flatten()) {
+        let (occurrences, runs) = totals.entry(event.clone()).or_default();
+        *occurrences += count;
+        *runs += u64::from(*count > 0);
+    }
+    totals
+}
+
+fn count_events(outcomes: &[Outcome]) -> EventCounts {
+    let totals = sum_events(outcomes).into_iter();
+    totals.map(|(event, (count, _))| (event, count)).collect()
+}
 
 impl Simulation {
     /// Runs the seeds, and panics if one fails or is not reproducible. Returns the events of all
     /// runs if at least the usual number of seeds ran, so that the caller can check its coverage.
-    #[allow(clippy::print_stdout, reason = "this is the report of a test")]
     pub fn run_seeds(&self) -> Option<EventCounts> {
-        if let Some((seed, dir)) = read_env_number(RUN_SEED_VAR).zip(read_env_var(RUN_DIR_VAR)) {
-            self.run_in_this_process(seed, Path::new(&dir));
+        let outcomes = self.run_selected_cases(None)?;
+        (self.seed_count() >= self.seeds).then(|| count_events(&outcomes))
+    }
+
+    /// Like [`Simulation::run_seeds`], but also runs `scripts`. Returns the events of the scripts
+    /// alone if all of them ran, so that the coverage does not depend on the seeds.
+    pub fn run_scripts_and_seeds(&self, scripts: &Scripts) -> Option<EventCounts> {
+        let outcomes = self.run_selected_cases(Some(scripts))?;
+        Some(count_events(&outcomes[..scripts.names.len()]))
+    }
+
+    fn seed_count(&self) -> u64 {
+        read_env_number("ISOBAR_SIM_SEEDS").unwrap_or(self.seeds)
+    }
+
+    /// Returns the outcomes of the scripts and then of the seeds, unless only some were selected.
+    fn run_selected_cases(&self, scripts: Option<&Scripts>) -> Option<Vec<Outcome>> {
+        if let Some((case, dir)) = read_env_var(RUN_CASE_VAR).zip(read_env_var(RUN_DIR_VAR)) {
+            self.run_in_this_process(&case, scripts, Path::new(&dir));
+            return None;
+        }
+        if let Some(cases) = read_env_var("ISOBAR_SIM_ONLY") {
+            self.run_cases(&Vec::from_iter(cases.split(',').map(str::to_owned)));
             return None;
         }
 
-        let first = read_env_number("ISOBAR_SIM_FIRST").unwrap_or(0);
-        let count = read_env_number("ISOBAR_SIM_SEEDS").unwrap_or(self.seeds);
-        let single_seed = read_env_number("ISOBAR_SIM_SEED");
-        let mut seeds = Vec::from_iter(first..first + count);
-        seeds.extend(
-            (self.regression_seeds.iter()).filter(|it| !(first..first + count).contains(it)),
-        );
-        let mut seeds = single_seed.map_or(seeds, |seed| vec![seed]);
-        seeds.insert(0, seeds[0]);
+        let seeds = crate::vary_seeds(0..self.seed_count());
+        let regressions = (self.regression_seeds.iter().copied()).filter(|it| !seeds.contains(it));
+        let names = scripts.iter().flat_map(|it| &it.names);
+        let mut cases = Vec::from_iter(names.map(|name| (*name).to_owned()));
+        cases.extend(seeds.clone().chain(regressions).map(|it| it.to_string()));
+        Some(self.run_cases(&cases))
+    }
 
-        let mut outcomes = self.run_in_parallel(&seeds);
+    /// Runs `cases`, each of which is a seed or the name of a script. The first runs twice.
+    #[allow(clippy::print_stdout, reason = "this is the report of a test")]
+    fn run_cases(&self, cases: &[String]) -> Vec<Outcome> {
+        let mut outcomes = self.run_in_parallel(&[&cases[..1], cases].concat());
         let (repeated, _) = outcomes.remove(0);
-        let seed = seeds.remove(0);
-        let mut totals = BTreeMap::<String, (u64, u64)>::new();
-        let mut failures = Vec::new();
-        for (seed, (_, result)) in seeds.iter().zip(&outcomes) {
-            for (event, count) in result.iter().flatten() {
-                let (occurrences, runs) = totals.entry(event.clone()).or_default();
-                *occurrences += count;
-                *runs += u64::from(*count > 0);
-            }
-            failures.extend(result.as_ref().err().map(|error| (*seed, error)));
-        }
 
         println!(
-            "{} runs from seed {seed}; occurrences of each event, and the number of runs that had it:",
-            seeds.len()
+            "{} runs with ISOBAR_SEED={}; occurrences of each event, and the number of runs that had it:",
+            cases.len(),
+            crate::seed_offset()
         );
-        for (event, (occurrences, runs)) in &totals {
+        for (event, (occurrences, runs)) in sum_events(&outcomes) {
             println!("{occurrences:>10} {runs:>6}  {event}");
         }
-        for (seed, error) in &failures {
+        let mut failed = 0;
+        for (case, (_, result)) in cases.iter().zip(&outcomes) {
+            let Err(error) = result else { continue };
+            failed += 1;
             println!(
-                "seed {seed}: {error}\n    trace in {}; to reproduce: ISOBAR_SIM_SEED={seed} cargo test -p {} {}",
-                self.failure_dir(*seed).display(),
+                "run {case}: {error}\n    trace in {}; to reproduce: ISOBAR_SIM_ONLY={case} cargo test -p {} {}",
+                self.failure_dir(case).display(),
                 self.package,
                 self.test
             );
         }
-        let (failed, runs) = (failures.len(), seeds.len());
-        assert!(failed == 0, "{failed} of {runs} runs failed");
-        assert!(repeated == outcomes[0].0, "two runs of seed {seed} differ");
-
-        let totals = totals.into_iter().map(|(event, (count, _))| (event, count));
-        (single_seed.is_none() && count >= self.seeds).then(|| totals.collect())
+        assert!(failed == 0, "{failed} of {} runs failed", cases.len());
+        assert!(repeated == outcomes[0].0, "two runs of {} differ", cases[0]);
+        outcomes
     }
 
-    /// Returns the outcome of each seed. The files of failed runs are kept.
-    fn run_in_parallel(&self, seeds: &[u64]) -> Vec<Outcome> {
+    /// Returns the outcome of each case. The files of failed runs are kept.
+    fn run_in_parallel(&self, cases: &[String]) -> Vec<Outcome> {
         let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
         let run_next = || {
             let position = next.fetch_add(1, Ordering::Relaxed);
-            let (seed, dir) = (*seeds.get(position)?, create_scratch_dir());
-            let outcome = self.run_in_child_process(seed, dir.path());
+            let (case, dir) = (cases.get(position)?, create_scratch_dir());
+            let outcome = self.run_in_child_process(case, dir.path());
             if outcome.1.is_err() {
-                self.keep_files(seed, dir.path());
+                self.keep_files(case, dir.path());
             }
             outcomes.lock().insert(position, outcome);
             Some(())
@@ -133,10 +169,10 @@ impl Simulation {
         outcomes.into_inner().into_values().collect()
     }
 
-    fn run_in_child_process(&self, seed: u64, dir: &Path) -> Outcome {
+    fn run_in_child_process(&self, case: &str, dir: &Path) -> Outcome {
         let output = Command::new(std::env::current_exe().expect("the path of the test binary"))
             .args([self.test, "--exact", "--nocapture", "--test-threads=1"])
-            .env(RUN_SEED_VAR, seed.to_string())
+            .env(RUN_CASE_VAR, case)
             .env(RUN_DIR_VAR, dir)
             .stdin(Stdio::null())
             .output()
@@ -160,8 +196,9 @@ impl Simulation {
         }
     }
 
-    fn run_in_this_process(&self, seed: u64, dir: &Path) {
-        entropy::seed_process_randomness(seed);
+    fn run_in_this_process(&self, case: &str, scripts: Option<&Scripts>, dir: &Path) {
+        let seed = case.parse::<u64>().ok();
+        entropy::seed_process_randomness(seed.unwrap_or(0));
         let panics = Arc::new(Mutex::new(Vec::new()));
         let recorded = Arc::clone(&panics);
         std::panic::set_hook(Box::new(move |info| recorded.lock().push(info.to_string())));
@@ -170,7 +207,11 @@ impl Simulation {
         // The `HashMap` keys of a new thread have not been generated yet, and so derive from the seed.
         let (simulate, data_dir) = (self.simulate, dir.join("data"));
         let thread = std::thread::Builder::new().stack_size(64 << 20);
-        let thread = thread.spawn(move || simulate(seed, &data_dir));
+        let (name, simulate_script) = (case.to_owned(), scripts.map(|it| it.simulate));
+        let thread = thread.spawn(move || match seed {
+            Some(seed) => simulate(seed, &data_dir),
+            None => simulate_script.expect("the simulation has scripts")(&name, &data_dir),
+        });
         let mut run = thread.expect("a thread").join().unwrap_or_else(|_| Run {
             trace: Vec::new(),
             hash: 0,
@@ -185,12 +226,12 @@ impl Simulation {
         std::fs::write(dir.join("outcome"), outcome).expect("an outcome file");
     }
 
-    fn failure_dir(&self, seed: u64) -> PathBuf {
-        std::env::temp_dir().join(format!("isobar-sim-{}-{seed}", self.package))
+    fn failure_dir(&self, case: &str) -> PathBuf {
+        std::env::temp_dir().join(format!("isobar-sim-{}-{case}", self.package))
     }
 
-    fn keep_files(&self, seed: u64, dir: &Path) {
-        let destination = self.failure_dir(seed);
+    fn keep_files(&self, case: &str, dir: &Path) {
+        let destination = self.failure_dir(case);
         std::fs::create_dir_all(&destination).expect("a directory for the failed run");
         for name in ["trace", "log"] {
             // A run has a log only if logging is enabled, and no trace if it ended early.
@@ -226,7 +267,7 @@ pub fn read_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-fn read_env_number(name: &str) -> Option<u64> {
+pub(crate) fn read_env_number(name: &str) -> Option<u64> {
     read_env_var(name).map(|text| {
         text.parse()
             .unwrap_or_else(|_| panic!("{name} is a number, not {text:?}"))

@@ -2,7 +2,7 @@
 //! annotations and errors) from three nodes with 8 shards as from a single node. Results must not
 //! depend on where series are stored.
 //!
-//! `ISOBAR_NODES_QUERIES` and `ISOBAR_NODES_SEED` set the number of queries and the seed.
+//! `ISOBAR_NODES_QUERIES` and `ISOBAR_SEED` set the number of queries and the seed.
 //! `ISOBAR_NODES_COPIES=3` replicates all series to every node.
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -87,7 +87,7 @@ fn send_promql_query_request(
 #[test]
 fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     let count = read_number_from_env_var("ISOBAR_NODES_QUERIES", 300);
-    let first_seed = read_number_from_env_var("ISOBAR_NODES_SEED", 1);
+    let first_seed = 1 + testkit::seed_offset();
     let replication_factor = read_number_from_env_var("ISOBAR_NODES_COPIES", 1);
 
     let dir = tempfile::tempdir()?;

@@ -4,7 +4,7 @@
 //! fault of that document and `iN` an invariant.
 //!
 //! By default each scenario has one short run. `make soak` does long runs, controlled by
-//! `ISOBAR_SOAK_MINUTES` and `ISOBAR_SOAK_SEED`.
+//! `ISOBAR_SOAK_MINUTES` and `ISOBAR_SEED`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,14 +16,14 @@ use tests::cluster::{Cluster, Options};
 use tests::faults::{Fault, Requirement};
 use tests::scenario;
 
-/// Runs one scenario and prints its report. `ISOBAR_FAULTS_SEED=N` selects a different seed.
+/// Runs one scenario and prints its report. `ISOBAR_SEED=N` selects a different seed.
 #[allow(clippy::print_stdout, reason = "the report is the purpose of a run")]
 fn run_fault_scenario_and_print_report(
     name: &str,
     mut options: Options,
     faults: &[Fault],
 ) -> Result<()> {
-    options.seed += env_var_as_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
+    options.seed += testkit::seed_offset() * 1_000;
     let seed = options.seed;
     let report = scenario::run_fault_scenario(name, options, faults)?;
     println!("{name} (seed {seed}): {report}");
@@ -358,7 +358,7 @@ fn several_faults_at_once_keep_i1_to_i6() -> Result<()> {
         clocks: background.contains(&Fault::ClockSteps),
         ..Options::new(191)
     };
-    options.seed += env_var_as_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
+    options.seed += testkit::seed_offset() * 1_000;
     let seed = options.seed;
     let faults = [Fault::KillLeader, Fault::IsolateLeader, Fault::FreezeLeader];
     let report = scenario::run_scenario_with_background_faults(
@@ -393,7 +393,7 @@ fn soak() -> Result<()> {
         return Ok(());
     };
 
-    let seed = env_var_as_number("ISOBAR_SOAK_SEED").unwrap_or(1);
+    let seed = 1 + testkit::seed_offset();
     let met_requirements: Vec<Requirement> = Requirement::ALL
         .into_iter()
         .filter(|need| need.is_met_by_this_machine())

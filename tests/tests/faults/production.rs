@@ -34,10 +34,6 @@ struct Settings {
 impl Settings {
     fn from_environment() -> Result<Self> {
         let minutes = env_var_as_number("ISOBAR_SOAK_MINUTES")?;
-        let seed = env_var_as_number(match minutes {
-            Some(_) => "ISOBAR_SOAK_SEED",
-            None => "ISOBAR_FAULTS_SEED",
-        })?;
         let selection: Option<Vec<String>> = env_var("ISOBAR_PRODUCTION_ACTIONS")
             .map(|names| names.split(',').map(str::to_owned).collect());
 
@@ -52,7 +48,7 @@ impl Settings {
         }
         Ok(Self {
             soak: minutes.map(|minutes| Duration::from_secs(60 * minutes)),
-            seed: seed.unwrap_or(0),
+            seed: testkit::seed_offset(),
             selection,
         })
     }

@@ -1,8 +1,8 @@
 //! Distributed evaluation gives bit-identical results to a local evaluation over all series, for
 //! every row of the pushdown table and for random queries over random series.
 //!
-//! `ISOBAR_QUERIES` sets the number of random queries (default 300), and `ISOBAR_SEED` the first
-//! seed.
+//! `ISOBAR_QUERIES` sets the number of random queries (default 300), and `ISOBAR_SEED` varies
+//! them.
 
 #![allow(clippy::print_stdout, reason = "a random run prints its seed")]
 
@@ -142,7 +142,7 @@ fn env_var_as_number(name: &str, default: u64) -> u64 {
 #[test]
 fn random_distributed_queries_match_local_evaluation() {
     let count = env_var_as_number("ISOBAR_QUERIES", 300);
-    let first_seed = env_var_as_number("ISOBAR_SEED", 1);
+    let first_seed = 1 + testkit::seed_offset();
     let queries_per_data_set = 100;
     let mut failed_queries = 0;
     let mut pushed = 0;

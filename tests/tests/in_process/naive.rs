@@ -1,6 +1,6 @@
 //! Compares the engine with a naive reference evaluator, on random queries over random series.
 //!
-//! `ISOBAR_QUERIES` sets the number of queries (default 500), and `ISOBAR_SEED` the first seed.
+//! `ISOBAR_QUERIES` sets the number of queries (default 500), and `ISOBAR_SEED` varies them.
 
 #![allow(clippy::print_stdout, reason = "a random run prints its seed")]
 
@@ -75,7 +75,7 @@ pub(crate) fn env_var_as_number(name: &str, default: u64) -> u64 {
 #[test]
 fn the_engine_agrees_with_the_naive_evaluator() {
     let count = env_var_as_number("ISOBAR_QUERIES", 500);
-    let first_seed = env_var_as_number("ISOBAR_SEED", 1);
+    let first_seed = 1 + testkit::seed_offset();
     let queries_per_dataset = 100;
     let mut failed = 0;
     let mut empty = 0;

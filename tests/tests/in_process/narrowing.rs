@@ -1,6 +1,6 @@
 //! Compares narrowed joins with the plain plan.
 //!
-//! `ISOBAR_QUERIES` sets the number of queries (default 2,000), and `ISOBAR_SEED` the first seed.
+//! `ISOBAR_QUERIES` sets the number of queries (default 2,000), and `ISOBAR_SEED` varies them.
 
 use anyhow::{Result, ensure};
 use engine::{EvalContext, EvalError, EvalResult};
@@ -40,7 +40,7 @@ fn parse_and_narrow(text: &str) -> Result<(Expr, Expr)> {
 #[test]
 fn narrowed_joins_have_the_results_of_the_plain_plan() -> Result<()> {
     let datasets = env_var_as_number("ISOBAR_QUERIES", 2000).div_ceil(200);
-    let first_seed = env_var_as_number("ISOBAR_SEED", 1);
+    let first_seed = 1 + testkit::seed_offset();
     let mut narrowed_with_result = 0;
     for seed in first_seed..first_seed + datasets {
         let mut random = Random::xorshift_star(seed);

@@ -260,7 +260,7 @@ fn adding_any_invalid_object_changes_nothing_for_the_others() -> Result<()> {
         "shop/valid/r",
     ];
     for seed in 1..=SEEDS {
-        let mut random = Random::new(seed);
+        let mut random = Random::new(seed + testkit::seed_offset());
         for index in 0..OBJECTS_PER_SEED {
             let mut objects = valid_objects();
             let (kind, mut spec) = objects.swap_remove(random.below(objects.len()));

@@ -1,6 +1,6 @@
 //! Tests that the result cache never changes a response, and that it reuses what it should.
 //!
-//! `ISOBAR_CACHE_QUERIES` and `ISOBAR_CACHE_SEED` set the size and the seed of the random test.
+//! `ISOBAR_CACHE_QUERIES` and `ISOBAR_SEED` set the size and the seed of the random test.
 
 use std::collections::BTreeMap;
 
@@ -250,7 +250,7 @@ fn expire_first_day(node: &mut Node, midnight_ms: i64) -> Result<()> {
 
 #[test]
 fn cached_responses_equal_uncached_ones_whatever_changes() -> Result<()> {
-    let seed = read_number_from_env_var("ISOBAR_CACHE_SEED", 1);
+    let seed = 1 + testkit::seed_offset();
     let dir = tempfile::tempdir()?;
     let config_flag = |name: &str, config: Value| -> Result<String> {
         std::fs::write(dir.path().join(name), config.to_string())?;

@@ -4,7 +4,7 @@
 //! The queries use only the parts of Prometheus 2.42's PromQL that have not changed since. Ranges
 //! were closed on the left then, so samples avoid the evaluation times and subquery steps avoid the
 //! range boundaries. Other differences are in `docs/reference/differences.md`.
-//! `ISOBAR_DIFF_QUERIES` sets the number of queries (default 400) and `ISOBAR_DIFF_SEED` the seed.
+//! `ISOBAR_DIFF_QUERIES` sets the number of queries (default 400) and `ISOBAR_SEED` the seed.
 
 use std::collections::BTreeMap;
 
@@ -374,7 +374,7 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let (_peer, address) = start_prometheus(&binary, &dir.path().join("peer"), features)?;
     let node = Node::start(&dir.path().join("data"), &[])?;
     let queries = env_var_as_number_or_default("ISOBAR_DIFF_QUERIES", 400);
-    let seed = env_var_as_number_or_default("ISOBAR_DIFF_SEED", 42);
+    let seed = 42 + testkit::seed_offset();
     let mut rng = Random::xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
 
     // Generate an hour of data that starts on a full minute and ends a few minutes ago.

@@ -45,26 +45,12 @@ fn run_global_rules_simulation(seed: u64) -> Arc<World> {
 }
 
 #[test]
-#[allow(
-    clippy::disallowed_methods,
-    reason = "the environment selects the seeds"
-)]
 fn no_notification_is_lost_and_no_alert_is_falsely_resolved() {
-    let number = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .map(|text| text.parse::<u64>().unwrap())
-    };
-    let first = number("ISOBAR_SIM_SEED")
-        .or(number("ISOBAR_SIM_FIRST"))
-        .unwrap_or(0);
-    let count = number("ISOBAR_SIM_SEED")
-        .map(|_| 1)
-        .or(number("ISOBAR_SIM_SEEDS"))
-        .unwrap_or(16);
+    let count = testkit::simulation::read_env_var("ISOBAR_SIM_SEEDS");
+    let count = count.map_or(16, |text| text.parse().unwrap());
 
     let mut tally = invariants::ScenarioCounts::default();
-    for seed in first..first + count {
+    for seed in testkit::vary_seeds(0..count) {
         let world = run_global_rules_simulation(seed);
         if let Err(error) =
             invariants::check_global_alert_notification_invariants(&world, &mut tally)

@@ -77,24 +77,23 @@ fn choose_steps(seed: u64) -> String {
 
 #[test]
 fn random_operations_keep_what_is_kept_and_erase_what_is_deleted() -> Result<()> {
-    let seed = read_env_var("ISOBAR_OPERATIONS_SEED");
-    let missing = seed
+    let missing = read_env_var("ISOBAR_SEED")
         .is_none()
-        .then(|| "ISOBAR_OPERATIONS_SEED is not set".to_owned());
+        .then(|| "ISOBAR_SEED is not set".to_owned());
     if !testkit::has_test_prerequisites("soak", missing) {
         return Ok(());
     }
-    let seed = seed.unwrap_or_default().parse()?;
+    let seed = testkit::seed_offset();
     let names = read_env_var("ISOBAR_OPERATIONS").unwrap_or_else(|| choose_steps(seed));
     let world = run_steps(seed, &names);
     world
         .map(drop)
-        .with_context(|| format!("ISOBAR_OPERATIONS_SEED={seed} ISOBAR_OPERATIONS={names}"))
+        .with_context(|| format!("ISOBAR_SEED={seed} ISOBAR_OPERATIONS={names}"))
 }
 
 #[test]
 fn the_first_random_sequences_pass() -> Result<()> {
-    (1..=3).try_for_each(|seed| {
+    testkit::vary_seeds(1..4).try_for_each(|seed| {
         let names = choose_steps(seed);
         let world = run_steps(seed, &names).with_context(|| format!("seed {seed}: {names}"));
         world.map(drop)

@@ -67,10 +67,6 @@ fn normalize_error(error: &str) -> String {
 }
 
 #[test]
-#[allow(
-    clippy::disallowed_methods,
-    reason = "the environment selects the seed"
-)]
 fn random_templates_produce_the_same_output_as_in_go() {
     let oldest = OLDEST_GO.map(|n| n.to_string()).join(".");
     let missing =
@@ -79,8 +75,7 @@ fn random_templates_produce_the_same_output_as_in_go() {
         return;
     }
 
-    let mut generator =
-        Generator::new(std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap()));
+    let mut generator = Generator::new(1 + testkit::seed_offset());
     let mut cases = Vec::new();
     for _ in 0..2_000 {
         cases.extend(

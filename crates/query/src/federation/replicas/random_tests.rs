@@ -79,7 +79,7 @@ fn counter_increase_without_extrapolation(data: &SeriesData) -> f64 {
 
 #[test]
 fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
-    for seed in 0..SEEDS {
+    for seed in testkit::vary_seeds(0..SEEDS) {
         let mut random = Random::new(seed);
         let target = Target::with_random_restarts(&mut random);
         let first = target.scrape_times(&mut random);

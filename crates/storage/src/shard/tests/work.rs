@@ -203,7 +203,7 @@ impl Case {
 fn assert_irrelevant_series_add_little_work(place: Place) {
     use Difference::*;
     let mut violations = Vec::new();
-    for seed in 0..SEEDS {
+    for seed in testkit::vary_seeds(0..SEEDS) {
         for difference in [Label, Lifetime, Tenant, BeyondLimit] {
             let case = Case {
                 seed: seed + SEEDS * place as u64,
