@@ -3,14 +3,14 @@
 //! types and annotations must be equal.
 //!
 //! Every hundred queries use a new data set, and therefore a new Prometheus. `ISOBAR_DIFF_QUERIES`
-//! sets the number of queries (default 400), to which half as many joins are added, and `ISOBAR_DIFF_SEED` the seed. With
+//! sets the number of queries (default 400), to which half as many joins are added, and `ISOBAR_SEED` the seed. With
 //! `ISOBAR_DIFF_FORM` (`query=up&time=600`), the test prints both responses to that one request,
 //! over the data of the first seed. Known differences are in `docs/reference/differences.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use model::Labels;
+use promql::ast::{Aggregate, AggregateOp, Expr, ExprKind};
 use serde_json::Value;
 use testkit::Random;
 use testkit::http::{Client, percent_encode};
@@ -43,12 +43,7 @@ fn env_var(name: &str) -> Option<String> {
 /// of points of a single kind per series.
 fn split_series_into_ordered_write_requests(all_series: Vec<Series>) -> Result<Vec<Vec<Series>>> {
     let mut requests: Vec<Vec<Series>> = Vec::new();
-    for mut series in all_series {
-        // Drop the `__type__` label, because its meaning for matching has changed since Prometheus
-        // 3.14.
-        series.labels =
-            Labels::from_pairs(series.labels.iter().filter(|(name, _)| *name != "__type__"))?;
-
+    for series in all_series {
         let mut floats = series.samples.into_iter().peekable();
         let mut histograms = series.histograms.into_iter().peekable();
         for index in 0.. {
@@ -201,13 +196,20 @@ struct Difference<'a> {
     text: &'a str,
     ours: &'a QueryResponse,
     theirs: &'a QueryResponse,
+    /// The operator in the query for which the servers have made different, valid choices.
+    free_choice: Option<AggregateOp>,
 }
 
 /// A known difference, and whether it explains the one that was found.
 type Excuse = (&'static str, fn(&Difference<'_>) -> bool);
 
 /// The default queries must need each of these.
-const EXCUSES: [Excuse; 7] = [
+const EXCUSES: [Excuse; 8] = [
+    ("Prometheus panics, and Isobar has a result", |it| {
+        let panic = "runtime error: index out of range [0] with length 0";
+        let mut errors = it.theirs.error.iter();
+        it.ours.error.is_none() && errors.any(|(_, text)| text.ends_with(panic))
+    }),
     ("series without a partner are not read", |it| {
         let lacks_error =
             it.text.starts_with("error: ours None") && is_error_about_duplicates(it.text);
@@ -233,14 +235,13 @@ const EXCUSES: [Excuse; 7] = [
             && without_positions(it.ours) == without_positions(it.theirs)
     }),
     ("which of equal values is taken", |it| {
-        let selects = ["topk", "bottomk"];
-        // Behind another operator, the values no longer show whether there was a tie.
-        let is_outermost = selects.iter().any(|name| it.query.starts_with(name));
-        it.is_of_values_in(&selects)
-            && (!is_outermost || sorted_values(it.ours) == sorted_values(it.theirs))
+        matches!(
+            it.free_choice,
+            Some(AggregateOp::Topk | AggregateOp::Bottomk)
+        )
     }),
     ("which series limitk takes", |it| {
-        it.is_of_values_in(&["limitk"])
+        it.free_choice == Some(AggregateOp::Limitk)
     }),
     ("the last digit of a label", |it| {
         it.is_of_values_in(&["count_values"]) && it.query.contains('^')
@@ -258,36 +259,133 @@ impl Difference<'_> {
     }
 }
 
-/// Returns the timestamps and rounded values of all points, without their series.
-fn sorted_values(response: &QueryResponse) -> Vec<(i64, String)> {
-    let points = response.points.values().flatten();
-    let mut values =
-        Vec::from_iter(points.map(|((time, _), value)| (*time, format!("{:.8e}", value + 0.0))));
-    values.sort();
-    values
+/// When a query is evaluated, in seconds. An instant query has the step 0.
+#[derive(Clone, Copy)]
+struct Times {
+    start: f64,
+    end: f64,
+    step: f64,
 }
 
-/// Describes the first difference between two responses, if any.
-fn first_difference_between_query_responses(
-    ours: &QueryResponse,
-    theirs: &QueryResponse,
-) -> Option<String> {
-    let error_type = |a: &QueryResponse| a.error.as_ref().map(|(error_type, _)| error_type.clone());
-    // A "runtime error" from Prometheus is a bug on its side, so there is no result to compare.
-    if theirs
-        .error
-        .as_ref()
-        .is_some_and(|(_, text)| text.contains("runtime error"))
-    {
-        return None;
-    }
-    if error_type(ours) != error_type(theirs) {
-        return Some(format!(
-            "error: ours {:?}, theirs {:?}",
-            ours.error, theirs.error
-        ));
+impl Times {
+    fn form(self) -> String {
+        let Self { start, end, step } = self;
+        match step > 0.0 {
+            true => format!("start={start}&end={end}&step={step}"),
+            false => format!("time={start}"),
+        }
     }
 
+    fn query(self, client: &mut Client, query: &str) -> Result<QueryResponse> {
+        let path = match self.step > 0.0 {
+            true => "/api/v1/query_range",
+            false => "/api/v1/query",
+        };
+        let form = format!("query={}&{}", percent_encode(query), self.form());
+        post_promql_query_and_parse_response(client, path, &form)
+    }
+
+    /// Parses `query` so that its parts mean the same at other times.
+    fn parse(self, query: &str) -> Result<Expr> {
+        let query = (query.replace("@ start()", &format!("@ {}", self.start)))
+            .replace("@ end()", &format!("@ {}", self.end))
+            .replace("step()", &self.step.to_string());
+        promql::parse(&query, &promql::ParseOptions::ALL).context(query)
+    }
+}
+
+/// Evaluates each `topk`, `bottomk` and `limitk` in `expr` by itself. Returns the first for which
+/// the servers take different series, although they agree on the operand and both choices are valid.
+fn find_free_choice(
+    expr: &Expr,
+    mut times: Times,
+    clients: &mut [&mut Client; 2],
+) -> Result<Option<AggregateOp>> {
+    use AggregateOp::{Bottomk, Limitk, Topk};
+
+    if let ExprKind::Subquery(subquery) = &expr.kind {
+        // The steps of a subquery are multiples of its step. These cover all data at any offset.
+        let step = if subquery.step_ms > 0 {
+            subquery.step_ms
+        } else {
+            60_000
+        };
+        let end = (3 * TIME_RANGE_MS.1 / step * step) as f64 / 1000.0;
+        times = Times {
+            start: -end,
+            end,
+            step: step as f64 / 1000.0,
+        };
+    }
+    for child in expr.children() {
+        if let Some(operator) = find_free_choice(child, times, clients)? {
+            return Ok(Some(operator));
+        }
+    }
+    let aggregate = match &expr.kind {
+        ExprKind::Aggregate(it) if matches!(it.op, Topk | Bottomk | Limitk) => it,
+        _ => return Ok(None),
+    };
+
+    let mut ask_both = |expr: &Expr| {
+        let query = expr.to_string();
+        anyhow::Ok([
+            times.query(clients[0], &query)?,
+            times.query(clients[1], &query)?,
+        ])
+    };
+    let ([ours, theirs], [operand, their_operand]) = (ask_both(expr)?, ask_both(&aggregate.expr)?);
+    let is_from_operand = ours.points.iter().all(|(labels, points)| {
+        let all = operand.points.get(labels);
+        points.iter().all(|(point, value)| {
+            (all.and_then(|it| it.get(point))).is_some_and(|it| is_approximately_equal(*it, *value))
+        })
+    });
+    let [a, b] = [&ours, &theirs].map(|it| sorted_values_by_group(it, aggregate));
+    let (a, b) = (a?, b?);
+    let are_equivalent = |(a, b): (&Vec<f64>, &Vec<f64>)| {
+        let are_equal = || a.iter().zip(b).all(|(a, b)| is_approximately_equal(*a, *b));
+        a.len() == b.len() && (aggregate.op == Limitk || are_equal())
+    };
+    let is_free = first_difference_between_points(&ours, &theirs).is_some()
+        && first_difference_between_points(&operand, &their_operand).is_none()
+        && is_from_operand
+        && a.keys().eq(b.keys())
+        && a.values().zip(b.values()).all(are_equivalent);
+    Ok(is_free.then_some(aggregate.op))
+}
+
+/// The labels of a group of an aggregation, and a timestamp.
+type GroupAtTime = (BTreeMap<String, String>, i64);
+
+/// Returns the values that `aggregate` has taken, without their series. A histogram is its count.
+fn sorted_values_by_group(
+    response: &QueryResponse,
+    aggregate: &Aggregate,
+) -> Result<BTreeMap<GroupAtTime, Vec<f64>>> {
+    let mut groups = BTreeMap::<GroupAtTime, Vec<f64>>::new();
+    for (labels, points) in &response.points {
+        let mut labels: BTreeMap<String, String> = serde_json::from_str(labels)?;
+        labels.retain(|name, _| match aggregate.without {
+            true => !aggregate.grouping.contains(name) && !name.starts_with("__"),
+            false => aggregate.grouping.contains(name),
+        });
+        for ((time, component), value) in points {
+            if component == "value" || component == "count" {
+                groups
+                    .entry((labels.clone(), *time))
+                    .or_default()
+                    .push(*value);
+            }
+        }
+    }
+    for values in groups.values_mut() {
+        values.sort_by(f64::total_cmp);
+    }
+    Ok(groups)
+}
+
+fn first_difference_between_points(ours: &QueryResponse, theirs: &QueryResponse) -> Option<String> {
     let no_points = BTreeMap::new();
     for labels in ours.points.keys().chain(theirs.points.keys()) {
         let a = ours.points.get(labels).unwrap_or(&no_points);
@@ -302,6 +400,25 @@ fn first_difference_between_query_responses(
                 }
             }
         }
+    }
+    None
+}
+
+/// Describes the first difference between two responses, if any.
+fn first_difference_between_query_responses(
+    ours: &QueryResponse,
+    theirs: &QueryResponse,
+) -> Option<String> {
+    let error_type = |a: &QueryResponse| a.error.as_ref().map(|(error_type, _)| error_type.clone());
+    if error_type(ours) != error_type(theirs) {
+        return Some(format!(
+            "error: ours {:?}, theirs {:?}",
+            ours.error, theirs.error
+        ));
+    }
+
+    if let Some(difference) = first_difference_between_points(ours, theirs) {
+        return Some(difference);
     }
 
     let annotations_only_in = |a: &QueryResponse, b: &QueryResponse| -> Vec<String> {
@@ -327,7 +444,7 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
 
     let env_number = |name, default| env_var(name).map_or(Ok(default), |text| text.parse::<u64>());
     let count = env_number("ISOBAR_DIFF_QUERIES", 400)?;
-    let first_seed = env_number("ISOBAR_DIFF_SEED", 1)?;
+    let first_seed = 1 + testkit::seed_offset();
     let dir = tempfile::tempdir()?;
     let flags = ["--storage.tsdb.retention.time=0s", FEATURES];
     let mut failed = 0;
@@ -386,22 +503,22 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
                 false => random_join(&mut random),
             };
             let start = random.below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
-            let (path, times) = if random.chance_one_in(4) {
-                ("/api/v1/query", format!("time={start}"))
+            let times = if random.chance_one_in(4) {
+                Times {
+                    start,
+                    end: start,
+                    step: 0.0,
+                }
             } else {
-                let step = [15, 30, 61][random.below(3)];
-                (
-                    "/api/v1/query_range",
-                    format!(
-                        "start={start}&end={}&step={step}",
-                        TIME_RANGE_MS.1 / 1000 + 60
-                    ),
-                )
+                let (end, step) = (
+                    (TIME_RANGE_MS.1 / 1000 + 60) as f64,
+                    [15.0, 30.0, 61.0][random.below(3)],
+                );
+                Times { start, end, step }
             };
 
-            let form = format!("query={}&{times}", percent_encode(&text));
-            let our_response = post_promql_query_and_parse_response(&mut ours, path, &form)?;
-            let their_response = post_promql_query_and_parse_response(&mut theirs, path, &form)?;
+            let our_response = times.query(&mut ours, &text)?;
+            let their_response = times.query(&mut theirs, &text)?;
             if number < others {
                 failed += usize::from(our_response.error.is_some());
                 empty +=
@@ -410,7 +527,16 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             if let Some(difference) =
                 first_difference_between_query_responses(&our_response, &their_response)
             {
+                let free_choice = match difference.starts_with("value") {
+                    true => find_free_choice(
+                        &times.parse(&text)?,
+                        times,
+                        &mut [&mut ours, &mut theirs],
+                    )?,
+                    false => None,
+                };
                 let found = Difference {
+                    free_choice,
                     query: &text,
                     text: &difference,
                     ours: &our_response,
@@ -419,6 +545,7 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
                 match EXCUSES.iter().find(|(_, explains)| explains(&found)) {
                     Some((reason, _)) => *explained.entry(reason).or_default() += 1,
                     None => {
+                        let times = times.form();
                         different.push(format!("{text}   (seed {seed}, {times})\n    {difference}"))
                     }
                 }
