@@ -25,6 +25,8 @@ bugs=(
     "held-watchdog lib no_page_is_lost_or_false I31.the.watchdog"
     "early-evaluation lib no_page_is_lost_or_false I3[23]."
     "skipped-postponed lib no_page_is_lost_or_false I3[23]."
+    "no-takeover lib no_page_is_lost_or_false run.survivors-take-over:.*I3[23]."
+    "no-lease-takeover lib no_page_is_lost_or_false run.survivors-take-over:.*I32."
     "unsynced-append lib simulated_clusters I1.lost|I8|log.reversion"
     "early-flushed lib simulated_clusters I1.lost|I8|log.reversion"
     "early-purge lib simulated_clusters I1.lost|I8|panic|all.nodes.are.ready"
@@ -54,16 +56,16 @@ cp "$target/debug/isobar" "$folder/isobar"
 export ISOBAR_BIN=$folder/isobar REQUIRE_TIERS=root,tools
 run() { # run BUG BINARY TEST SEED: output in a file; the simulation runs a hundred of its own seeds, with the bug in it
     if [ "$2" = lib ]; then
-        ISOBAR_SEEDED_BUG=$1 ISOBAR_SIM_FIRST=$(($4 * 100)) \
+        ISOBAR_SEEDED_BUG=$1 ISOBAR_SEED=$(($4 * 100)) \
             cargo test "${build[@]}" --lib -- "$3" --nocapture >"$folder/out" 2>&1
         return
     fi
     if [ "$2" = production ]; then
-        ISOBAR_SEEDED_BUG=$1 ISOBAR_FAULTS_SEED=$4 ISOBAR_PRODUCTION_ACTIONS=$3 \
+        ISOBAR_SEEDED_BUG=$1 ISOBAR_SEED=$4 ISOBAR_PRODUCTION_ACTIONS=$3 \
             cargo test "${build[@]}" --test faults -- production:: --nocapture >"$folder/out" 2>&1
         return
     fi
-    ISOBAR_SEEDED_BUG=$1 ISOBAR_FAULTS_SEED=$4 \
+    ISOBAR_SEEDED_BUG=$1 ISOBAR_SEED=$4 \
         cargo test "${build[@]}" --test "$2" -- "$3" --nocapture --test-threads=1 >"$folder/out" 2>&1
 }
 wanted() { # wanted BUG ARGUMENTS...

@@ -99,6 +99,8 @@ impl alert::AlertStateStore for ReplicatedStateStore {
             loop {
                 self.wait_for_lease_eligibility(true).await;
                 let mut lease_updates = self.coordinator.offer_to_hold_lease(LEASE_NAME);
+                #[cfg(feature = "seeded_bugs")]
+                let offered_at = tokio::time::Instant::now();
                 let lease = tokio::select! {
                     lease = async { lease_updates.wait_for(Option::is_some).await.ok().and_then(|lease| lease.clone()) } => lease,
                     () = self.wait_for_lease_eligibility(false) => {
@@ -106,6 +108,13 @@ impl alert::AlertStateStore for ReplicatedStateStore {
                         continue;
                     }
                 };
+                #[cfg(feature = "seeded_bugs")]
+                if crate::role::has_seeded_bug("no-lease-takeover")
+                    && offered_at.elapsed() > Duration::from_secs(30)
+                {
+                    // A node that has waited for another holder never begins to notify.
+                    std::future::pending::<()>().await;
+                }
                 if lease.is_none() {
                     // The lease channel closed because the node is stopping, so never return.
                     std::future::pending::<()>().await;

@@ -6,14 +6,17 @@
 //! | module | job |
 //! |---|---|
 //! | `scenario` | generates the installation and its faults from a seed |
+//! | `scripts` | the scenarios that are written by hand |
 //! | `services` | generates the pods and incidents that are monitored |
 //! | `rules` | the rules and configuration files |
 //! | `process`, `cluster` | run the nodes in virtual time |
 //! | `senders`, `pager` | write samples, and receive notifications |
 //! | `world` | runs a scenario, and records what was disrupted |
 //! | `reference` | evaluates the rules over the samples that were finally stored |
+//! | `allowance` | the deviations that the reference accepts |
 //! | `checks` | compares the two |
 
+mod allowance;
 mod checks;
 mod cluster;
 mod pager;
@@ -21,6 +24,7 @@ mod process;
 mod reference;
 mod rules;
 mod scenario;
+mod scripts;
 mod senders;
 mod services;
 mod world;
@@ -29,9 +33,11 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
 
 use parking_lot::Mutex;
-use testkit::simulation::{Run, Simulation, format_elapsed};
+use testkit::simulation::{Run, Scripts, Simulation, format_elapsed};
 
+use self::allowance::Allowance;
 use self::scenario::{Fault, Scenario};
+use self::scripts::SCRIPTS;
 use self::world::World;
 
 testkit::replace_getrandom!();
@@ -46,9 +52,8 @@ const SIMULATION: Simulation = Simulation {
     package: "isobar",
     test: "role::node::simulation::no_page_is_lost_or_false",
     seeds: 8,
-    // All but the first have the kinds of fault that the usual seeds lack.
-    regression_seeds: &[300, 18, 114, 242, 10, 35],
-    simulate,
+    regression_seeds: &[],
+    simulate: |seed, dir| simulate(&Scenario::generate(seed), dir),
 };
 
 /// The events of the run in this process, with their times.
@@ -62,16 +67,20 @@ fn format_time(time: i64) -> String {
     format_elapsed(time - START)
 }
 
-fn simulate(seed: u64, dir: &Path) -> Run {
+fn simulate_script(name: &str, dir: &Path) -> Run {
+    let script = SCRIPTS.iter().find(|it| it.name == name);
+    simulate(&script.expect("a script has that name").scenario(), dir)
+}
+
+fn simulate(scenario: &Scenario, dir: &Path) -> Run {
     // The evaluation times of a group derive from the path of its file, which must not vary.
     std::fs::create_dir_all(dir).unwrap();
     std::env::set_current_dir(dir).unwrap();
     query::compute_on_runtime_of_caller();
 
-    let scenario = Scenario::generate(seed);
     note(START, scenario.to_string());
-    let result = World::new(&scenario).run();
-    let result = result.and_then(|history| checks::check_history(&scenario, &history));
+    let result = World::new(scenario).run();
+    let result = result.and_then(|history| checks::check_history(scenario, &history));
 
     let mut timeline = std::mem::take(&mut *TIMELINE.lock());
     timeline.sort_by_key(|(time, _)| *time);
@@ -88,11 +97,16 @@ fn simulate(seed: u64, dir: &Path) -> Run {
 
 #[test]
 fn no_page_is_lost_or_false() {
-    let Some(events) = SIMULATION.run_seeds() else {
+    let scripts = Scripts {
+        names: SCRIPTS.iter().map(|it| it.name).collect(),
+        simulate: simulate_script,
+    };
+    let Some(events) = SIMULATION.run_scripts_and_seeds(&scripts) else {
         return;
     };
-    let faults = Fault::ALL.map(|fault| format!("{fault:?}"));
-    for event in faults.iter().map(String::as_str).chain(checks::EVENTS) {
-        assert!(events.get(event) > Some(&0), "no run had: {event}");
-    }
+    let mut missing = Vec::from(Fault::ALL.map(|fault| format!("{fault:?}")));
+    missing.extend(checks::EVENTS.map(str::to_owned));
+    missing.extend(Allowance::ALL.map(Allowance::event));
+    missing.retain(|event| events.get(event).is_none_or(|count| *count == 0));
+    assert!(missing.is_empty(), "no script had: {missing:?}");
 }

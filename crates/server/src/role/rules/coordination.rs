@@ -25,6 +25,9 @@ pub(super) struct RuleCoordination {
     me: Peer,
     peers: watch::Receiver<Vec<Participant>>,
     records: ReplicatedRecords,
+    /// Every node that was ever live, for the seeded bug `no-takeover`.
+    #[cfg(feature = "seeded_bugs")]
+    known_peers: parking_lot::Mutex<std::collections::BTreeMap<u64, Peer>>,
 }
 
 fn participant_to_peer(participant: &Participant) -> Peer {
@@ -49,6 +52,8 @@ impl RuleCoordination {
             records: ReplicatedRecords::new(coordinator.clone(), PREFIX),
             coordinator,
             outages,
+            #[cfg(feature = "seeded_bugs")]
+            known_peers: Default::default(),
         })
     }
 
@@ -78,6 +83,12 @@ impl ruler::CoordinationStore for RuleCoordination {
     }
 
     fn live_peers(&self) -> Vec<Peer> {
+        #[cfg(feature = "seeded_bugs")]
+        if crate::role::has_seeded_bug("no-takeover") {
+            let (live, mut known) = (self.peers.borrow(), self.known_peers.lock());
+            known.extend(live.iter().map(|it| (it.node.0, participant_to_peer(it))));
+            return known.values().copied().collect();
+        }
         self.peers
             .borrow()
             .iter()

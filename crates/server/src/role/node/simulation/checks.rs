@@ -1,10 +1,12 @@
 //! Compares what Isobar has sent and recorded with the reference.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use model::{Labels, is_stale};
 use testkit::simulation::EventCounts;
 
+use super::allowance::Allowance;
 use super::pager::{Periods, format_alert};
 use super::reference::{
     CATCH_UP_TIMEOUT, Disruption, Effect, FIRST_CHECK, LONGEST_HOLD, RECOVERY_TIME, Reference,
@@ -12,14 +14,21 @@ use super::reference::{
 use super::rules::{GROUP_INTERVAL, WATCHDOG};
 use super::scenario::{Fault, Scenario};
 use super::world::History;
-use super::{MINUTE, SECOND, format_time, note};
+use super::{MINUTE, SECOND, START, format_time, note};
 
 const PAGES: &str = "required pages";
 const PAGES_AFTER_WAIT: &str = "required pages that a wait may delay";
 const FILLED_SAMPLES: &str = "required recorded samples during a fault";
 const BUILT_IN_PAGES: &str = "required built-in pages";
-/// What the usual seeds must have exercised.
-pub(super) const EVENTS: [&str; 4] = [PAGES, PAGES_AFTER_WAIT, FILLED_SAMPLES, BUILT_IN_PAGES];
+const SLOW_PAGES: &str = "required pages and ends with slow disks";
+/// What the scripts must have exercised.
+pub(super) const EVENTS: [&str; 5] = [
+    PAGES,
+    PAGES_AFTER_WAIT,
+    FILLED_SAMPLES,
+    BUILT_IN_PAGES,
+    SLOW_PAGES,
+];
 
 const SENDERS_MISSING: &str = "IsobarSendersMissing";
 /// The time within which the failure of a tier pages, and the watchdog stops.
@@ -31,41 +40,49 @@ const LOOKBACK: i64 = 5 * MINUTE;
 struct Checks<'a> {
     scenario: &'a Scenario,
     history: &'a History,
-    reference: Reference<'a>,
+    reference: &'a Reference<'a>,
+    /// The reference as if disks were never slow, if all of them are at some time.
+    with_fast_disks: Option<&'a Reference<'a>>,
     events: EventCounts,
     violations: Vec<(i64, String)>,
 }
 
 /// Returns the events of a run, or its first violation. All violations are noted in the timeline.
 pub(super) fn check_history(scenario: &Scenario, history: &History) -> Result<EventCounts, String> {
-    let mut checks = Checks {
-        scenario,
-        history,
-        reference: Reference::new(scenario, history, None),
-        events: EventCounts::new(),
-        violations: Vec::new(),
-    };
+    let reference = Reference::new(scenario, history, None);
+    let has_slow_disks = (scenario.faults.iter()).any(|(it, _)| *it == Fault::AllDisksSlow);
+    let with_fast_disks =
+        has_slow_disks.then(|| Reference::new(scenario, history, Some(Fault::AllDisksSlow)));
+    let mut checks = Checks::run(scenario, history, &reference, with_fast_disks.as_ref());
     checks.note_reference();
     checks.note_alert_states();
-    for (receiver, open) in [
-        ("pager", &history.pager),
-        ("external Alertmanager", &history.external),
-    ] {
-        checks.check_no_page_is_lost(receiver, open);
-        checks.check_no_page_is_false(receiver, open);
-    }
-    checks.check_pages_with_slow_disks();
-    checks.check_recorded_series();
-    checks.check_built_in_pages();
-    checks.check_watchdog();
-
     for (time, violation) in &checks.violations {
         note(*time, format!("VIOLATION {violation}"));
     }
-    match checks.violations.iter().min() {
-        Some((time, violation)) => Err(format!("{} {violation}", format_time(*time))),
-        None => Ok(checks.events),
+    if let Some((time, violation)) = checks.violations.iter().min() {
+        return Err(format!("{} {violation}", format_time(*time)));
     }
+
+    for (fault, _) in &scenario.faults {
+        checks.count(&format!("{fault:?}"));
+    }
+    for allowance in Allowance::ALL {
+        if !reference.has_applied(allowance) {
+            continue;
+        }
+        let stricter = reference.without(allowance);
+        let excused =
+            Checks::run(scenario, history, &stricter, with_fast_disks.as_ref()).violations;
+        if let Some((time, first)) = excused.iter().min() {
+            let count = excused.len() as u64;
+            note(
+                *time,
+                format!("    {allowance:?} excuses {count} violations, first: {first}"),
+            );
+            checks.events.insert(allowance.event(), count);
+        }
+    }
+    Ok(checks.events)
 }
 
 fn periods_of<'a>(periods: &'a Periods, labels: &Labels) -> &'a [Range<i64>] {
@@ -76,17 +93,22 @@ fn alert_name(labels: &Labels) -> &str {
     labels.get("alertname").unwrap()
 }
 
-fn is_open(periods: &Periods, name: &str, time: i64) -> bool {
-    let named = periods
-        .iter()
-        .filter(|(labels, _)| alert_name(labels) == name);
-    named
-        .flat_map(|(_, periods)| periods)
-        .any(|it| it.contains(&time))
+/// Returns the periods of all alerts called `name`.
+fn periods_named(periods: &Periods, name: &str) -> Vec<Range<i64>> {
+    let named = periods.iter().filter(|(it, _)| alert_name(it) == name);
+    named.flat_map(|(_, periods)| periods.clone()).collect()
 }
 
-fn seconds(range: Range<i64>) -> impl Iterator<Item = i64> {
-    range.step_by(SECOND as usize)
+/// Returns the first of the times in `range`, a second apart, that none of `periods` contains.
+fn first_uncovered(range: Range<i64>, periods: &[Range<i64>]) -> Option<i64> {
+    let mut time = range.start;
+    while time < range.end {
+        let Some(period) = periods.iter().find(|it| it.contains(&time)) else {
+            return Some(time);
+        };
+        time += (period.end.min(range.end) - time + SECOND - 1) / SECOND * SECOND;
+    }
+    None
 }
 
 /// Returns the built-in alerts that `fault` may cause. It must cause the first if it lasts.
@@ -103,17 +125,45 @@ fn built_in_alerts_of(fault: Fault) -> &'static [&'static str] {
     }
 }
 
-impl Checks<'_> {
+impl<'a> Checks<'a> {
+    fn run(
+        scenario: &'a Scenario,
+        history: &'a History,
+        reference: &'a Reference<'a>,
+        with_fast_disks: Option<&'a Reference<'a>>,
+    ) -> Self {
+        let mut checks = Self {
+            scenario,
+            history,
+            reference,
+            with_fast_disks,
+            events: EventCounts::new(),
+            violations: Vec::new(),
+        };
+        for (receiver, open) in [
+            ("pager", &history.pager),
+            ("external Alertmanager", &history.external),
+        ] {
+            checks.check_no_page_is_lost(receiver, open);
+            checks.check_no_page_is_false(receiver, open);
+        }
+        checks.check_pages_with_slow_disks();
+        checks.check_recorded_series();
+        checks.check_built_in_pages();
+        checks.check_watchdog();
+        checks
+    }
+
     fn count(&mut self, event: &str) {
         *self.events.entry(event.to_owned()).or_default() += 1;
     }
 
-    fn note_reference(&mut self) {
+    fn note_reference(&self) {
         let Reference {
             must_fire,
             may_fire,
             ..
-        } = &self.reference;
+        } = self.reference;
         let external = &self.history.external;
         for (what, all) in [
             ("must fire", must_fire),
@@ -135,7 +185,6 @@ impl Checks<'_> {
                 it.wait_end,
                 format!("    the wait after {:?} must have ended", it.fault),
             );
-            *self.events.entry(format!("{:?}", it.fault)).or_default() += 1;
         }
     }
 
@@ -165,13 +214,14 @@ impl Checks<'_> {
     fn notification_deadline(&self, time: i64) -> i64 {
         let mut deadline = time + self.delivery_time();
         for it in &self.reference.disruptions {
-            // Evaluations go on without scrapers.
-            let from = if it.effect == Effect::Scraping {
-                it.period.end
-            } else {
-                it.period.start
+            let (from, allowance) = match it.effect {
+                Effect::Nothing => continue,
+                Effect::Delay(allowance) => (it.period.start, allowance),
+                // Evaluations go on without scrapers.
+                Effect::Scraping => (it.period.end, Allowance::Wait),
+                Effect::Storing | Effect::Evaluating => (it.period.start, Allowance::Wait),
             };
-            if deadline > from && time < it.wait_end {
+            if deadline > from && time < it.wait_end && self.reference.allows(allowance) {
                 deadline =
                     deadline.max(it.wait_end + self.scenario.rules.interval + self.delivery_time());
             }
@@ -179,30 +229,34 @@ impl Checks<'_> {
         deadline
     }
 
-    /// Whether an alert has expired at the external Alertmanager, because nothing could renew
-    /// it, and no evaluation has confirmed it since.
-    fn has_expired(&self, alert: &Labels, time: i64) -> bool {
-        let (disruptions, open) = (&self.reference.disruptions, &self.history.external);
-        let is_silent = |it: &Disruption| {
+    /// Returns the periods in which an alert may have expired at the external Alertmanager, because
+    /// nothing could renew it, and no evaluation has confirmed it since.
+    fn expired_periods(&self, alert: &Labels) -> Vec<Range<i64>> {
+        let is_silent = |it: &&Disruption| {
             let has_no_notifier = it.fault.stops_all_nodes()
                 || it.fault == Fault::ClockBack
                 || it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
             has_no_notifier && it.period.end - it.period.start > MINUTE
         };
-        disruptions.iter().any(|it| {
+        let silent = self.reference.disruptions.iter().filter(is_silent);
+        let expired = silent.filter_map(|it| {
             let Range { start, end } = it.period;
-            let recovered_at = end + RECOVERY_TIME;
-            let has_expired = !periods_of(open, alert)
+            let has_expired = !periods_of(&self.history.external, alert)
                 .iter()
-                .any(|it| it.contains(&start) && it.contains(&recovered_at));
+                .any(|it| it.contains(&start) && it.contains(&(end + RECOVERY_TIME)));
             let confirmed_at = self.reference.confirmations[alert].range(end..).next();
             let resent_by = confirmed_at.map_or(i64::MAX, |at| self.notification_deadline(*at));
-            is_silent(it) && has_expired && (start..resent_by).contains(&time)
-        })
+            (has_expired && self.reference.allows(Allowance::Expiry)).then_some(start..resent_by)
+        });
+        expired.collect()
     }
 
     fn check_no_page_is_lost(&mut self, receiver: &str, open: &Periods) {
-        for (labels, periods) in self.reference.must_fire.clone() {
+        for (labels, periods) in &self.reference.must_fire {
+            let mut covered = periods_of(open, labels).to_vec();
+            if receiver != "pager" {
+                covered.extend(self.expired_periods(labels));
+            }
             for period in periods {
                 let required =
                     self.notification_deadline(period.start)..period.end.min(self.scenario.end);
@@ -212,15 +266,9 @@ impl Checks<'_> {
                         self.count(PAGES_AFTER_WAIT);
                     }
                 }
-                let is_missing = |time: &i64| {
-                    !periods_of(open, &labels).iter().any(|it| it.contains(time))
-                        && (receiver == "pager" || !self.has_expired(&labels, *time))
-                };
-                if let Some(time) = seconds(required).find(is_missing) {
-                    let text = format!(
-                        "I32 {} is not open at the {receiver}",
-                        format_alert(&labels)
-                    );
+                if let Some(time) = first_uncovered(required, &covered) {
+                    let text =
+                        format!("I32 {} is not open at the {receiver}", format_alert(labels));
                     self.violations.push((time, text));
                 }
             }
@@ -231,31 +279,26 @@ impl Checks<'_> {
         let is_ordinary = |name: &str| name != WATCHDOG && !name.starts_with("Isobar");
         for (labels, periods) in open.iter().filter(|(it, _)| is_ordinary(alert_name(it))) {
             let allowed = periods_of(&self.reference.may_fire, labels);
+            let until_deadlines = Vec::from_iter(
+                allowed
+                    .iter()
+                    .map(|it| it.start..self.notification_deadline(it.end.min(self.scenario.end))),
+            );
             let name = format_alert(labels);
             for period in periods {
                 let is_current = |it: &Range<i64>| {
-                    // The end of an alert that the built-in Alertmanager has accepted may be postponed.
-                    let was_accepted = (self.reference.disruptions.iter()).any(|fault| {
-                        receiver == "pager"
-                            && (it.start..it.start + self.delivery_time())
-                                .contains(&fault.period.start)
-                    });
                     let end = it.end.min(self.scenario.end)
                         + self.scenario.rules.interval
                         + self.delivery_time();
-                    it.start <= period.start && (period.start < end || was_accepted)
-                };
-                let is_outdated = |time: &i64| {
-                    let deadline =
-                        |it: &Range<i64>| self.notification_deadline(it.end.min(self.scenario.end));
-                    !(allowed.iter()).any(|it| (it.start..deadline(it)).contains(time))
+                    (it.start..end).contains(&period.start)
                 };
                 if !allowed.iter().any(is_current) {
                     let text = format!("I32 {name} is a false page at the {receiver}");
                     self.violations.push((period.start, text));
-                } else if let Some(time) =
-                    seconds(period.start..period.end.min(self.scenario.end)).find(is_outdated)
-                {
+                } else if let Some(time) = first_uncovered(
+                    period.start..period.end.min(self.scenario.end),
+                    &until_deadlines,
+                ) {
                     self.violations.push((
                         time,
                         format!("I32 {name} is not resolved at the {receiver}"),
@@ -274,15 +317,19 @@ impl Checks<'_> {
             .iter()
             .filter(|(it, _)| *it == Fault::AllDisksSlow);
         let slow = Vec::from_iter(slow.map(|(_, period)| period.clone()));
-        if slow.is_empty() {
+        let (reference, Some(ideal)) = (self.reference, self.with_fast_disks) else {
             return;
-        }
-        let ideal = Reference::new(self.scenario, self.history, Some(Fault::AllDisksSlow));
+        };
         let is_only_slow = |from: i64| {
             let is_apart = |it: &Disruption| {
-                // Alerts then wait for the gap to be filled, which slow disks prolong up to its limit.
-                let fill_time = i64::from(it.effect != Effect::Routine) * LONGEST_HOLD;
-                it.wait_end + fill_time < from || it.period.start > from + SLOW_DISKS_DELAY
+                let may_be_filling = || {
+                    it.effect.is_outage()
+                        && from <= it.wait_end + LONGEST_HOLD
+                        && reference.allows(Allowance::SlowFill)
+                };
+                it.effect == Effect::Nothing
+                    || it.period.start > from + SLOW_DISKS_DELAY
+                    || it.wait_end < from && !may_be_filling()
             };
             slow.iter()
                 .any(|it| it.contains(&(from + SLOW_DISKS_DELAY)))
@@ -305,7 +352,7 @@ impl Checks<'_> {
                 .filter(is_over)
                 .map(|end| (end, false));
             for (time, fires) in starts.chain(ends).filter(|(time, _)| is_only_slow(*time)) {
-                self.count("required pages and ends with slow disks");
+                self.count(SLOW_PAGES);
                 let time = time + SLOW_DISKS_DELAY;
                 if periods_of(&self.history.pager, labels)
                     .iter()
@@ -322,15 +369,11 @@ impl Checks<'_> {
     }
 
     fn check_recorded_series(&mut self) {
-        for (labels, expected) in self.reference.recorded.clone() {
-            let stored = self
-                .history
-                .stored
-                .get(&labels)
-                .cloned()
-                .unwrap_or_default();
-            for (time, expected) in expected {
-                if !self.reference.prescribes(&labels, time)
+        let (no_samples, mut filled) = (BTreeMap::new(), 0);
+        for (labels, expected) in self.reference.recorded() {
+            let stored = self.history.stored.get(labels).unwrap_or(&no_samples);
+            for (&time, &expected) in expected {
+                if !self.reference.prescribes(labels, time)
                     || self.notification_deadline(time + self.scenario.rules.query_offset)
                         > self.scenario.end
                 {
@@ -345,13 +388,12 @@ impl Checks<'_> {
                     }),
                 };
                 if !is_right {
-                    let (name, job) = (labels.metric_name(), format_alert(&labels));
+                    let (name, job) = (labels.metric_name(), format_alert(labels));
                     let text = format!(
                         "I33 {name} {job} is {:?} instead of {expected}",
                         stored.get(&time)
                     );
                     self.violations.push((time, text));
-                    break;
                 }
                 if self
                     .scenario
@@ -359,10 +401,11 @@ impl Checks<'_> {
                     .iter()
                     .any(|(_, period)| period.contains(&time))
                 {
-                    self.count(FILLED_SAMPLES);
+                    filled += 1;
                 }
             }
         }
+        self.events.insert(FILLED_SAMPLES.to_owned(), filled);
     }
 
     fn check_built_in_pages(&mut self) {
@@ -397,8 +440,7 @@ impl Checks<'_> {
         for it in disruptions {
             let has_no_notifier =
                 it.fault == Fault::StorageAway && self.scenario.topology.len() == 2;
-            let is_unused = it.effect == Effect::Routine
-                && matches!(it.fault, Fault::ScrapersDie | Fault::ScrapersCutOff);
+            let is_unused = it.effect == Effect::Nothing;
             if it.fault_end - it.period.start > PAGE_LIMIT && !has_no_notifier && !is_unused {
                 let name = built_in_alerts_of(it.fault).first();
                 required.extend(name.map(|name| (*name, it.period.start + PAGE_LIMIT)));
@@ -418,7 +460,10 @@ impl Checks<'_> {
         for (name, time) in required {
             self.count(&format!("required pages of {name}"));
             self.count(BUILT_IN_PAGES);
-            if !is_open(pager, name, time) {
+            if !periods_named(pager, name)
+                .iter()
+                .any(|it| it.contains(&time))
+            {
                 self.violations
                     .push((time, format!("I31 {name} has not paged")));
             }
@@ -427,28 +472,31 @@ impl Checks<'_> {
 
     /// The watchdog fires whenever Isobar works, also while rules wait, and stops when it does not.
     fn check_watchdog(&mut self) {
-        let outages = self
-            .reference
-            .disruptions
-            .iter()
-            .filter(|it| it.effect != Effect::Routine);
+        let open = periods_named(&self.history.external, WATCHDOG);
         let restart_time = RECOVERY_TIME + self.scenario.rules.interval + 5 * SECOND;
-        let is_wrong = |time: &i64| {
-            let mut outages = outages.clone();
-            match is_open(&self.history.external, WATCHDOG, *time) {
-                true => outages.any(|it| {
-                    it.fault != Fault::ClockBack
-                        && (it.period.start + PAGE_LIMIT..it.period.end).contains(time)
-                }),
-                false => !outages
-                    .any(|it| (it.period.start..it.period.end + restart_time).contains(time)),
+        let (mut covered, mut wrong) = (open.clone(), Vec::new());
+        for it in (self.reference.disruptions.iter()).filter(|it| it.effect.is_outage()) {
+            let Range { start, end } = it.period;
+            covered.push(start..end);
+            if self.reference.allows(Allowance::OutageEnd) {
+                covered.push(end..end + restart_time);
             }
-        };
-        if let Some(time) = seconds(FIRST_CHECK..self.scenario.end).find(is_wrong) {
-            self.violations.push((
-                time,
-                "I31 the watchdog does not show whether Isobar works".into(),
-            ));
+            if it.fault != Fault::ClockBack {
+                let late =
+                    (open.iter()).map(|it| it.start.max(start + PAGE_LIMIT)..it.end.min(end));
+                wrong.extend(
+                    late.filter(|it| it.end - it.start >= SECOND)
+                        .map(|it| it.start),
+                );
+            }
+        }
+        if self.reference.allows(Allowance::NewCluster) {
+            covered.push(START..FIRST_CHECK);
+        }
+        wrong.extend(first_uncovered(START..self.scenario.end, &covered));
+        for time in wrong {
+            let text = "I31 the watchdog does not show whether Isobar works";
+            self.violations.push((time, text.into()));
         }
     }
 }

@@ -3,15 +3,19 @@
 //!
 //! Nobody outside can know the exact second at which an outage begins or ends. So there are two
 //! answers: when an alert *must* fire, and when it *may*. Far from a fault they are the same.
+//! Each cause of a difference between them is an [`Allowance`].
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::rc::Rc;
 
 use engine::{EvalContext, SampleValue, Value, evaluate_promql_query};
 use model::seam::QueryBudget;
 use model::seam::fake::MemorySource;
 use model::{Labels, METRIC_NAME, StepGrid, TenantId, stale_nan};
 
+use super::allowance::Allowance;
 use super::pager::Periods;
 use super::rules::AlertingRule;
 use super::scenario::{Fault, Scenario};
@@ -25,6 +29,8 @@ pub(super) const FIRST_CHECK: i64 = START + MINUTE;
 const DETECTION_TIME: i64 = 15 * SECOND;
 /// The longest time from the end of a fault until the cluster works.
 pub(super) const RECOVERY_TIME: i64 = 15 * SECOND;
+/// How long the results of a job stay held after its first sample in an outage of the scrapers.
+const HOLD_AFTER_SAMPLE: i64 = 30 * SECOND;
 const SENDER_WAIT: i64 = 75 * SECOND;
 /// The time without progress after which a backlog has arrived.
 const BACKLOG_SILENCE: i64 = 35 * SECOND;
@@ -37,10 +43,19 @@ pub(super) enum Effect {
     Storing,
     Scraping,
     Evaluating,
-    /// Nothing, apart from failovers of a few seconds.
-    Routine,
+    /// Nothing, but work is late for the reason that the allowance names.
+    Delay(Allowance),
+    /// Nothing, because the nodes had no work.
+    Nothing,
 }
 
+impl Effect {
+    pub(super) fn is_outage(self) -> bool {
+        matches!(self, Self::Storing | Self::Scraping | Self::Evaluating)
+    }
+}
+
+#[derive(Clone)]
 pub(super) struct Disruption {
     pub(super) fault: Fault,
     pub(super) effect: Effect,
@@ -59,7 +74,7 @@ pub(super) struct Disruption {
 }
 
 /// Whether an evaluation takes place.
-#[derive(Clone, Copy, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Evaluation {
     Certain,
     /// It may be skipped, or lack the newest samples.
@@ -73,37 +88,50 @@ enum Bound {
     May,
 }
 
+/// The results of the rules' expressions.
+#[derive(Default)]
+struct Results {
+    recorded: Samples,
+    /// The index of the rule of each alert, and the times at which its condition is true.
+    conditions: BTreeMap<Labels, (usize, BTreeSet<i64>)>,
+}
+
 pub(super) struct Reference<'a> {
     scenario: &'a Scenario,
+    /// The allowance that this reference does not make.
+    denied: Option<Allowance>,
+    /// Whether each allowance has applied so far.
+    applied: [Cell<bool>; Allowance::ALL.len()],
+    results: Rc<Results>,
     pub(super) disruptions: Vec<Disruption>,
-    pub(super) recorded: Samples,
     pub(super) must_fire: Periods,
     pub(super) may_fire: Periods,
     /// The times of the punctual evaluations that certainly find the condition of each alert true.
     pub(super) confirmations: BTreeMap<Labels, BTreeSet<i64>>,
 }
 
+fn effect_of(fault: Fault, scenario: &Scenario) -> Effect {
+    match fault {
+        Fault::RollingRestart
+        | Fault::CrashOne
+        | Fault::OneWrongClock
+        | Fault::OneSlowDisk
+        | Fault::OneHungDisk => Effect::Delay(Allowance::Failover),
+        Fault::AllDisksSlow => Effect::Delay(Allowance::SlowDisks),
+        Fault::ScrapersDie | Fault::ScrapersCutOff if scenario.has(Transport::Scrape) => {
+            Effect::Scraping
+        }
+        Fault::ScrapersDie | Fault::ScrapersCutOff => Effect::Nothing,
+        Fault::RuleNodeDies => Effect::Evaluating,
+        _ => Effect::Storing,
+    }
+}
+
 fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
-    let has_senders = scenario.services.len() > 1 || scenario.topology.len() > 1;
-    let disruption = |(fault, period): &(Fault, Range<i64>)| {
-        let effect = match fault {
-            Fault::RollingRestart | Fault::CrashOne | Fault::OneWrongClock => Effect::Routine,
-            Fault::OneSlowDisk | Fault::OneHungDisk | Fault::AllDisksSlow => Effect::Routine,
-            Fault::ScrapersDie | Fault::ScrapersCutOff if !scenario.has(Transport::Scrape) => {
-                Effect::Routine
-            }
-            Fault::ScrapersDie | Fault::ScrapersCutOff => Effect::Scraping,
-            Fault::RuleNodeDies => Effect::Evaluating,
-            _ => Effect::Storing,
-        };
-        let fault_end = period.end;
-        let period = &match fault {
-            // The others take over, and the node's return disturbs nothing.
-            Fault::OneSlowDisk | Fault::OneHungDisk | Fault::CrashOne | Fault::OneWrongClock => {
-                period.start..period.start + DETECTION_TIME
-            }
-            _ => period.clone(),
-        };
+    let has_senders = scenario.topology.len() > 1
+        || (scenario.services.iter()).any(|it| it.transport != Transport::Scrape);
+    let disruption = |fault: Fault, period: Range<i64>, fault_end: i64| {
+        let effect = effect_of(fault, scenario);
         let recovered_at = period.end + RECOVERY_TIME;
         let mut wait_end = recovered_at;
         let interrupts_samples = matches!(effect, Effect::Storing | Effect::Scraping);
@@ -126,7 +154,7 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
             wait_end = wait_end.max(recovered_at + first_scrape + scenario.rules.query_offset);
         }
         Disruption {
-            fault: *fault,
+            fault,
             effect,
             period: period.clone(),
             fault_end,
@@ -136,7 +164,21 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
             timeout: period.end + CATCH_UP_TIMEOUT,
         }
     };
-    let mut disruptions = Vec::from_iter(scenario.faults.iter().map(disruption));
+    let mut disruptions = Vec::new();
+    for (fault, period) in &scenario.faults {
+        let periods = match (fault, effect_of(*fault, scenario)) {
+            (Fault::RollingRestart, _) => {
+                let restarts = history.restarts.iter().cloned();
+                Vec::from_iter(restarts.filter(|it| period.contains(&it.start)))
+            }
+            // The others take over, and the node's return disturbs nothing.
+            (_, Effect::Delay(Allowance::Failover)) => {
+                Vec::from_iter(std::iter::once(period.start..period.start + DETECTION_TIME))
+            }
+            _ => vec![period.clone()],
+        };
+        disruptions.extend((periods.into_iter()).map(|it| disruption(*fault, it, period.end)));
+    }
     // The timeout counts only the time in which senders can deliver.
     for index in 0..disruptions.len() {
         let mut deadline = disruptions[index].period.end + RECOVERY_TIME + CATCH_UP_TIMEOUT;
@@ -154,6 +196,7 @@ fn find_disruptions(scenario: &Scenario, history: &History) -> Vec<Disruption> {
         }
         if let [it, next, ..] = &mut disruptions[index..]
             && next.period.start < it.wait_end
+            && it.effect != Effect::Delay(Allowance::Failover)
         {
             next.since = it.since;
         }
@@ -184,30 +227,66 @@ impl<'a> Reference<'a> {
     pub(super) fn new(scenario: &'a Scenario, history: &History, ignored: Option<Fault>) -> Self {
         let mut disruptions = find_disruptions(scenario, history);
         disruptions.retain(|it| Some(it.fault) != ignored);
-        let mut reference = Self {
-            scenario,
-            disruptions,
-            recorded: Samples::new(),
-            must_fire: Periods::new(),
-            may_fire: Periods::new(),
-            confirmations: BTreeMap::new(),
-        };
-        let mut source = MemorySource::new();
+        let mut reference = Self::without_alerts(scenario, disruptions, None);
+        let (mut source, mut results) = (MemorySource::new(), Results::default());
         for (labels, samples) in &history.stored {
             if !labels.metric_name().contains(':') {
                 (samples.iter()).for_each(|(time, value)| source.push(labels, *time, *value));
             }
         }
         for (name, expr) in &scenario.rules.records {
-            reference.record(name, &parse(expr), &history.stored, &mut source);
+            let recorded = reference.record(name, &parse(expr), &history.stored, &mut source);
+            results.recorded.extend(recorded);
         }
-        for rule in &scenario.rules.alerts {
-            reference.alert(rule, &source);
+        for (index, rule) in scenario.rules.alerts.iter().enumerate() {
+            let conditions = reference.evaluate_condition(rule, &source).into_iter();
+            (results.conditions).extend(conditions.map(|(labels, times)| (labels, (index, times))));
         }
+        reference.follow_alerts(Rc::new(results));
         reference
     }
 
-    pub(super) fn times_from(&self, first: i64) -> impl Iterator<Item = i64> + use<> {
+    /// Returns the reference that does not make `allowance`.
+    pub(super) fn without(&self, allowance: Allowance) -> Self {
+        let disruptions = self.disruptions.clone();
+        let mut reference = Self::without_alerts(self.scenario, disruptions, Some(allowance));
+        reference.follow_alerts(Rc::clone(&self.results));
+        reference
+    }
+
+    fn without_alerts(
+        scenario: &'a Scenario,
+        disruptions: Vec<Disruption>,
+        denied: Option<Allowance>,
+    ) -> Self {
+        Self {
+            scenario,
+            denied,
+            applied: Default::default(),
+            results: Rc::default(),
+            disruptions,
+            must_fire: Periods::new(),
+            may_fire: Periods::new(),
+            confirmations: BTreeMap::new(),
+        }
+    }
+
+    /// Whether `allowance` is made. Callers ask only once its cause and its time are given.
+    pub(super) fn allows(&self, allowance: Allowance) -> bool {
+        self.applied[allowance as usize].set(true);
+        self.denied != Some(allowance)
+    }
+
+    pub(super) fn has_applied(&self, allowance: Allowance) -> bool {
+        self.applied[allowance as usize].get()
+    }
+
+    /// Returns what the recording rules yield at each time, whether or not it is prescribed.
+    pub(super) fn recorded(&self) -> &Samples {
+        &self.results.recorded
+    }
+
+    fn times_from(&self, first: i64) -> impl Iterator<Item = i64> + use<> {
         (first..self.scenario.end).step_by(self.scenario.rules.interval as usize)
     }
 
@@ -217,187 +296,234 @@ impl<'a> Reference<'a> {
 
     /// Whether the recorded sample of `series` at `time` is prescribed.
     pub(super) fn prescribes(&self, series: &Labels, time: i64) -> bool {
-        let transport = self.transport_of(series);
         let is_free = |it: &Disruption| {
             let Range { start, end } = it.period;
-            let is_near =
-                |edge: i64| (edge - DETECTION_TIME..edge + DETECTION_TIME).contains(&time);
             let is_during = (start - DETECTION_TIME..end + RECOVERY_TIME).contains(&time);
-            // Only the last six hours of the evaluations that did not run are filled.
-            let unfilled = it.since - DETECTION_TIME - self.scenario.rules.query_offset
-                ..it.wait_end - 6 * HOUR + 2 * CATCH_UP_TIMEOUT;
             match it.effect {
-                // A sender that backs off after a failover is late, and nothing waits for it.
-                Effect::Routine => is_during,
-                Effect::Evaluating => false,
-                _ if unfilled.contains(&time) => true,
-                _ if is_near(start) => true,
-                // An outage too short to be noticed is like a failover.
-                _ if end - start < DETECTION_TIME => is_during,
-                _ => is_during && !transport.is_some_and(Transport::is_lossless),
+                // A sender that backs off is late, and nothing waits for it.
+                Effect::Delay(allowance) => is_during && self.allows(allowance),
+                Effect::Evaluating | Effect::Nothing => false,
+                Effect::Storing | Effect::Scraping => {
+                    let unfilled = it.since - DETECTION_TIME - self.scenario.rules.query_offset
+                        ..it.wait_end - 6 * HOUR + 2 * CATCH_UP_TIMEOUT;
+                    // An outage too short to be noticed is like a failover.
+                    let is_unnoticed =
+                        time < start + DETECTION_TIME || end - start < DETECTION_TIME;
+                    let is_lossy = || {
+                        !self
+                            .transport_of(series)
+                            .is_some_and(Transport::is_lossless)
+                    };
+                    unfilled.contains(&time) && self.allows(Allowance::LongGap)
+                        || is_during && is_unnoticed && self.allows(Allowance::OutageStart)
+                        || is_during
+                            && !is_unnoticed
+                            && is_lossy()
+                            && self.allows(Allowance::LostSamples)
+                }
             }
         };
-        time > FIRST_CHECK && !self.disruptions.iter().any(is_free)
+        let is_new = time <= FIRST_CHECK && self.allows(Allowance::NewCluster);
+        !is_new && !self.disruptions.iter().any(is_free)
     }
 
-    /// Records the series of a rule. Where nothing is prescribed, it adopts what Isobar has stored.
+    /// Returns the series of a rule, and adds them to `source` for the rules that read them. Where
+    /// nothing is prescribed, those read what Isobar has stored.
     fn record(
-        &mut self,
+        &self,
         name: &str,
         expr: &promql::Expr,
         stored: &Samples,
         source: &mut MemorySource,
-    ) {
-        let is_own = |labels: &&Labels| labels.metric_name() == name;
-        let mut all_series = BTreeSet::from_iter(stored.keys().filter(is_own).cloned());
+    ) -> Samples {
+        let own = stored.keys().filter(|it| it.metric_name() == name);
+        let mut recorded = Samples::from_iter(own.map(|it| (it.clone(), BTreeMap::new())));
         let rules = &self.scenario.rules;
         for time in self.times_from(rules.first_recording_at - rules.query_offset) {
             let result = evaluate(source, expr, time);
-            all_series.extend(result.keys().map(|it| it.with_label(METRIC_NAME, name)));
-            for labels in &all_series {
+            for labels in result.keys() {
+                (recorded.entry(labels.with_label(METRIC_NAME, name))).or_default();
+            }
+            for (labels, samples) in &mut recorded {
+                let ideal = result.get(&labels.without_label(METRIC_NAME));
+                let ideal = ideal.copied().unwrap_or_else(stale_nan);
+                samples.insert(time, ideal);
                 let value = match self.prescribes(labels, time) {
-                    true => Some(
-                        *result
-                            .get(&labels.without_label(METRIC_NAME))
-                            .unwrap_or(&stale_nan()),
-                    ),
+                    true => Some(ideal),
                     false => stored.get(labels).and_then(|it| it.get(&time)).copied(),
                 };
                 if let Some(value) = value {
                     source.push(labels, time, value);
-                    self.recorded
-                        .entry(labels.clone())
-                        .or_default()
-                        .insert(time, value);
                 }
             }
         }
+        recorded
     }
 
-    fn classify_evaluation(&self, alert: &Labels, time: i64) -> Evaluation {
-        let is_scraped = self.transport_of(alert) == Some(Transport::Scrape);
-        let offset = self.scenario.rules.query_offset;
-        let mut evaluation = match time - offset < FIRST_CHECK {
-            true => Evaluation::Uncertain,
-            false => Evaluation::Certain,
-        };
-        for (index, it) in self.disruptions.iter().enumerate() {
-            // What counts for a gap is the time that an evaluation reads.
-            let (offset, first_scrape) = match it.leaves_gap {
-                true => (offset, self.scenario.scrape_interval),
-                false => (0, 0),
-            };
-            let (start, end) = (it.period.start + offset, it.period.end + offset);
-            let mut uncertain = start - 3 * SECOND..end + RECOVERY_TIME + first_scrape + 5 * SECOND;
-            let mut skipped = start + DETECTION_TIME..end;
-            if end - start > MINUTE && it.effect != Effect::Scraping {
-                skipped.end += first_scrape;
-            }
-            // The buffered scrapes of nodes that were cut off may arrive in time for their evaluations.
-            let is_buffered = it.fault == Fault::ScrapersCutOff;
-            if it.effect == Effect::Routine
-                || it.effect == Effect::Scraping && !is_scraped
-                || is_buffered
-            {
-                skipped = 0..0;
-            }
-            if it.effect == Effect::Scraping && !is_scraped {
-                // A received job is known to be unaffected from its next sample on.
-                uncertain.end = uncertain.end.min(start + DETECTION_TIME + 35 * SECOND);
-            }
-            if let Some(next) = self.disruptions.get(index + 1)
-                && next.period.start < it.wait_end
-            {
-                // The evaluations that were postponed may be lost with their node.
-                uncertain = uncertain.start - offset..uncertain.end.max(next.period.start);
-                // A clock that is set back before the end of the outage hides when that was.
-                if next.fault == Fault::ClockBack && !it.fault.stops_all_nodes() {
-                    skipped = 0..0;
-                }
-            }
-            if skipped.contains(&time) {
-                return Evaluation::Skipped;
-            } else if uncertain.contains(&time) {
-                evaluation = Evaluation::Uncertain;
-            }
+    fn classify_evaluation(&self, transport: Option<Transport>, time: i64) -> Evaluation {
+        let mut evaluation = Evaluation::Certain;
+        if self.reads_new_cluster(time) {
+            evaluation = Evaluation::Uncertain;
+        }
+        for index in 0..self.disruptions.len() {
+            evaluation = evaluation.max(self.classify_in_disruption(index, transport, time));
         }
         evaluation
+    }
+
+    fn reads_new_cluster(&self, time: i64) -> bool {
+        time - self.scenario.rules.query_offset < FIRST_CHECK && self.allows(Allowance::NewCluster)
+    }
+
+    fn classify_in_disruption(
+        &self,
+        index: usize,
+        transport: Option<Transport>,
+        time: i64,
+    ) -> Evaluation {
+        let it = &self.disruptions[index];
+        // What counts for a gap is the time that an evaluation reads.
+        let (offset, first_scrape) = match it.leaves_gap {
+            true => (
+                self.scenario.rules.query_offset,
+                self.scenario.scrape_interval,
+            ),
+            false => (0, 0),
+        };
+        let (start, end) = (it.period.start + offset, it.period.end + offset);
+        let mut affected = start - 3 * SECOND..end + RECOVERY_TIME + first_scrape + 5 * SECOND;
+        let mut skipped = start + DETECTION_TIME..end;
+        if end - start > MINUTE && it.effect != Effect::Scraping {
+            skipped.end += first_scrape;
+        }
+        if it.effect == Effect::Scraping && transport != Some(Transport::Scrape) {
+            // A received job is known to be unaffected from its next sample on.
+            let next_sample = start + DETECTION_TIME + 35 * SECOND;
+            affected.end = affected.end.min(next_sample + HOLD_AFTER_SAMPLE);
+            skipped = affected.end..affected.end;
+        }
+        let uncertain_by = |allowance, otherwise| match self.allows(allowance) {
+            true => Evaluation::Uncertain,
+            false => otherwise,
+        };
+
+        match it.effect {
+            Effect::Nothing => Evaluation::Certain,
+            Effect::Delay(allowance) if affected.contains(&time) => {
+                uncertain_by(allowance, Evaluation::Certain)
+            }
+            Effect::Delay(_) => Evaluation::Certain,
+            _ if skipped.contains(&time) => {
+                let is_set_back = self.disruptions.get(index + 1).is_some_and(|next| {
+                    next.fault == Fault::ClockBack && next.period.start < it.wait_end
+                });
+                if it.fault == Fault::ScrapersCutOff {
+                    uncertain_by(Allowance::BufferedScrapes, Evaluation::Skipped)
+                } else if is_set_back && !it.fault.stops_all_nodes() {
+                    uncertain_by(Allowance::HiddenRecovery, Evaluation::Skipped)
+                } else {
+                    Evaluation::Skipped
+                }
+            }
+            _ if affected.contains(&time) && time < skipped.start => {
+                let is_skipped = !skipped.is_empty() && time >= start;
+                let ideal = if is_skipped {
+                    Evaluation::Skipped
+                } else {
+                    Evaluation::Certain
+                };
+                uncertain_by(Allowance::OutageStart, ideal)
+            }
+            _ if affected.contains(&time) => {
+                uncertain_by(Allowance::OutageEnd, Evaluation::Certain)
+            }
+            _ => Evaluation::Certain,
+        }
     }
 
     /// Whether an alert cannot resolve at `time`, because of a gap in the scrapes.
     fn is_held(&self, alert: &Labels, time: i64, fired_at: i64, bound: Bound) -> bool {
         let is_otlp = self.transport_of(alert) == Some(Transport::Otlp);
-        let time = time - self.scenario.rules.query_offset;
-        let intervals = 2 * self
-            .scenario
-            .scrape_interval
-            .max(self.scenario.rules.interval);
-        self.disruptions.iter().any(|it| {
+        let rules = &self.scenario.rules;
+        let time = time - rules.query_offset;
+        let intervals = 2 * self.scenario.scrape_interval.max(rules.interval);
+        let hold = |length: i64| LONGEST_HOLD.min(length + intervals);
+        let mut gaps = self.disruptions.iter().filter(|it| it.leaves_gap);
+        gaps.any(|it| {
             let Range { start, end } = it.period;
-            let (length, end) = match bound {
-                Bound::Must => (end - start - DETECTION_TIME, end),
-                // A crash leaves no record of its time. The last evaluation stands in for it.
-                Bound::May => (
-                    end - it.since + 2 * RECOVERY_TIME + self.scenario.rules.interval,
-                    end + RECOVERY_TIME,
-                ),
-            };
-            let from = match bound {
-                Bound::Must => it.period.end + RECOVERY_TIME,
-                // Series that end without staleness markers look like those of the scrapers.
-                Bound::May if it.effect == Effect::Scraping && is_otlp => it.period.start,
-                Bound::May => it.period.end,
-            };
+            let shortest = end - start - DETECTION_TIME;
             // An alert that has paged nobody yet is not held.
-            let has_paged = bound == Bound::May || fired_at < it.period.start - DETECTION_TIME;
-            it.leaves_gap
-                && has_paged
-                && length > 0
-                && (from..end + LONGEST_HOLD.min(length + intervals)).contains(&time)
+            let must_be_held = fired_at < start - DETECTION_TIME
+                && shortest > 0
+                && (end + RECOVERY_TIME..end + hold(shortest)).contains(&time);
+            if must_be_held || bound == Bound::Must {
+                return must_be_held;
+            }
+            // A crash leaves no record of its time. The last evaluation stands in for it.
+            let longest = end - it.since + 2 * RECOVERY_TIME + rules.interval;
+            if it.effect == Effect::Scraping && is_otlp && it.period.contains(&time) {
+                return self.allows(Allowance::UnmarkedSeries);
+            }
+            (end..end + RECOVERY_TIME + hold(longest)).contains(&time)
+                && self.allows(Allowance::HoldLength)
         })
     }
 
-    /// Whether pending alerts may have started again at `time`, as after a long stop of Prometheus.
     fn may_forget_pending_alerts(&self, time: i64) -> bool {
         self.disruptions.iter().any(|it| {
-            it.period.end - it.since > 4 * MINUTE
+            it.effect != Effect::Nothing
+                && it.period.end - it.since > 4 * MINUTE
                 && (it.since..it.period.end + RECOVERY_TIME).contains(&time)
+                && self.allows(Allowance::ForgottenPending)
         })
     }
 
-    fn alert(&mut self, rule: &AlertingRule, source: &MemorySource) {
+    /// Returns the times at which the condition of each alert of `rule` is true.
+    fn evaluate_condition(
+        &self,
+        rule: &AlertingRule,
+        source: &MemorySource,
+    ) -> BTreeMap<Labels, BTreeSet<i64>> {
         let (expr, offset) = (parse(&rule.expr), self.scenario.rules.query_offset);
         let mut true_at = BTreeMap::<Labels, BTreeSet<i64>>::new();
+        // An alert for absent series may fire in a new cluster, even if it never has to.
+        for labels in evaluate(source, &expr, START - HOUR).into_keys() {
+            true_at.insert(labels.with_label("alertname", rule.name), BTreeSet::new());
+        }
         for time in self.times_from(self.scenario.rules.first_alerting_at) {
             for labels in evaluate(source, &expr, time - offset).into_keys() {
                 let labels = labels.with_label("alertname", rule.name);
                 true_at.entry(labels).or_default().insert(time);
             }
         }
-        if rule.name == "Absent" {
-            // The first evaluation of a new cluster may precede its first sample.
-            let labels = evaluate(source, &expr, START - HOUR)
-                .into_keys()
-                .next()
-                .unwrap();
-            let times = true_at
-                .entry(labels.with_label("alertname", rule.name))
-                .or_default();
-            let first = self.times_from(self.scenario.rules.first_alerting_at);
-            times.extend(first.take_while(|time| time - offset < FIRST_CHECK));
-        }
-        for (labels, mut true_at) in true_at {
-            let [must, may] =
-                [Bound::Must, Bound::May].map(|it| self.follow_alert(rule, &labels, &true_at, it));
-            true_at.retain(|time| {
-                let is_postponed = |it: &Disruption| (it.period.start..it.wait_end).contains(time);
-                self.classify_evaluation(&labels, *time) == Evaluation::Certain
+        true_at
+    }
+
+    fn follow_alerts(&mut self, results: Rc<Results>) {
+        // The evaluations are the same for all alerts of a job.
+        let mut by_job = BTreeMap::<_, BTreeMap<i64, Evaluation>>::new();
+        for (labels, (rule, true_at)) in &results.conditions {
+            let evaluations = &*by_job.entry(labels.get("job")).or_insert_with(|| {
+                let transport = self.transport_of(labels);
+                let times = self.times_from(self.scenario.rules.first_alerting_at);
+                (times.map(|time| (time, self.classify_evaluation(transport, time)))).collect()
+            });
+            let rule = &self.scenario.rules.alerts[*rule];
+            let [must, may] = [Bound::Must, Bound::May]
+                .map(|bound| self.follow_alert(rule, labels, true_at, evaluations, bound));
+            let confirmations = true_at.iter().copied().filter(|time| {
+                let is_postponed = |it: &Disruption| {
+                    it.effect != Effect::Nothing && (it.period.start..it.wait_end).contains(time)
+                };
+                evaluations[time] == Evaluation::Certain
                     && !self.disruptions.iter().any(is_postponed)
             });
-            self.confirmations.insert(labels.clone(), true_at);
+            let confirmations = confirmations.collect();
+            self.confirmations.insert(labels.clone(), confirmations);
             self.must_fire.insert(labels.clone(), must);
-            self.may_fire.insert(labels, may);
+            self.may_fire.insert(labels.clone(), may);
         }
+        self.results = results;
     }
 
     /// Returns the periods in which an alert fires, whose condition is true at the times `true_at`.
@@ -406,14 +532,20 @@ impl<'a> Reference<'a> {
         rule: &AlertingRule,
         labels: &Labels,
         true_at: &BTreeSet<i64>,
+        evaluations: &BTreeMap<i64, Evaluation>,
         bound: Bound,
     ) -> Vec<Range<i64>> {
         let interval = self.scenario.rules.interval;
         let mut periods = Vec::<Range<i64>>::new();
         let (mut pending_for, mut false_since) = (None, None);
-        for time in self.times_from(self.scenario.rules.first_alerting_at) {
-            let evaluation = self.classify_evaluation(labels, time);
-            let recent = [time, time - interval].map(|time| true_at.contains(&time));
+        let first = self.scenario.rules.first_alerting_at;
+        let is_absent = rule.name == "Absent";
+        let is_true = |time: i64| {
+            // The first evaluations of a new cluster may precede its first sample.
+            true_at.contains(&time) || is_absent && time >= first && self.reads_new_cluster(time)
+        };
+        for (&time, &evaluation) in evaluations {
+            let recent = [is_true(time), is_true(time - interval)];
             // `None` leaves the alert as it is.
             let condition = match (evaluation, bound) {
                 (Evaluation::Certain, _) => Some(recent[0]),
@@ -421,7 +553,8 @@ impl<'a> Reference<'a> {
                 (Evaluation::Uncertain, Bound::Must) => recent.contains(&false).then_some(false),
                 (Evaluation::Skipped, _) => None,
             };
-            if bound == Bound::Must && self.may_forget_pending_alerts(time) {
+            if bound == Bound::Must && pending_for.is_some() && self.may_forget_pending_alerts(time)
+            {
                 pending_for = None;
             }
             let firing = periods.last_mut().filter(|it| it.end == i64::MAX);

@@ -114,11 +114,21 @@ impl RuleGroups {
         transport.is_lossless() || transport == Transport::Scrape || job == "mail"
     }
 
-    pub(super) fn random_time_between_evaluations(&self, random: &mut Random) -> i64 {
+    fn is_between_evaluations(&self, time: i64) -> bool {
         let evaluations = [self.first_recording_at, self.first_alerting_at];
+        evaluations.iter().all(|it| is_stored_before(time, *it))
+    }
+
+    pub(super) fn random_time_between_evaluations(&self, random: &mut Random) -> i64 {
         let mut times = std::iter::repeat_with(|| START + random.in_range(0..PERIOD));
-        let is_between = |time: &i64| evaluations.iter().all(|it| is_stored_before(*time, *it));
-        times.find(is_between).unwrap()
+        times.find(|it| self.is_between_evaluations(*it)).unwrap()
+    }
+
+    /// Returns the time of a first sample that is only just stored before the recording rules run.
+    pub(super) fn last_time_before_evaluations(&self) -> i64 {
+        let times = (1..).map(|step| self.first_recording_at - step * 100);
+        let mut times = times.map(|time| START + (time - START).rem_euclid(PERIOD));
+        times.find(|it| self.is_between_evaluations(*it)).unwrap()
     }
 }
 

@@ -11,24 +11,31 @@ use super::services::{Service, Transport};
 use super::{HOUR, MINUTE, SECOND, START};
 
 const ALL_ROLES: &str = "store,scrape,rule,alert";
-/// The roles of the nodes in each installation. Single nodes are the most common. The largest
-/// come early, so that the seeds of a short run end at about the same time.
-const TOPOLOGIES: [&[&str]; 8] = [
-    &[ALL_ROLES],
-    &[
-        "store,alert",
-        "store,alert",
-        "store,alert",
-        "scrape",
-        "scrape",
-        "rule,alert",
-    ],
-    &[ALL_ROLES; 3],
-    &["store,alert", "scrape", "rule,alert"],
-    &["store,rule,alert", "scrape"],
-    &[ALL_ROLES],
-    &[ALL_ROLES],
-    &[ALL_ROLES],
+/// The roles of the nodes of an installation.
+pub(super) type Topology = &'static [&'static str];
+pub(super) const ONE_NODE: Topology = &[ALL_ROLES];
+pub(super) const THREE_NODES: Topology = &[ALL_ROLES; 3];
+pub(super) const SEPARATE_SCRAPER: Topology = &["store,rule,alert", "scrape"];
+pub(super) const THREE_TIERS: Topology = &["store,alert", "scrape", "rule,alert"];
+const REPLICATED_TIERS: Topology = &[
+    "store,alert",
+    "store,alert",
+    "store,alert",
+    "scrape",
+    "scrape",
+    "rule,alert",
+];
+/// Single nodes are the most common. The largest installations come early, so that the seeds of a
+/// short run end at about the same time.
+const TOPOLOGIES: [Topology; 8] = [
+    ONE_NODE,
+    REPLICATED_TIERS,
+    THREE_NODES,
+    THREE_TIERS,
+    SEPARATE_SCRAPER,
+    ONE_NODE,
+    ONE_NODE,
+    ONE_NODE,
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -127,8 +134,9 @@ impl Fault {
 }
 
 pub(super) struct Scenario {
-    pub(super) seed: u64,
-    pub(super) topology: &'static [&'static str],
+    /// The seed of the choices that are made during the run. A script has none.
+    pub(super) seed: Option<u64>,
+    pub(super) topology: Topology,
     pub(super) scrape_interval: i64,
     pub(super) groups_by_alertname: bool,
     pub(super) rules: RuleGroups,
@@ -184,7 +192,7 @@ impl Scenario {
             Service::generate(job, transport, scrape_interval, &rules, &periods, random)
         });
         Self {
-            seed,
+            seed: Some(seed),
             topology,
             scrape_interval,
             services: services.collect(),

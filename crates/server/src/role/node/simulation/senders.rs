@@ -25,7 +25,8 @@ struct Scrape {
 
 pub(super) struct Sender<'a> {
     pub(super) service: &'a Service,
-    random: Random,
+    /// The senders of a script have no jitter, and a fixed pace.
+    random: Option<Random>,
     counters: Counters,
     next_sample_at: i64,
     /// The series of the previous scrape, which get staleness markers when they end.
@@ -44,10 +45,10 @@ pub(super) struct Sender<'a> {
 }
 
 impl<'a> Sender<'a> {
-    pub(super) fn new(service: &'a Service, seed: u64) -> Self {
+    pub(super) fn new(service: &'a Service, seed: Option<u64>) -> Self {
         Self {
             service,
-            random: Random::new(seed),
+            random: seed.map(Random::new),
             counters: Counters::new(),
             next_sample_at: service.first_sample_at,
             series: BTreeSet::new(),
@@ -180,7 +181,8 @@ impl<'a> Sender<'a> {
             _ => (100, 5 * SECOND),
         };
         self.backoff = (2 * self.backoff).clamp(shortest, longest);
-        self.next_request_at = now() + self.backoff + self.random.in_range(0..self.backoff / 10);
+        let jitter = (self.random.as_mut()).map_or(0, |it| it.in_range(0..self.backoff / 10));
+        self.next_request_at = now() + self.backoff + jitter;
         if self.backlogs.last().is_none_or(|it| it.end < i64::MAX) {
             self.backlogs.push(now()..i64::MAX);
         }
@@ -189,7 +191,11 @@ impl<'a> Sender<'a> {
             it if it.is_slow() => 1.0 + (backlog / (13 * MINUTE) as f64).max(0.4),
             Transport::Scrape => 1000.0,
             // The backlog takes up to three minutes.
-            _ => 3.0 + backlog / self.random.in_range(SECOND..3 * MINUTE) as f64,
+            _ => {
+                let random = self.random.as_mut();
+                3.0 + backlog
+                    / random.map_or(10 * SECOND, |it| it.in_range(SECOND..3 * MINUTE)) as f64
+            }
         };
     }
 }

@@ -39,7 +39,7 @@ impl Transport {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Incident {
+pub(super) enum Incident {
     /// Half of the requests fail.
     Errors,
     /// One pod does not respond.
@@ -91,6 +91,28 @@ impl Service {
             }
         }
         service
+    }
+
+    /// Creates a service with two pods and the given `incidents`.
+    pub(super) fn with_incidents(
+        job: &'static str,
+        transport: Transport,
+        interval: i64,
+        rules: &RuleGroups,
+        incidents: Vec<(Incident, Range<i64>)>,
+    ) -> Self {
+        for (kind, period) in &incidents {
+            let end = format_time(period.end);
+            note(period.start, format!("{job}: {kind:?} until {end}"));
+        }
+        Self {
+            job,
+            transport,
+            interval,
+            first_sample_at: rules.last_time_before_evaluations(),
+            pods: [(START, 0..2)].into(),
+            incidents,
+        }
     }
 
     fn add_events_around(&mut self, fault: &Range<i64>, random: &mut Random) {

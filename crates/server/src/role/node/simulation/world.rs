@@ -31,11 +31,15 @@ pub(super) struct History {
     pub(super) external: Periods,
     /// The periods in which a sender had a backlog.
     pub(super) backlogs: Vec<(Transport, Range<i64>)>,
+    /// The periods from the stop of a node in a rolling restart until its start.
+    pub(super) restarts: Vec<Range<i64>>,
 }
 
 pub(super) struct World<'a> {
     scenario: &'a Scenario,
-    random: Random,
+    /// A script leaves nothing to chance.
+    random: Option<Random>,
+    restarts: Vec<Range<i64>>,
     cluster: Cluster,
     senders: Vec<Sender<'a>>,
     receivers: Arc<Receivers>,
@@ -44,13 +48,15 @@ pub(super) struct World<'a> {
 impl<'a> World<'a> {
     pub(super) fn new(scenario: &'a Scenario) -> Self {
         rules::write_config_files(scenario);
-        let mut random = Random::new(scenario.seed + 1);
-        let senders = (scenario.services.iter()).map(|it| Sender::new(it, random.next_u64()));
+        let mut random = scenario.seed.map(|seed| Random::new(seed + 1));
+        let senders = (scenario.services.iter())
+            .map(|it| Sender::new(it, random.as_mut().map(Random::next_u64)));
         let receivers = Arc::<Receivers>::default();
         Self {
             scenario,
             senders: senders.collect(),
             random,
+            restarts: Vec::new(),
             cluster: Cluster::new(scenario.topology, Arc::clone(&receivers)),
             receivers,
         }
@@ -58,10 +64,10 @@ impl<'a> World<'a> {
 
     pub(super) fn run(mut self) -> Result<History, String> {
         self.start_missing_nodes();
-        for (fault, period) in &self.scenario.faults {
+        for (number, (fault, period)) in self.scenario.faults.iter().enumerate() {
             self.run_until(period.start);
             note(now(), format!("FAULT {fault:?} begins"));
-            self.apply_fault(*fault, period);
+            self.apply_fault(number, *fault, period);
             note(now(), format!("FAULT {fault:?} ends"));
             self.start_missing_nodes();
         }
@@ -81,6 +87,7 @@ impl<'a> World<'a> {
             pager: self.receivers.pager.lock().clone(),
             external: self.receivers.external.lock().clone(),
             backlogs: backlogs.collect(),
+            restarts: self.restarts,
         };
         for node in self
             .cluster
@@ -131,7 +138,7 @@ impl<'a> World<'a> {
     }
 
     /// Applies `fault` until the end of `period`. The caller restarts the nodes.
-    fn apply_fault(&mut self, fault: Fault, period: &Range<i64>) {
+    fn apply_fault(&mut self, number: usize, fault: Fault, period: &Range<i64>) {
         let mut victims = self.cluster.with_role(match fault {
             Fault::QuorumLost | Fault::StorageAway | Fault::DisksFull | Fault::CrashOne => "store",
             Fault::DisksHang | Fault::OneSlowDisk | Fault::OneHungDisk => "store",
@@ -139,7 +146,12 @@ impl<'a> World<'a> {
             Fault::RuleNodeDies => "rule",
             _ => "",
         });
-        let chosen = victims[self.random.below(victims.len())];
+        let chosen = match (&mut self.random, fault) {
+            (Some(random), _) => victims[random.below(victims.len())],
+            // A script crashes the nodes in turn. Its other faults choose the leader.
+            (None, Fault::CrashOne) => victims[number % victims.len()],
+            (None, _) => self.cluster.meta_leader().unwrap_or(victims[0]),
+        };
         match fault {
             Fault::QuorumLost => victims.retain(|index| *index != chosen),
             Fault::DisksHang if victims.len() > 1 => victims.retain(|index| *index != chosen),
@@ -148,21 +160,14 @@ impl<'a> World<'a> {
                 let leader = self
                     .cluster
                     .meta_leader()
-                    .filter(|_| !self.random.chance_one_in(3));
+                    .filter(|_| self.random.as_mut().is_none_or(|it| !it.chance_one_in(3)));
                 victims = vec![leader.unwrap_or(chosen)];
             }
             _ => {}
         }
         match fault {
             Fault::StopAll => self.stop_nodes(&victims),
-            Fault::RollingRestart => {
-                for index in victims.drain(..) {
-                    self.stop_nodes(&[index]);
-                    self.run_until(now() + 3 * SECOND);
-                    self.cluster.start(index);
-                    self.run_until(now() + 20 * SECOND);
-                }
-            }
+            Fault::RollingRestart => return self.restart_in_turn(&victims, period),
             _ => {}
         }
         if let Some(time) = self.choose_sync_time(fault) {
@@ -182,12 +187,36 @@ impl<'a> World<'a> {
         }
     }
 
+    /// Restarts the nodes either in quick succession, or spread over `period`, so that the
+    /// reference requires pages between the restarts.
+    fn restart_in_turn(&mut self, indexes: &[usize], period: &Range<i64>) {
+        let is_quick = self.random.as_mut().is_some_and(|it| it.chance_one_in(2));
+        let turn = if is_quick {
+            0
+        } else {
+            (period.end - period.start) / indexes.len() as i64
+        };
+        for (number, index) in (1..).zip(indexes) {
+            let stopped_at = now();
+            self.stop_nodes(&[*index]);
+            self.run_until(now() + 3 * SECOND);
+            self.cluster.start(*index);
+            self.restarts.push(stopped_at..now());
+            self.run_until((now() + 20 * SECOND).max(period.start + number * turn));
+        }
+        self.run_until(period.end);
+    }
+
     /// Returns how many ms an fsync takes, if `fault` slows down disks.
     fn choose_sync_time(&mut self, fault: Fault) -> Option<i64> {
         match fault {
             Fault::OneSlowDisk => Some(5 * SECOND),
             Fault::OneHungDisk | Fault::DisksHang => Some(i64::MAX),
-            Fault::AllDisksSlow => Some([500, 1200, 2000, 2000][self.random.below(4)]),
+            Fault::AllDisksSlow => Some(
+                self.random
+                    .as_mut()
+                    .map_or(2000, |it| [500, 1200, 2000, 2000][it.below(4)]),
+            ),
             _ => None,
         }
     }
