@@ -15,7 +15,7 @@ use crate::role::records::ReplicatedRecords;
 pub(super) const LEASE_NAME: &str = "rules";
 /// The key prefix of the ruler's records in the coordination store.
 pub(in crate::role) const PREFIX: &str = replication::coordination::keys::RULES_PREFIX;
-/// The request for group views with their holds. Earlier versions ignore it, and send an empty one.
+/// The request for group views with their holds, which d66c025c omits for any other request.
 const WITH_HOLDS: &[u8] = b"holds";
 
 /// The ruler's view of this cluster's coordination store.
@@ -130,14 +130,14 @@ impl ruler::CoordinationStore for RuleCoordination {
 struct RulesResponder(std::sync::Weak<ruler::Manager>);
 
 impl Responder for RulesResponder {
-    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn respond(&self, _: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let stopping = || Failure::unavailable("the node is stopping", Duration::from_secs(1));
             Ok(self
                 .0
                 .upgrade()
                 .ok_or_else(stopping)?
-                .encode_owned_group_views(request == WITH_HOLDS))
+                .encode_owned_group_views())
         })
     }
 }
