@@ -77,7 +77,7 @@ seeded-bugs: deps ## build the binary with seeded bugs and verify that the fault
 	@scripts/install/deps.sh test-slow
 	@scripts/testing/seeded-bugs.sh $(BUGS)
 
-upgrade: $(if $(ISOBAR_BIN),deps,quick) ## rolling upgrade of three nodes under load from an earlier version (RELEASED=COMMIT), then a rollback
+upgrade: $(if $(ISOBAR_BIN),deps,quick) ## rolling upgrade of three nodes under load from the release (RELEASED=COMMIT), then a rollback
 	@scripts/upgrade.sh
 
 lint: deps ## all linters and type checkers, rustdoc, and the unit tests of the scripts and the web UI

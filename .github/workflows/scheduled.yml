@@ -53,7 +53,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # One suite upgrades from an earlier chart.
+          # Two suites upgrade from the release's chart.
           fetch-depth: 0
       - name: Clone kube-prometheus
         run: git clone --depth 1 --branch v0.18.0 https://github.com/prometheus-operator/kube-prometheus "$RUNNER_TEMP/kube-prometheus"
