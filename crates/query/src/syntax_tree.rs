@@ -9,6 +9,8 @@ use promql::ast::{
 use serde_json::{Value, json};
 
 /// Converts `expr` to its JSON syntax tree. The recursion depth is bounded by the parser.
+///
+/// Subtrees are assigned, because `json!` would copy each of them once for every level above it.
 pub(crate) fn expr_to_json(expr: &Expr) -> Value {
     match &expr.kind {
         ExprKind::Number { value, .. } => {
@@ -42,7 +44,7 @@ pub(crate) fn expr_to_json(expr: &Expr) -> Value {
         }
         ExprKind::Call(call) => {
             let function = call.function;
-            json!({
+            let mut node = json!({
                 "type": "call",
                 "func": {
                     "name": function.name,
@@ -50,29 +52,42 @@ pub(crate) fn expr_to_json(expr: &Expr) -> Value {
                     "variadic": function.variadic,
                     "returnType": function.returns.as_str(),
                 },
-                "args": call.args.iter().map(expr_to_json).collect::<Vec<_>>(),
-            })
+            });
+            node["args"] = call.args.iter().map(expr_to_json).collect();
+            node
         }
-        ExprKind::Aggregate(aggregate) => json!({
-            "type": "aggregation",
-            "op": aggregate.op.as_str(),
-            "expr": expr_to_json(&aggregate.expr),
-            "param": aggregate.param.as_ref().map(expr_to_json),
-            "grouping": aggregate.grouping,
-            "without": aggregate.without,
-        }),
-        ExprKind::Binary(binary) => json!({
-            "type": "binaryExpr",
-            "op": binary.op.as_str(),
-            "lhs": expr_to_json(&binary.lhs),
-            "rhs": expr_to_json(&binary.rhs),
-            "matching": binary.matching.as_ref().map(vector_matching_to_json),
-            "bool": binary.return_bool,
-        }),
+        ExprKind::Aggregate(aggregate) => {
+            let mut node = json!({
+                "type": "aggregation",
+                "op": aggregate.op.as_str(),
+                "grouping": aggregate.grouping,
+                "without": aggregate.without,
+            });
+            node["expr"] = expr_to_json(&aggregate.expr);
+            node["param"] = aggregate.param.as_ref().map(expr_to_json).into();
+            node
+        }
+        ExprKind::Binary(binary) => {
+            let mut node = json!({
+                "type": "binaryExpr",
+                "op": binary.op.as_str(),
+                "matching": binary.matching.as_ref().map(vector_matching_to_json),
+                "bool": binary.return_bool,
+            });
+            node["lhs"] = expr_to_json(&binary.lhs);
+            node["rhs"] = expr_to_json(&binary.rhs);
+            node
+        }
         ExprKind::Unary(minus, inner) => {
-            json!({"type": "unaryExpr", "op": if *minus { "-" } else { "+" }, "expr": expr_to_json(inner)})
+            let mut node = json!({"type": "unaryExpr", "op": if *minus { "-" } else { "+" }});
+            node["expr"] = expr_to_json(inner);
+            node
         }
-        ExprKind::Paren(inner) => json!({"type": "parenExpr", "expr": expr_to_json(inner)}),
+        ExprKind::Paren(inner) => {
+            let mut node = json!({"type": "parenExpr"});
+            node["expr"] = expr_to_json(inner);
+            node
+        }
     }
 }
 
@@ -123,7 +138,11 @@ fn optional_duration_to_json(duration: Option<&DurationExpr>) -> Value {
 }
 
 fn duration_expr_to_json(duration: &DurationExpr) -> Value {
-    let node = |op: &str, lhs: Value, rhs: Value| json!({"type": "durationExpr", "op": op, "lhs": lhs, "rhs": rhs, "wrapped": false});
+    let node = |op: &str, lhs: Value, rhs: Value| {
+        let mut node = json!({"type": "durationExpr", "op": op, "wrapped": false});
+        (node["lhs"], node["rhs"]) = (lhs, rhs);
+        node
+    };
     match &duration.kind {
         DurationKind::Number(value, is_duration) => {
             json!({"type": "numberLiteral", "val": number::format_float(*value), "duration": is_duration})
