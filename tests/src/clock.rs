@@ -64,6 +64,9 @@ impl Clocks {
             ),
             ("FAKETIME_NO_CACHE", "1".to_owned()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+            // With this workaround, a wait on a condition variable returns at once, and jemalloc's
+            // background thread uses a whole core.
+            ("FAKETIME_FORCE_MONOTONIC_FIX", "0".to_owned()),
             ("NO_FAKE_STAT", "1".to_owned()),
             ("TZ", "UTC".to_owned()),
         ];
