@@ -245,7 +245,8 @@ impl Installation {
         description: &str,
         attempt: impl Fn(&Self) -> Result<T>,
     ) -> Result<T> {
-        let timeout = HANG_TIMEOUT * if self.timers.are_short { 1 } else { 8 };
+        // Short timers still include the wait for senders, which takes 75 s.
+        let timeout = HANG_TIMEOUT * if self.timers.are_short { 2 } else { 8 };
         let interval = Duration::from_secs(if self.timers.are_short { 1 } else { 3 });
         let value =
             Wait::within(timeout)
