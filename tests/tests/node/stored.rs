@@ -345,7 +345,7 @@ fn check_directory_with_bucket(dir: &Path) -> Result<Node> {
 }
 
 #[test]
-fn cluster_data_directories_of_earlier_versions_open_without_loss() -> Result<()> {
+fn cluster_data_directories_of_every_format_open_without_loss() -> Result<()> {
     for results in recorded_query_result_files_of_all_versions()? {
         let dir = tempfile::tempdir()?;
         unpack_data_dir_archive(&results, "three", dir.path())?;

@@ -10,10 +10,11 @@ use crate::data_dir::node_file::fnv1a_checksum;
 use crate::membership::collect_cluster_status_messages;
 use crate::node_test::run_async_test;
 
-fn announce_format(node: &Replication, format: u32) {
+/// Changes the format that `node` announces, as a restart with another flag would.
+async fn announce_format(node: &Replication, format: u32) {
     let settings = &node.parts.context.published_settings;
     (settings.lock()).insert(FORMAT_KEY.to_owned(), format.to_string());
-    node.parts.membership.trigger_member_record_update();
+    node.parts.membership.exchange_hellos().await;
 }
 
 fn mark_with_format(dir: &Path, format: u32) {
@@ -55,7 +56,7 @@ fn older_directory_is_untouched_while_a_held_member_runs_and_upgraded_after_a_fu
         let config = sites[0].node_config(&[], 3);
         let dir = config.data_dir.clone();
         mark_with_format(&dir, 3);
-        announce_format(&nodes[1], 6);
+        announce_format(&nodes[1], 6).await;
 
         let before = hash_files(&dir);
         let error = try_start(config.clone()).await.unwrap_err().to_string();
@@ -92,7 +93,7 @@ fn held_member_is_rejected_until_it_announces_the_current_format() {
         let (a, c) = (&nodes[0].parts, nodes[2].node_id());
         let admit = || a.context.check_peer_admission(c, rpc::AdmissionKind::Raft);
 
-        announce_format(&nodes[2], 6);
+        announce_format(&nodes[2], 6).await;
         eventually_async("the member is rejected", async || {
             collect_cluster_status_messages(&a.membership).contains(&rejection_of("c"))
         })
@@ -110,7 +111,7 @@ fn held_member_is_rejected_until_it_announces_the_current_format() {
         .await;
         new.shutdown().await.unwrap();
 
-        announce_format(&nodes[2], 7);
+        announce_format(&nodes[2], 7).await;
         eventually_async("the member is admitted", async || admit().is_ok()).await;
         for node in nodes {
             node.shutdown().await.unwrap();

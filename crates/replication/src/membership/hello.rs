@@ -83,7 +83,7 @@ impl Membership {
     /// Sends a hello to every known address and processes the responses. Returns the reasons of the
     /// peers that rejected this node, and the errors of failed requests, with those for nodes of
     /// other clusters first.
-    pub(super) async fn exchange_hellos(&self) -> (Vec<String>, Vec<String>) {
+    pub(crate) async fn exchange_hellos(&self) -> (Vec<String>, Vec<String>) {
         let listed = self.resolve_join_addresses().await;
         let mut addresses = listed.clone();
         addresses.extend(self.known_addresses.lock().iter().cloned());

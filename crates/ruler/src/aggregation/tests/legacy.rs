@@ -36,7 +36,7 @@ fn aggregation_digest_is_compatible_with_earlier_versions() {
             selectors: vec![("m".to_owned(), Vec::new())],
             interval: 60_000,
             interval_text: "1m".to_owned(),
-            outputs: vec![AggregationOutput::Total],
+            outputs: vec![Total],
             settle: 10_800_000,
             is_settle_set,
             staleness_interval: 7,
