@@ -188,6 +188,17 @@ pub(super) const SCRIPTS: &[Script] = &[
         end: 25700,
         ..USUAL
     },
+    // Without senders the wait is short, so the new `for` outlasts it.
+    Script {
+        name: "pending-alert-starts-again",
+        topology: ONE_NODE,
+        jobs: &[SHOP],
+        evaluation_interval: 30,
+        faults: &[(StopAll, 160..3916)],
+        incidents: &[(SHOP, PodDown, 95..5000)],
+        end: 4100,
+        ..USUAL
+    },
     Script {
         name: "crash-during-the-wait",
         topology: ONE_NODE,
