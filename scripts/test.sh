@@ -31,14 +31,25 @@ if [ -n "${CRATE:-}" ]; then
     packages=(--package "$CRATE" --config=profile.dev.package."$CRATE".{incremental=true,codegen-units=256})
 fi
 
+targets=(--tests)
+if [[ $tier == quick && -z ${CRATE:-} ]]; then
+    # Cargo cannot exclude a target, so this names all but the binaries that have only slow tests.
+    targets=(--lib --bins)
+    for file in {crates/*,tests,fuzz/targets}/tests/{*.rs,*/main.rs}; do
+        name=$(basename "${file%/main.rs}" .rs)
+        [[ ! -e $file || $file =~ ^tests/tests/(cluster|pages|peers)/ ]] || targets+=(--test "$name")
+    done
+fi
+
 install_nextest() {
     nextest=$(scripts/install/tool.sh cargo-nextest)
 }
 build() {
     # The package `tests` starts the binaries of other packages.
-    case ${CRATE:-} in
-    "") cargo build --locked --workspace --bins --tests ;;
-    tests) cargo build --locked --workspace --bins && cargo build --locked "${packages[@]}" --tests ;;
+    case $tier,${CRATE:-} in
+    quick,) cargo test --no-run --locked --workspace "${targets[@]}" && cargo build --locked --workspace --bin isobar ;;
+    *,) cargo build --locked --workspace --bins --tests ;;
+    *,tests) cargo build --locked --workspace --bins && cargo build --locked "${packages[@]}" --tests ;;
     *) cargo build --locked "${packages[@]}" --tests ;;
     esac
 }
@@ -46,7 +57,7 @@ install_peers() {
     scripts/install/install-peers.sh || skip peers "failed to install some peers"
 }
 run_tests() {
-    "$nextest" nextest run --locked --tests "${packages[@]}" "${selection[@]}" "$@" -- "${names[@]}"
+    "$nextest" nextest run --locked "${targets[@]}" "${packages[@]}" "${selection[@]}" "$@" -- "${names[@]}"
 }
 
 stage "nextest" install_nextest || finish

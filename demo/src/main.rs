@@ -15,6 +15,9 @@
 mod history;
 mod kubernetes;
 
+#[cfg(test)]
+use workspace_hack as _;
+
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
