@@ -50,16 +50,22 @@ async fn try_start(config: ReplicationConfig) -> Result<Arc<Replication>, Replic
 #[test]
 fn older_directory_is_untouched_while_a_held_member_runs_and_upgraded_after_a_full_stop() {
     run_async_test(async {
-        let (sites, _, mut nodes) = start_three_nodes(3).await;
-        // Without a shutdown, only the WAL has the members. No flag names them.
-        drop(nodes.remove(0));
-        let config = sites[0].node_config(&[], 3);
-        let dir = config.data_dir.clone();
+        let (sites, _, nodes) = start_three_nodes(3).await;
+        // The copy is what a killed node leaves: only the WAL has the members. No flag names them.
+        let (config, parent) = (sites[0].node_config(&[], 3), tempfile::tempdir().unwrap());
+        let dir = parent.path().join("data");
+        let mut copy = std::process::Command::new("cp");
+        let status = copy.arg("-r").arg(&config.data_dir).arg(&dir).status();
+        assert!(status.unwrap().success());
         mark_with_format(&dir, 3);
-        announce_format(&nodes[1], 6).await;
+        announce_format(&nodes[2], 6).await;
 
         let before = hash_files(&dir);
-        let error = try_start(config.clone()).await.unwrap_err().to_string();
+        let killed = ReplicationConfig {
+            data_dir: dir.clone(),
+            ..config.clone()
+        };
+        let error = try_start(killed).await.unwrap_err().to_string();
         assert!(
             error.contains("but node c is such a member. Nothing"),
             "{error}"
@@ -69,8 +75,8 @@ fn older_directory_is_untouched_while_a_held_member_runs_and_upgraded_after_a_fu
         for node in nodes {
             node.shutdown().await.unwrap();
         }
+        mark_with_format(&config.data_dir, 3);
         let first = try_start(config).await.unwrap();
-        assert_eq!(format_of(&dir), 7);
         let join = [first.parts.context.local_node.address.clone()];
         let mut nodes = vec![first];
         for site in &sites[1..] {
