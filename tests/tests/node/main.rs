@@ -29,6 +29,7 @@ mod prometheus_directory;
 mod promql_limits;
 mod promqltest;
 mod receiver;
+mod record_kinds;
 mod remote_write;
 mod result_cache;
 mod retention;

@@ -369,6 +369,11 @@ impl Context {
     /// whether its conditions held. After an error the command may still be committed. Times out
     /// even if this node is the leader and no quorum responds.
     pub(crate) async fn commit_meta_command(&self, command: &Command) -> Result<bool, Failure> {
+        // This crate's own tests invent keys.
+        if cfg!(all(debug_assertions, not(test))) {
+            let unlisted = crate::meta::record_kinds::find_unlisted_key(&command.writes);
+            assert_eq!(unlisted, None, "add this kind to meta/record_kinds.txt");
+        }
         let bytes = command.encode();
         let deadline = tokio::time::Instant::now() + self.config.leader_wait + self.leader_wait();
 

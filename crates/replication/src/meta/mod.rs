@@ -32,6 +32,7 @@ use crate::raft::command::Command;
 
 mod commands;
 pub mod members;
+pub(crate) mod record_kinds;
 pub(crate) mod restored;
 #[cfg(test)]
 mod scale_test;
