@@ -65,6 +65,10 @@ impl FileWork {
 impl Shard {
     /// Does about `max_bytes` of work on a day file. Returns false if there was nothing to do.
     pub(super) fn write_day_file_incrementally(&self, work: &mut FileWork, max_bytes: u64) -> bool {
+        #[cfg(test)]
+        if !self.compaction.test_writes.has_day_files() {
+            return false;
+        }
         let Some((day, rewrite)) = work
             .rewrite
             .take()

@@ -182,11 +182,7 @@ impl Shard {
             }
         }
 
-        let mut write_file =
-            || self.write_day_file_incrementally(&mut maintenance.files, max_bytes);
-        #[cfg(test)]
-        let mut write_file = || self.compaction.test_writes.has_day_files() && write_file();
-        progress.has_more = write_file();
+        progress.has_more = self.write_day_file_incrementally(&mut maintenance.files, max_bytes);
         if maintenance.files.day_being_rewritten().is_none() {
             day_file_days.retain(|day| !self.days.get(*day).has_pages);
             maintenance

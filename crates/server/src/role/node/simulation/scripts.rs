@@ -136,7 +136,6 @@ pub(super) const SCRIPTS: &[Script] = &[
         faults: &[(ScrapersDie, 125..214)],
         incidents: &[(MAIL, Errors, 185..600)],
         end: 430,
-        ..USUAL
     },
     Script {
         name: "scrapers-die-as-an-sdk-stops",
