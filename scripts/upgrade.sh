@@ -139,17 +139,17 @@ roll() { # roll NAMES WHAT BINARY FLAGS...: steps 3 to 6 of the upgrade, or the 
     done
 }
 check_mixed_versions() { # check_mixed_versions BINARY: nodes a and b run it, and c and s the other version
-    local url_of_c=--server=http://127.0.0.1:${web[c]}
+    local on_c=("--server=http://127.0.0.1:${web[c]}" "--token-file=$folder/c/operator.token")
     local name=d$((++added))
     web[$name]=$extra_port
     node "$name" "$1"
     ready "$name" "$extra_port"
     await "the cluster is healthy" is_healthy
-    "$old" cluster move "$url_of_c" 1 c "$name" >/dev/null
-    "$new" cluster drain "$url_of_c" "$name" >/dev/null
+    "$old" cluster move "${on_c[@]}" 1 c "$name" >/dev/null
+    "$new" cluster drain "${on_c[@]}" "$name" >/dev/null
     kill "${pids[$name]}"
     wait "${pids[$name]}"
-    "$new" cluster remove "$url_of_c" "$name" >/dev/null
+    "$new" cluster remove "${on_c[@]}" "$name" >/dev/null
     unset "web[$name]" "pids[$name]"
     echo "a replica has moved from each version to the other"
 }
