@@ -1,3 +1,5 @@
+//! Tests of members and directories below the current format, on real nodes over loopback.
+
 use std::path::PathBuf;
 
 use testkit::eventually_async;
