@@ -187,21 +187,30 @@ impl Browser {
         .map(drop)
     }
 
-    /// Opens a URL and waits for the page's load event.
+    /// Opens a URL, and waits until the page has loaded with all its scripts.
     pub(crate) fn open_url(&mut self, url: &str) -> Result<()> {
-        self.call_devtools_method("Page.navigate", json!({"url": url}))?;
-        while self.receive_message()?["method"] != "Page.loadEventFired" {}
-        // The event may be that of the blank page with which the browser starts.
+        self.start_loading(url)?;
+        // The event may be that of the blank page with which the browser starts. Chromium also aborts
+        // requests whenever the host's addresses change, and the page then reloads itself.
         self.wait_for_js(
-            "location.protocol.startsWith('http') && document.readyState === 'complete'",
+            "location.protocol.startsWith('http') && document.readyState === 'complete' \
+             && !sessionStorage.getItem('isobar.tries')",
         )
         .map(drop)
+    }
+
+    /// Opens a URL, and waits for the next load event.
+    pub(crate) fn start_loading(&mut self, url: &str) -> Result<()> {
+        self.call_devtools_method("Page.navigate", json!({"url": url}))?;
+        while self.receive_message()?["method"] != "Page.loadEventFired" {}
+        Ok(())
     }
 
     /// Evaluates a JavaScript expression in the page and returns its value. Promises are awaited.
     pub(crate) fn eval_js(&mut self, expression: &str) -> Result<Value> {
         let params = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});
-        let mut response = self.call_devtools_method("Runtime.evaluate", params)?;
+        let mut response = (self.call_devtools_method("Runtime.evaluate", params))
+            .with_context(|| format!("not fetched: {:?}", self.failed_requests))?;
         if !response["exceptionDetails"].is_null() {
             bail!(
                 "{expression}: {}",

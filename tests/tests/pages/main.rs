@@ -496,7 +496,7 @@ fn check_page_reloads_after_failed_script_load(
     base_url: &str,
 ) -> Result<()> {
     browser.block_urls(Some("*/why.js"))?;
-    browser.open_url(&format!("{base_url}/graph?g0.expr=up"))?;
+    browser.start_loading(&format!("{base_url}/graph?g0.expr=up"))?;
     browser.wait_for_js("sessionStorage.getItem('isobar.tries') > 0")?;
     browser.block_urls(None)?;
     browser.wait_for_text("broken")?;
