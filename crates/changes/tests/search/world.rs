@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::f64::consts::TAU;
 
 use model::Labels;
+use model::seam::SeriesData;
 use model::seam::fake::MemorySource;
 use testkit::Random;
 
@@ -56,9 +57,8 @@ pub(crate) struct World {
     fault: Fault,
     onset: i64,
     time: i64,
-    /// The value of each series so far, and its labels.
-    series: HashMap<String, (f64, Labels)>,
-    source: MemorySource,
+    /// The value of each series so far, and its samples.
+    series: HashMap<String, (f64, SeriesData)>,
 }
 
 fn normal(random: &mut Random) -> f64 {
@@ -86,7 +86,6 @@ impl World {
             fault,
             time: START - 130 * MINUTE,
             series: HashMap::new(),
-            source: MemorySource::new(),
         };
         let mut jobs = JOBS.map(|job| {
             let count = 3 + world.random.below(3);
@@ -105,7 +104,10 @@ impl World {
             world.run_infrastructure(daily);
             world.time += INTERVAL;
         }
-        world.source
+        let mut source = MemorySource::new();
+        let series = world.series.into_values().map(|(_, series)| series);
+        (series.filter(|it| !it.values.is_empty())).for_each(|it| source.insert(it));
+        source
     }
 
     fn normal(&mut self) -> f64 {
@@ -120,7 +122,7 @@ impl World {
     fn drift(&mut self, name: &str, deviation: f64) -> f64 {
         let step = self.normal() * deviation * 0.3;
         let entry = self.series.entry(format!("drift {name}"));
-        let (value, _) = entry.or_insert((0.0, Labels::empty()));
+        let (value, _) = entry.or_default();
         *value = 0.955 * *value + step;
         value.exp()
     }
@@ -137,12 +139,19 @@ impl World {
 
     /// Stores a sample of the series `name,label=value,…`.
     fn update(&mut self, series: String, new_value: impl FnOnce(f64) -> f64) {
-        let (value, labels) = self.series.entry(series).or_insert_with_key(|text| {
+        let (value, data) = self.series.entry(series).or_insert_with_key(|text| {
             let pairs = (text.split(',')).map(|it| it.split_once('=').unwrap_or(("__name__", it)));
-            (0.0, Labels::from_pairs(pairs).expect("valid labels"))
+            let data = SeriesData {
+                labels: Labels::from_pairs(pairs).expect("valid labels"),
+                ..SeriesData::default()
+            };
+            (0.0, data)
         });
         *value = new_value(*value);
-        self.source.push(labels, self.time, *value);
+        if data.timestamps.last() != Some(&self.time) {
+            data.timestamps.push(self.time);
+            data.values.push(*value);
+        }
     }
 
     fn set(&mut self, series: String, value: f64) {

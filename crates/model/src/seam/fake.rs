@@ -31,6 +31,11 @@ impl MemorySource {
         Self::default()
     }
 
+    /// Adds a whole series, which replaces one with the same labels.
+    pub fn insert(&mut self, series: SeriesData) {
+        self.series.insert(series.labels.clone(), series);
+    }
+
     /// Adds a float sample. It is ignored unless it is newer than the last sample of its series.
     pub fn push(&mut self, labels: &Labels, timestamp: i64, value: f64) {
         self.push_with_start(labels, timestamp, value, None, 0);
