@@ -3,8 +3,8 @@
 # upgraded again. The steps are those of docs/operate/upgrades.md.
 # A frontend of each version queries them as a region. The exit code is 1 if a query fails, a sample or a page is lost, an
 # incident resolves, or nodes of different versions report drift although they have the same configuration.
-# While the versions are mixed, replicas must move from each version to the other. The release fences scrapers
-# under the same condition as it moves replicas.
+# While the versions are mixed, replicas must move from each version to the other, and each version must fence a
+# scraper of the other.
 # In the last upgrade, the new nodes have cold storage.
 # Usage: scripts/upgrade.sh     RELEASED=COMMIT names a later version, ISOBAR_BIN another new binary
 set -euo pipefail
@@ -31,6 +31,14 @@ if [ ! -x "$old" ]; then
 fi
 [ -n "${LOAD_BIN:-}" ] || cargo build --profile quick --locked --quiet -p benches --bin cluster-load
 [ -n "${RECEIVERS_BIN:-}" ] || cargo build --profile quick --locked --quiet -p example-services --bin example-receivers
+
+# This test freezes b until its targets have moved, and requires that its late scrapes are rejected.
+nextest=$(scripts/install/tool.sh cargo-nextest)
+for nodes in b a,c,d; do
+    ISOBAR_BIN=$(realpath "$new") ISOBAR_OLD_BIN=$old ISOBAR_OLD_NODES=$nodes "$nextest" nextest run --locked --cargo-quiet \
+        --profile any --package tests --test cluster timed_three_nodes_share_targets
+done
+echo "each version fences a scraper of the other"
 
 declare -A web=([a]=9490 [b]=9491 [c]=9492 [s]=9484)
 extra_port=9483

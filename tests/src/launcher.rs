@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use testkit::node::{LaunchOptions, Node, NodeBuilder, free_loopback_address};
+use testkit::node::{LaunchOptions, Node, NodeBuilder, binary_path, free_loopback_address};
 
 use crate::cluster::{fetch_status, is_healthy_status};
 
@@ -75,6 +75,7 @@ impl Launcher {
             data: self.data_dir(name),
             flags: self.flags.clone(),
             launch: LaunchOptions::default(),
+            binary: binary_of_node(name),
             peer_address: self.fixed_addresses.get(name).cloned(),
         };
         member.flag(format!("--node.name={name}")).join(&self.join)
@@ -122,6 +123,7 @@ pub struct Member {
     /// The flags, except for the data directory and the listen addresses.
     pub flags: Vec<String>,
     launch: LaunchOptions,
+    binary: PathBuf,
     peer_address: Option<String>,
 }
 
@@ -183,7 +185,7 @@ impl Member {
     /// Returns the process to start, for a caller that does not wait for it.
     pub fn builder(self) -> NodeBuilder {
         let builder = Node::builder(&self.data).flags(&self.flags);
-        let builder = builder.launch(&self.launch);
+        let builder = builder.launch(&self.launch).binary(self.binary);
         match &self.peer_address {
             Some(address) => builder.peer_address(address),
             None => builder,
@@ -210,6 +212,18 @@ impl Member {
     /// Starts the node, and waits until it is ready.
     pub fn start(self) -> Result<Node> {
         self.builder().start()
+    }
+}
+
+/// Returns `ISOBAR_OLD_BIN` for the nodes in the list `ISOBAR_OLD_NODES`, so that any test can run
+/// with mixed versions.
+fn binary_of_node(name: &str) -> PathBuf {
+    let read = testkit::simulation::read_env_var;
+    match read("ISOBAR_OLD_NODES") {
+        Some(names) if names.split(',').any(|it| it == name) => read("ISOBAR_OLD_BIN")
+            .expect("ISOBAR_OLD_NODES needs ISOBAR_OLD_BIN")
+            .into(),
+        _ => binary_path(),
     }
 }
 

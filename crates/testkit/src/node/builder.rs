@@ -70,6 +70,12 @@ impl NodeBuilder {
         }
     }
 
+    /// Runs another build of the server.
+    pub fn binary(mut self, path: PathBuf) -> Self {
+        self.binary = path;
+        self
+    }
+
     /// Adds a flag.
     pub fn flag(mut self, flag: impl AsRef<str>) -> Self {
         self.flags.push(flag.as_ref().to_owned());
