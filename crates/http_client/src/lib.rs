@@ -15,6 +15,8 @@ mod common;
 mod config;
 mod error;
 mod firewall;
+#[doc(hidden)]
+pub mod in_memory;
 mod no_proxy;
 mod proxy;
 mod redact;

@@ -253,6 +253,9 @@ impl Service<Uri> for Connector {
         } = std::mem::replace(self, fresh);
         Box::pin(async move {
             let url = Url::parse(&target.to_string())?;
+            if let Some(dial) = crate::in_memory::DIAL.get() {
+                return Ok(Stream::new(Box::new(dial(&url.host())?), false));
+            }
             let route = proxy
                 .as_ref()
                 .and_then(|proxy| Some((proxy, proxy.proxy_server_for_url(&url)?)));

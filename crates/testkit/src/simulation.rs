@@ -102,7 +102,17 @@ impl Simulation {
     /// Returns the outcomes of the scripts and then of the seeds, unless only some were selected.
     fn run_selected_cases(&self, scripts: Option<&Scripts>) -> Option<Vec<Outcome>> {
         if let Some((case, dir)) = read_env_var(RUN_CASE_VAR).zip(read_env_var(RUN_DIR_VAR)) {
-            self.run_in_this_process(&case, scripts, Path::new(&dir));
+            let seed = case.parse::<u64>().ok();
+            let (simulate, simulate_script) = (self.simulate, scripts.map(|it| it.simulate));
+            run_in_this_process(
+                seed.unwrap_or(0),
+                Path::new(&dir),
+                None,
+                move |dir| match seed {
+                    Some(seed) => simulate(seed, dir),
+                    None => simulate_script.expect("the simulation has scripts")(&case, dir),
+                },
+            );
             return None;
         }
         if let Some(cases) = read_env_var("ISOBAR_SIM_ONLY") {
@@ -138,7 +148,7 @@ impl Simulation {
             failed += 1;
             println!(
                 "run {case}: {error}\n    trace in {}; to reproduce: ISOBAR_SIM_ONLY={case} cargo test -p {} {}",
-                self.failure_dir(case).display(),
+                failure_dir(self.package, case).display(),
                 self.package,
                 self.test
             );
@@ -154,9 +164,9 @@ impl Simulation {
         let run_next = || {
             let position = next.fetch_add(1, Ordering::Relaxed);
             let (case, dir) = (cases.get(position)?, create_scratch_dir());
-            let outcome = self.run_in_child_process(case, dir.path());
+            let outcome = run_in_child_process(self.test, case, dir.path());
             if outcome.1.is_err() {
-                self.keep_files(case, dir.path());
+                keep_files(dir.path(), &failure_dir(self.package, case));
             }
             outcomes.lock().insert(position, outcome);
             Some(())
@@ -168,75 +178,102 @@ impl Simulation {
         });
         outcomes.into_inner().into_values().collect()
     }
+}
 
-    fn run_in_child_process(&self, case: &str, dir: &Path) -> Outcome {
-        let output = Command::new(std::env::current_exe().expect("the path of the test binary"))
-            .args([self.test, "--exact", "--nocapture", "--test-threads=1"])
-            .env(RUN_CASE_VAR, case)
-            .env(RUN_DIR_VAR, dir)
-            .stdin(Stdio::null())
-            .output()
-            .expect("a process for the run");
-        match std::fs::read(dir.join("outcome")) {
-            Ok(json) => {
-                let run: Run =
-                    serde_json::from_slice(&json).expect("the run has written its outcome");
-                (run.hash, run.result)
-            }
-            Err(_) => {
-                let stderr = String::from_utf8_lossy(&output.stderr);
-                (
-                    0,
-                    Err(format!(
-                        "the process ended early: {} {stderr}",
-                        output.status
-                    )),
-                )
-            }
+/// Runs `simulate` once, in a process of its own whose seed is `ISOBAR_SEED`, and panics if it
+/// fails. The calling test is started again for that, so it should do nothing else.
+pub fn run_once(simulate: impl FnOnce(&Path) -> Run + Send + 'static) {
+    if let Some(dir) = read_env_var(RUN_DIR_VAR) {
+        return run_in_this_process(
+            crate::seed_offset(),
+            Path::new(&dir),
+            Some("info"),
+            simulate,
+        );
+    }
+    let (thread, dir) = (std::thread::current(), create_scratch_dir());
+    let test = thread.name().expect("a thread has the name of its test");
+    if let (_, Err(error)) = run_in_child_process(test, "", dir.path()) {
+        let files = failure_dir("test", test.rsplit("::").next().unwrap_or(test));
+        keep_files(dir.path(), &files);
+        panic!(
+            "{error}\n    with ISOBAR_SEED={}; trace and log in {}",
+            crate::seed_offset(),
+            files.display()
+        );
+    }
+}
+
+fn run_in_child_process(test: &str, case: &str, dir: &Path) -> Outcome {
+    let output = Command::new(std::env::current_exe().expect("the path of the test binary"))
+        .args([test, "--exact", "--nocapture", "--test-threads=1"])
+        .env(RUN_CASE_VAR, case)
+        .env(RUN_DIR_VAR, dir)
+        .stdin(Stdio::null())
+        .output()
+        .expect("a process for the run");
+    match std::fs::read(dir.join("outcome")) {
+        Ok(json) => {
+            let run: Run = serde_json::from_slice(&json).expect("the run has written its outcome");
+            (run.hash, run.result)
+        }
+        Err(_) => {
+            let (status, stderr) = (output.status, String::from_utf8_lossy(&output.stderr));
+            (
+                0,
+                Err(format!("the process ended early: {status} {stderr}")),
+            )
         }
     }
+}
 
-    fn run_in_this_process(&self, case: &str, scripts: Option<&Scripts>, dir: &Path) {
-        let seed = case.parse::<u64>().ok();
-        entropy::seed_process_randomness(seed.unwrap_or(0));
-        let panics = Arc::new(Mutex::new(Vec::new()));
-        let recorded = Arc::clone(&panics);
-        std::panic::set_hook(Box::new(move |info| recorded.lock().push(info.to_string())));
-        log::init_logging(dir);
-
-        // The `HashMap` keys of a new thread have not been generated yet, and so derive from the seed.
-        let (simulate, data_dir) = (self.simulate, dir.join("data"));
-        let thread = std::thread::Builder::new().stack_size(64 << 20);
-        let (name, simulate_script) = (case.to_owned(), scripts.map(|it| it.simulate));
-        let thread = thread.spawn(move || match seed {
-            Some(seed) => simulate(seed, &data_dir),
-            None => simulate_script.expect("the simulation has scripts")(&name, &data_dir),
-        });
-        let mut run = thread.expect("a thread").join().unwrap_or_else(|_| Run {
-            trace: Vec::new(),
-            hash: 0,
-            result: Err("the simulation panicked".to_owned()),
-        });
-        if let Some(panic) = panics.lock().first() {
-            run.result = Err(format!("panic: {panic}; {:?}", run.result.err()));
-        }
-
-        std::fs::write(dir.join("trace"), run.trace.join("\n")).expect("a trace file");
-        let outcome = serde_json::to_vec(&run).expect("an outcome is JSON");
-        std::fs::write(dir.join("outcome"), outcome).expect("an outcome file");
+fn run_in_this_process(
+    seed: u64,
+    dir: &Path,
+    log_level: Option<&str>,
+    simulate: impl FnOnce(&Path) -> Run + Send + 'static,
+) {
+    entropy::seed_process_randomness(seed);
+    let panics = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&panics);
+    std::panic::set_hook(Box::new(move |info| recorded.lock().push(info.to_string())));
+    if let Some(level) = read_env_var("ISOBAR_SIM_LOG").as_deref().or(log_level) {
+        log::init_logging(dir, level);
     }
 
-    fn failure_dir(&self, case: &str) -> PathBuf {
-        std::env::temp_dir().join(format!("isobar-sim-{}-{case}", self.package))
+    // The `HashMap` keys of a new thread have not been generated yet, and so derive from the seed.
+    let data_dir = dir.join("data");
+    let thread = std::thread::Builder::new().stack_size(64 << 20);
+    let thread = thread.spawn(move || simulate(&data_dir));
+    let mut run = thread.expect("a thread").join().unwrap_or_else(|_| Run {
+        trace: Vec::new(),
+        hash: 0,
+        result: Err("the simulation panicked".to_owned()),
+    });
+    if let Some(panic) = panics.lock().first() {
+        run.result = Err(format!("panic: {panic}; {:?}", run.result.err()));
     }
 
-    fn keep_files(&self, case: &str, dir: &Path) {
-        let destination = self.failure_dir(case);
-        std::fs::create_dir_all(&destination).expect("a directory for the failed run");
-        for name in ["trace", "log"] {
-            // A run has a log only if logging is enabled, and no trace if it ended early.
-            let _ = std::fs::copy(dir.join(name), destination.join(name));
-        }
+    std::fs::write(dir.join("trace"), run.trace.join("\n")).expect("a trace file");
+    let outcome = serde_json::to_vec(&run).expect("an outcome is JSON");
+    std::fs::write(dir.join("outcome"), outcome).expect("an outcome file");
+}
+
+/// Returns what the nodes of [`run_once`] have logged so far.
+pub fn read_log() -> String {
+    let dir = read_env_var(RUN_DIR_VAR).expect("this is the process of a run");
+    std::fs::read_to_string(Path::new(&dir).join("log")).expect("the run has a log")
+}
+
+fn failure_dir(package: &str, case: &str) -> PathBuf {
+    std::env::temp_dir().join(format!("isobar-sim-{package}-{case}"))
+}
+
+fn keep_files(dir: &Path, destination: &Path) {
+    std::fs::create_dir_all(destination).expect("a directory for the failed run");
+    for name in ["trace", "log"] {
+        // A run has a log only if logging is enabled, and no trace if it ended early.
+        let _ = std::fs::copy(dir.join(name), destination.join(name));
     }
 }
 

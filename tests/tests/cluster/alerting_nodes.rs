@@ -1,6 +1,5 @@
-//! Tests alerting rules on three nodes, from the expression to the receiver, while nodes are
-//! killed: each alert must fire on time and be notified once. Also tests the fallback receivers
-//! that replace an unreachable receiver.
+//! Tests alerts from the expression to the receiver: without a quorum, if some are rejected, and with
+//! the fallback receivers that replace an unreachable receiver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,39 +13,11 @@ use tests::receivers::{ReceiverBehavior, Receivers};
 /// The number of rule groups, each with one alert. It is large enough that every node evaluates
 /// some.
 const GROUPS: usize = 9;
-/// The `for` duration of the alerts, in seconds.
-const FOR_SECONDS: f64 = 15.0;
-/// The evaluation interval of the rule groups, in seconds.
-const INTERVAL_SECONDS: f64 = 1.0;
 
-/// Returns a rule file with alerts `A0`, `A1`, … that are active if `value` is above 0.
-fn alert_rules(value: u32) -> String {
-    let group = |n: usize| {
-        format!(
-            "- name: g{n}\n  rules: [{{alert: A{n}, expr: 'vector({value}) > 0', for: {FOR_SECONDS}s}}]\n"
-        )
-    };
+/// Returns a rule file with the alerts `A0`, `A1`, …, which always fire.
+fn alert_rules() -> String {
+    let group = |n: usize| format!("- name: g{n}\n  rules: [{{alert: A{n}, expr: vector(1)}}]\n");
     format!("groups:\n{}", (0..GROUPS).map(group).collect::<String>())
-}
-
-fn write_config_files(dir: &Path, address: &str) -> Result<String> {
-    std::fs::write(
-        dir.join("prometheus.yml"),
-        "global: {evaluation_interval: 1s}\nrule_files: [rules.yml]\nisobar: {alertmanager_file: alertmanager.yml}\n",
-    )?;
-    std::fs::write(dir.join("rules.yml"), alert_rules(1))?;
-    std::fs::write(
-        dir.join("alertmanager.yml"),
-        format!(
-            "route: {{receiver: team, group_by: [alertname], group_wait: 0s, group_interval: 1s}}
-receivers: [{{name: team, webhook_configs: [{{url: 'http://{address}/team'}}]}}]
-"
-        ),
-    )?;
-    Ok(format!(
-        "--config.file={}",
-        dir.join("prometheus.yml").display()
-    ))
 }
 
 /// Returns the idempotency keys of the notifications with `status`, by alert name.
@@ -77,137 +48,6 @@ fn holds_alerting_lease(node: &Node) -> Result<bool> {
         .1
         .lines()
         .any(|line| line == "isobar_alerting_here 1"))
-}
-
-/// Returns the `activeAt` time of each alert by name, or `None` until the node lists all alerts.
-fn alert_active_times(node: &Node) -> Result<Option<BTreeMap<String, String>>> {
-    let alerts = node.get_api_data("/api/v1/alerts")?;
-    let pair = |alert: &Value| {
-        let text = |value: &Value| value.as_str().map(str::to_owned);
-        Some((
-            text(&alert["labels"]["alertname"])?,
-            text(&alert["activeAt"])?,
-        ))
-    };
-    let found: BTreeMap<String, String> = alerts["alerts"]
-        .as_array()
-        .context("alerts")?
-        .iter()
-        .filter_map(pair)
-        .collect();
-    Ok((found.len() == GROUPS).then_some(found))
-}
-
-fn parse_unix_seconds(time: &str) -> Result<f64> {
-    Ok(model::time::parse_rfc3339(time).context("a time")? as f64 / 1000.0)
-}
-
-#[test]
-fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Result<()> {
-    let receivers = Receivers::start()?;
-    let dir = tempfile::tempdir()?;
-    let config = write_config_files(dir.path(), &receivers.address)?;
-    let (mut nodes, _) = Launcher::new(dir.path(), &[&config]).start()?;
-
-    // As in Prometheus, a new rule group lists its alerts in the API two evaluations before it
-    // writes their `ALERTS_FOR_STATE` series. Wait for those, because only stored alert state
-    // survives a node failure.
-    nodes[0].wait_for_some("all alerts are stored", |node| {
-        let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 1", None)?;
-        Ok(stored
-            .as_array()
-            .filter(|all| all.len() == GROUPS)
-            .map(drop))
-    })?;
-    let active_at = nodes[0].wait_for_some("all alerts are pending", alert_active_times)?;
-
-    // While the alerts are pending, kill the node that holds the alerting lease, which also
-    // evaluates some of the rules.
-    let mut names = vec!["a", "b", "c"];
-    let (first, others) = nodes.split_first_mut().context("a node")?;
-    let holder = first.wait_for_some("a node holds the alerting lease", |first| {
-        let holds_lease = [first]
-            .into_iter()
-            .chain(&*others)
-            .map(holds_alerting_lease)
-            .collect::<Result<Vec<_>>>()?;
-        Ok(holds_lease.iter().position(|holds| *holds))
-    })?;
-    let killed = names.remove(holder);
-    nodes.remove(holder).kill()?;
-
-    nodes[0].wait_for_some("all firing notifications arrive", |_| {
-        Ok((notification_idempotency_keys(&receivers, "firing").len() == GROUPS).then_some(()))
-    })?;
-    for request in receivers.notifications_at("/team") {
-        let alert = &request.body["alerts"][0];
-        let name = alert["labels"]["alertname"].as_str().context("a name")?;
-        let fired = parse_unix_seconds(alert["startsAt"].as_str().context("a time")?)?;
-        let waited = fired - parse_unix_seconds(&active_at[name])?;
-        let in_time = FOR_SECONDS..=FOR_SECONDS + 2.0 * INTERVAL_SECONDS;
-        ensure!(
-            in_time.contains(&waited),
-            "I23: {name} fired after {waited} s"
-        );
-    }
-
-    // Kill the other two nodes as well, then restart all three at new addresses.
-    for node in nodes.drain(..) {
-        node.kill()?;
-    }
-    names.insert(0, killed);
-    let mut cluster = Launcher::new(dir.path(), &[&config]).founders(&names);
-    nodes = cluster.start_founders(|_, member| member)?;
-
-    nodes[0].wait_for_some("all alerts keep firing", |node| {
-        let alerts = node.get_api_data("/api/v1/alerts")?;
-        let alerts = alerts["alerts"].as_array().context("alerts")?;
-        Ok(
-            (alerts.len() == GROUPS && alerts.iter().all(|alert| alert["state"] == "firing"))
-                .then_some(()),
-        )
-    })?;
-
-    std::fs::write(dir.path().join("rules.yml"), alert_rules(0))?;
-    for node in &nodes {
-        node.send_signal("HUP")?;
-    }
-    nodes[0].wait_for_some("all resolved notifications arrive", |node| {
-        let resolved = notification_idempotency_keys(&receivers, "resolved");
-        ensure!(
-            resolved.len() == GROUPS,
-            "only {:?}; {}",
-            resolved.keys(),
-            node.get_api_data("/api/v1/alerts")?
-        );
-        Ok(Some(()))
-    })?;
-
-    ensure!(
-        notification_idempotency_keys(&receivers, "resolved")
-            .values()
-            .all(|keys| keys.len() == 1),
-        "I24: each resolved notification is sent once"
-    );
-    for (name, mut keys) in notification_idempotency_keys(&receivers, "firing") {
-        // All nodes were killed at once, so a notification whose outcome was not recorded is
-        // repeated with the same key.
-        ensure!(
-            keys.len() <= 2,
-            "I24: {name} was notified {} times",
-            keys.len()
-        );
-        keys.dedup();
-        ensure!(
-            keys.len() == 1,
-            "I24: {name} was notified with several keys"
-        );
-    }
-
-    for node in nodes {
-        node.stop()?;
-    }
-    Ok(())
 }
 
 #[test]
@@ -318,14 +158,19 @@ receivers:
 /// The path at which the mock receivers act as an external Alertmanager.
 const EXTERNAL_ALERTS_PATH: &str = "/api/v2/alerts";
 
-/// Like [`write_config_files`], but with the given rules, an external label and an external
-/// Alertmanager.
+/// Writes a configuration with `rules`, an external label, and the mock at `address` as a receiver
+/// and as an external Alertmanager. Returns its flag.
 fn write_config_with_external_alertmanager(
     dir: &Path,
     address: &str,
     rules: &str,
 ) -> Result<String> {
-    let flag = write_config_files(dir, address)?;
+    let routes = format!(
+        "route: {{receiver: team, group_by: [alertname], group_wait: 0s, group_interval: 1s}}
+receivers: [{{name: team, webhook_configs: [{{url: 'http://{address}/team'}}]}}]
+"
+    );
+    std::fs::write(dir.join("alertmanager.yml"), routes)?;
     std::fs::write(dir.join("rules.yml"), rules)?;
     let config = format!(
         "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}
@@ -334,8 +179,9 @@ alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}
 isobar: {{alertmanager_file: alertmanager.yml}}
 "
     );
-    std::fs::write(dir.join("prometheus.yml"), config)?;
-    Ok(flag)
+    let file = dir.join("prometheus.yml");
+    std::fs::write(&file, config)?;
+    Ok(format!("--config.file={}", file.display()))
 }
 
 fn alert_names(alerts: &Value) -> BTreeSet<String> {
@@ -369,11 +215,8 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     const QUORUM_LOST: &str = "IsobarQuorumLost";
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let config = write_config_with_external_alertmanager(
-        dir.path(),
-        &receivers.address,
-        &alert_rules(1).replace("15s", "0s"),
-    )?;
+    let config =
+        write_config_with_external_alertmanager(dir.path(), &receivers.address, &alert_rules())?;
     // With a resend delay of 1 s, an alert that is not resent expires after 4 s, long before the
     // built-in `IsobarQuorumLost` alert fires.
     let flags = [
@@ -527,30 +370,5 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
             .parse::<usize>()?;
     }
     ensure!(dropped >= GROUPS, "{dropped}");
-    Ok(())
-}
-
-#[test]
-fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
-    let receivers = Receivers::start()?;
-    let dir = tempfile::tempdir()?;
-    let config =
-        write_config_with_external_alertmanager(dir.path(), &receivers.address, "groups: []")?;
-    let flags = [config.as_str(), "--cluster.shards=1"];
-    let (nodes, cluster) = Launcher::new(dir.path(), &flags).start()?;
-    nodes.into_iter().try_for_each(Node::kill)?;
-
-    let mut node = cluster.member("a").without("--cluster.join").spawn()?;
-    // The timeout is doubled, because a restarted node waits a minute for the other nodes before it
-    // reports the lost quorum.
-    let notification =
-        node.wait_for_some_within(2 * testkit::HANG_TIMEOUT, "the built-in alert", |_| {
-            Ok(receivers.find_notification_body("/team", |_| true))
-        })?;
-    let summary = notification["commonAnnotations"]["summary"].to_string();
-    ensure!(
-        summary.contains("has lost its quorum: node a cannot reach"),
-        "{notification}"
-    );
     Ok(())
 }

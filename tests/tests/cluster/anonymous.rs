@@ -4,13 +4,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use testkit::eventually;
 use testkit::node::{Node, binary_path};
 use tests::launcher::Launcher;
-use tests::receivers::Receivers;
-use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 
 const SENDER: &str = "192.0.2.7";
 
@@ -26,64 +23,6 @@ fn send(node: &Node, tenant: &str, line: &str, body: &str) -> Result<(u16, Strin
 fn write_flag(flag: &str, file: &Path, content: &Value) -> Result<String> {
     std::fs::write(file, content.to_string())?;
     Ok(format!("--{flag}={}", file.display()))
-}
-
-#[test]
-fn a_rejected_sender_pages_from_any_node_if_it_sends_alerts_or_its_tenant_had_senders() -> Result<()>
-{
-    let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
-    let hook = json!({"url": format!("http://{}/pager", receivers.address)});
-    let routes = json!({
-        "route": {"receiver": "pager", "group_wait": "0s", "group_interval": "1s"},
-        "receivers": [{"name": "pager", "webhook_configs": [hook]}],
-    });
-    std::fs::write(dir.path().join("routes.yml"), routes.to_string())?;
-    let config =
-        json!({"isobar": {"alertmanager_file": "routes.yml", "built_in_alerts": {"for": "1s"}}});
-    let config = write_flag("config.file", &dir.path().join("config.yml"), &config)?;
-    let flags = [&config, "--tenancy.enabled", "--cluster.shards=1"];
-    let (nodes, _) = Launcher::new(dir.path(), &flags).start()?;
-
-    let series =
-        Series::from_labels(&[("__name__", "sent")]).with_float(SystemClock::new().now_ms(), 1.0);
-    let body = encode_remote_write_v1(&[series]);
-    send_write_request(&mut nodes[0].client(), Version::V1, Some("shop"), &body)?;
-
-    let node = eventually("a node does not hold the alerting lease", || {
-        let has = |node: &Node, line| {
-            node.http_get("/metrics")
-                .is_ok_and(|it| it.1.contains(line))
-        };
-        ensure!(nodes.iter().any(|it| has(it, "isobar_alerting_here 1")));
-        (nodes.iter().find(|it| has(it, "isobar_alerting_here 0"))).context("all hold it")
-    })?;
-    let page = eventually("the rejected sender pages", || {
-        for tenant in ["stranger", "shop"] {
-            let (status, text) = send(node, tenant, "POST /api/v1/write", "")?;
-            ensure!(status == 503, "{status} {text}");
-        }
-        let is_page = |body: &Value| body["commonLabels"]["alertname"] == "IsobarSendersRejected";
-        (receivers.find_notification_body("/pager", is_page)).context("no page")
-    })?;
-    let summary = page["commonAnnotations"]["summary"].to_string();
-    for part in [SENDER, "tenant shop", "--web.enable-remote-write-receiver"] {
-        ensure!(summary.contains(part), "{summary}");
-    }
-    ensure!(!summary.contains("stranger"), "{summary}");
-    eventually("a notice names the sender", || {
-        let notices = node.get_api_data("/api/v1/notifications")?.to_string();
-        ensure!(notices.contains(SENDER), "{notices}");
-        Ok(())
-    })?;
-
-    let (status, text) = send(node, "logs", "POST /api/v2/alerts", "[]")?;
-    ensure!(status == 503, "{status} {text}");
-    eventually("the first alert of a tenant pages", || {
-        let alerts = node.http_get("/api/v2/alerts")?.1;
-        let parts = ["tenant logs", "--web.anonymous-roles=alerts"];
-        ensure!(parts.iter().all(|it| alerts.contains(it)), "{alerts}");
-        Ok(())
-    })
 }
 
 #[test]

@@ -212,46 +212,6 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
 }
 
 #[test]
-fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Result<()> {
-    let root = tempfile::tempdir()?;
-    let config = "--config.file=/dev/null".to_owned();
-    let (mut store, address) =
-        unnamed_member(root.path(), "a", &[&config, "--role=store,alert"]).spawn_with_address()?;
-    store.wait_until_ready()?;
-
-    let flags = ["--role=rule", "--rules.alert.resend-delay=2s", &config];
-    let member = unnamed_member(root.path(), "b", &flags).join(&[address]);
-    let ruler = member.spawn()?;
-
-    let group = b"{name: g, interval: 1s, rules: [{alert: Incident, expr: vector(1)}]}";
-    ensure!(
-        store
-            .client()
-            .fetch_status_and_body("POST", "/config/v1/rules/n", &[], group)?
-            .0
-            == 202
-    );
-    let fires = |node: &Node| {
-        Ok(node
-            .http_get("/api/v2/alerts")?
-            .1
-            .contains("Incident")
-            .then_some(()))
-    };
-    store.wait_for_some("the alert fires", fires)?;
-
-    ruler.kill()?;
-    wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
-    // Wait until the alert would have expired without the node that evaluates its rule: its
-    // validity of 8 s plus a margin of 5 s.
-    let clock = SystemClock::new();
-    store.wait_for_some("the alert would have expired", |_| {
-        Ok((clock.monotonic_time() > Duration::from_secs(15)).then_some(()))
-    })?;
-    fires(&store)?.context("the alert was resolved")
-}
-
-#[test]
 fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_namespace()
 -> Result<()> {
     let root = tempfile::tempdir()?;

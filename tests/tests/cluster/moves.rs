@@ -1,11 +1,11 @@
-//! Tests replica moves between real nodes: one node joins, one is drained and removed, one fails
-//! permanently (fault F11, invariant I19).
+//! Tests replica moves between real nodes: one node joins, and one is drained and removed
+//! (fault F11, invariant I19).
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use testkit::node::Node;
@@ -163,55 +163,5 @@ fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
     for node in &remaining {
         writer.check_stored_samples(node)?;
     }
-    Ok(())
-}
-
-#[test]
-fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut nodes = start_four_nodes(dir.path(), FLAGS)?;
-    let mut writer = Writer::new(1, 60);
-    write_until_acknowledged(&mut writer, &nodes[0].address, 20)?;
-
-    let dead = nodes.remove(1);
-    let address = nodes[0].address.clone();
-    let (repair_time, pause) = run_during_continuous_writes(&mut writer, &address, || {
-        dead.kill()?;
-        let clock = SystemClock::new();
-        nodes[1].wait_for_some("all shards have three replicas again", |node| {
-            let status = fetch_status(node)?;
-            let is_repaired = status["underReplicatedShards"] == 0
-                && count_replicas_on_node(&status, "b") == Some(0);
-            Ok(is_repaired.then_some(()))
-        })?;
-        Ok(clock.monotonic_time())
-    })?;
-    println!("replicas were rebuilt after {repair_time:?}; longest pause of writes: {pause:?}");
-    for node in &nodes {
-        writer.check_stored_samples(node)?;
-    }
-
-    // With an empty data directory, the node rejoins under its old name and receives its share of
-    // replicas.
-    std::fs::remove_dir_all(dir.path().join("b"))?;
-    let current_status = fetch_status(&nodes[0])?;
-    let peer = current_status["members"]
-        .as_array()
-        .context("members")?
-        .iter()
-        .find(|member| member["answers"] == true);
-    let peer = peer
-        .and_then(|member| member["address"].as_str())
-        .context("a member's address")?;
-    let member = Launcher::new(dir.path(), FLAGS).member("b");
-    let mut rejoined = member.join(&[peer]).start()?;
-
-    run_cluster_command(&nodes[0], &["rebalance"])?;
-    rejoined.wait_for_some("the rejoined node has replicas", |node| {
-        Ok(count_replicas_on_node(&fetch_status(node)?, "b")
-            .filter(|count| *count > 0)
-            .map(drop))
-    })?;
-    writer.check_stored_samples(&rejoined)?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Tests of nodes whose identity or state changed: a stale data directory, a lost node and a
-//! removed node. The `security` submodule covers peer authentication.
+//! Tests of nodes whose identity or state changed: a stale data directory and a lost node.
+//! The `security` submodule covers peer authentication.
 
 mod memory;
 mod quorums;
@@ -155,6 +155,8 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
         old_node.http_get("/-/ready")?.0 == 503,
         "the replaced node is not ready"
     );
+    let status = run_cluster_command(&old_node, &["status"])?;
+    ensure!(status.contains("permanently"), "{status}");
     old_node.kill()?;
 
     nodes.remove(0).kill()?;
@@ -191,43 +193,5 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     writer.check_stored_samples(&b)?;
     write_until_requests_acknowledged(&mut writer, &b.address, 5)?;
     writer.check_stored_samples(&b)?;
-    Ok(())
-}
-
-#[test]
-fn a_removed_node_rejects_requests_and_reports_its_removal() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let (nodes, cluster) = describe_cluster(dir.path(), &[])?.start()?;
-    let mut writer = Writer::new(1, 60);
-    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
-
-    let mut d = cluster.member("d").serve()?;
-    d.wait_until_ready()?;
-    write_until_requests_acknowledged(&mut writer, &d.address, 5)?;
-    writer.check_stored_samples(&d)?;
-
-    run_cluster_command(&nodes[0], &["remove", "d"])?;
-    d.wait_for_log("no longer participates in its cluster")?;
-    wait_for_not_ready_reason(&mut d, "permanently")?;
-    ensure!(
-        d.http_get("/-/ready")?.0 == 503,
-        "the removed node is not ready"
-    );
-    ensure!(
-        d.http_get("/api/v1/query?query=up")?.0 == 503,
-        "the removed node rejects queries"
-    );
-    ensure!(
-        writer.send_next_write(&d.address).is_err() || writer.unknown_outcome_write_count() > 0,
-        "the removed node rejects writes"
-    );
-    let status_output = run_cluster_command(&d, &["status"])?;
-    ensure!(
-        status_output.contains("was permanently removed"),
-        "{status_output}"
-    );
-
-    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 1)?;
-    writer.check_stored_samples(&nodes[1])?;
     Ok(())
 }

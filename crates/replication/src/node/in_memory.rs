@@ -18,7 +18,7 @@ use model::{Failure, NodeId, ShardId};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use rpc::codec::report::WriteResponse;
-use rpc::{Lane, PeerError, PeerService as _, ReadRequirement};
+use rpc::{AdmissionKind, Lane, PeerError, PeerService as _, ReadRequirement};
 use storage::kv::MemoryKv;
 use storage::log::{FaultyFiles, Wal};
 use storage::{Store, StoreConfig};
@@ -105,6 +105,11 @@ impl Network {
     /// Sets how long each sync takes on the node called `name`, also after a restart.
     pub fn set_sync_time(&self, name: &str, time: Duration) {
         self.sync_times.lock().insert(name.to_owned(), time);
+    }
+
+    /// Discards the WAL of the node called `name`, which must be down.
+    pub fn erase_disk(&self, name: &str) {
+        self.disks.lock().remove(name);
     }
 
     /// Starts a node on the current runtime. A storage node continues from its last run, if any.
@@ -369,6 +374,8 @@ impl PeerCalls for Client {
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
         let from = self.node();
         Box::pin(self.call(node, ("raft", timeout), move |host| async move {
+            host.service
+                .authorize_peer_call(from, AdmissionKind::Raft)?;
             let response = host.service.handle_raft_message(from, group, message);
             Ok(response.await?.into())
         }))
@@ -383,6 +390,8 @@ impl PeerCalls for Client {
     ) -> BoxFuture<'_, Result<WriteResponse, PeerError>> {
         let from = self.node();
         Box::pin(self.call(node, ("write", timeout), move |host| async move {
+            host.service
+                .authorize_peer_call(from, AdmissionKind::Data)?;
             let batch = Arc::unwrap_or_clone(batch);
             Ok(host.service.write_batch(from, shard, batch, timeout).await)
         }))
@@ -394,8 +403,10 @@ impl PeerCalls for Client {
         shards: &'a [ShardId],
         timeout: Duration,
     ) -> BoxFuture<'a, Result<ReadIndexes, PeerError>> {
-        let shards = shards.to_vec();
+        let (from, shards) = (self.node(), shards.to_vec());
         Box::pin(self.call(node, ("read", timeout), move |host| async move {
+            host.service
+                .authorize_peer_call(from, AdmissionKind::Data)?;
             Ok(host.service.raft_read_indexes(shards).await)
         }))
     }
@@ -410,6 +421,8 @@ impl PeerCalls for Client {
             let kind = coordination::split_request(&fragment).map_or("query", |(name, _)| name);
             let (from, fragment) = (self.node(), fragment.clone());
             let serve = move |host: Arc<Host>| async move {
+                host.service
+                    .authorize_peer_call(from, AdmissionKind::Data)?;
                 host.service.evaluate_query_fragment(from, fragment).await
             };
             self.call(node, (kind, timeout), serve).await

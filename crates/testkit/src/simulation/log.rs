@@ -24,11 +24,8 @@ struct FileSubscriber {
     level: Level,
 }
 
-/// Writes log events to the file `log` in `dir`, if `ISOBAR_SIM_LOG` names a level.
-pub(super) fn init_logging(dir: &Path) {
-    let Some(level) = super::read_env_var("ISOBAR_SIM_LOG") else {
-        return;
-    };
+/// Writes the log events of `level` and above to the file `log` in `dir`.
+pub(super) fn init_logging(dir: &Path, level: &str) {
     let level = level
         .parse()
         .expect("ISOBAR_SIM_LOG is a level: error, warn, info, debug or trace");
@@ -49,7 +46,11 @@ impl Visit for Line {
 
 impl Subscriber for FileSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() <= self.level
+        // openraft logs each heartbeat at the level `info`.
+        let is_noise = *metadata.level() == Level::INFO
+            && self.level == Level::INFO
+            && metadata.target().starts_with("openraft");
+        *metadata.level() <= self.level && !is_noise
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

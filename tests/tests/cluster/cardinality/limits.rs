@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Result, ensure};
 use testkit::eventually;
-use tests::cluster::Cluster;
 use tests::remote_write::Series;
 
 use crate::cardinality::support::{
@@ -103,36 +102,6 @@ fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() ->
         );
         Ok(())
     })
-}
-
-#[test]
-fn limits_are_tracked_apart_from_the_meta_leader_and_outlast_the_stop_of_that_node() -> Result<()> {
-    let limits = "max_new_series_per_day: 1000, max_samples_per_second: 100000";
-    let mut cluster = start_cluster(&config_yaml_with_tenant_limits(limits))?;
-    let day = now_ms() / 86_400_000;
-    let write = |cluster: &Cluster, node, ids| {
-        ApiClient::for_tenant(cluster.running_node(node)?, "shop")
-            .write_with_retry(&generate_series("m", ids, 50, now_ms()))
-    };
-    assert_eq!(write(&cluster, 0, 0..900)?, "");
-    // So few are not saved at once.
-    assert_eq!(write(&cluster, 0, 900..902)?, "");
-
-    let tracker = eventually("a follower tracks the tenant", || {
-        let node = find_node_with_metric(&cluster, r#"max_new_series_per_day",scope=""} 902"#)?;
-        let status = cluster.fetch_status(node)?;
-        let mut members = status["members"].as_array().into_iter().flatten();
-        ensure!(members.any(|it| it["metaLeader"] == true && it["node"] != status["node"]));
-        Ok(node)
-    })?;
-    cluster.stop_node(tracker)?;
-
-    let text = write(&cluster, (tracker + 1) % 3, 902..1100)?;
-    assert!(
-        text.contains("(100 series_limit), 98 were") || day != now_ms() / 86_400_000,
-        "{text}"
-    );
-    Ok(())
 }
 
 #[test]

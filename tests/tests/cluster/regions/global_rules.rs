@@ -1,5 +1,4 @@
-//! Tests of global rules that the regions `eu` and `us` both evaluate, while the two are
-//! partitioned or one is lost (fault F19 of `docs/internals/faults.md`).
+//! Tests of global rules that the regions `eu` and `us` both evaluate.
 
 use std::process::Command;
 
@@ -7,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use testkit::node::{Node, binary_path};
-use tests::proxy::{LinkCondition, LinkEnd, Proxy};
+use tests::proxy::Proxy;
 use tests::receivers::Receivers;
 use tests::wire::WriteRequest;
 
@@ -24,9 +23,6 @@ const STRICT_RULES: &str = "groups: [{name: strict, rules: [
 /// with data from at least two regions.
 const PARTIAL_RESPONSE_RULES: &str =
     "groups: [{name: partial, rules: [{alert: Errors, expr: 'sum by (job) (errors) > 3'}]}]";
-/// The proxy links between the regions `eu` and `us`. The region with index `from` reaches the
-/// region with index `to` over link `3 * from + to`.
-const LINKS_BETWEEN_EU_AND_US: [usize; 2] = [5, 7];
 
 struct TestFederation {
     dir: tempfile::TempDir,
@@ -164,13 +160,6 @@ fn write_sample_of_errors_metric(
         .try_for_each(|node| send_remote_write_to_node(node, &body))
 }
 
-fn fetch_strict_alert_rule(node: &Node) -> Result<Value> {
-    Ok(
-        node.get_api_data("/api/v1/rules?own=true&rule_name[]=Strict")?["groups"][0]["rules"][0]
-            .take(),
-    )
-}
-
 #[test]
 fn series_recorded_by_two_regions_are_counted_once() -> Result<()> {
     let (federation, [ap, mut eu, mut us], frontend) = TestFederation::new()?;
@@ -304,122 +293,6 @@ tests:
             "{file}"
         );
     }
-    Ok(())
-}
-
-/// This test is timing-sensitive: a region that is slower than the standby delay causes a duplicate
-/// notification, and each takeover must finish within a minute.
-#[test]
-fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Result<()> {
-    let (federation, [ap, eu, mut us], frontend) = TestFederation::new()?;
-    let is_standby =
-        |node: &Node| Ok(scrape_node_metric_value(node, "isobar_alerting_region_standby")? > 0.0);
-    // Any region reports itself as the alerting standby until it has evaluated its rules, so also
-    // wait until region `eu` has stopped reporting that.
-    let roles_are_settled = |us: &Node| {
-        Ok(is_standby(us)? && !is_standby(&eu)? && fetch_strict_alert_rule(&eu)?["health"] == "ok")
-    };
-    wait_until(&mut us, "us is the standby", roles_are_settled)?;
-
-    ensure!(
-        request_json(
-            &eu,
-            "",
-            "POST",
-            "/api/v2/silences",
-            &build_silence_json(&[("job", "muted")])
-        )?
-        .0 == 200
-    );
-    // A silence for the maintenance of one region mutes no global alert.
-    ensure!(
-        request_json(
-            &frontend,
-            "",
-            "POST",
-            "/api/v2/silences",
-            &build_silence_json(&[("__region__", "eu")])
-        )?
-        .0 == 200
-    );
-    write_sample_of_errors_metric(&[&ap, &eu, &us], "a", 2.0, 0)?;
-    federation.wait_for_notifications(&mut us, ("strict", "firing"), [1, 0])?;
-    let standby_deadline = SystemClock::new().now_ms() + 17_000;
-    wait_until(&mut us, "the standby delay has passed", |_| {
-        Ok(SystemClock::new().now_ms() > standby_deadline)
-    })?;
-    ensure!(federation.notification_counts("a", "firing") == [1, 0]);
-
-    for link in LINKS_BETWEEN_EU_AND_US {
-        federation.proxy.set_link_faults_in_both_directions(
-            LinkEnd::Client,
-            LinkEnd::Node(link),
-            &LinkCondition::fully_blocked(),
-        );
-    }
-    write_sample_of_errors_metric(&[&ap, &eu, &us], "b", 2.0, 0)?;
-    federation.wait_for_notifications(&mut us, ("b", "firing"), [1, 1])?;
-    wait_until(&mut us, "the strict rule names the region", |node| {
-        Ok(fetch_strict_alert_rule(node)?["lastError"]
-            .to_string()
-            .contains("region eu"))
-    })?;
-    ensure!(
-        scrape_node_metric_value(&us, "isobar_rule_missing_regions_total{region=\"eu\"}")? > 0.0
-    );
-    federation.proxy.heal_links();
-    wait_until(&mut us, "us is the standby again", is_standby)?;
-
-    eu.kill()?;
-    for (job, value) in [("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
-        write_sample_of_errors_metric(&[&ap, &us], job, value, 0)?;
-    }
-    federation.wait_for_notifications(&mut us, ("c", "firing"), [0, 1])?;
-    ensure!(
-        federation.notification_counts("b", "resolved") == [0, 0],
-        "the alert depends on eu"
-    );
-    ensure!(fetch_strict_alert_rule(&us)?["state"] == "firing");
-
-    let (_, report) = request_json(
-        &frontend,
-        "",
-        "POST",
-        "/api/v2/silences",
-        &build_silence_json(&[("job", "c")]),
-    )?;
-    ensure!(
-        report["regions"] == json!(["ap", "us"]) && report["missingRegions"] == json!(["eu"]),
-        "{report}"
-    );
-
-    let mut eu = federation.start_region(1)?;
-    wait_until(&mut eu, "the silence reaches eu", |node| {
-        Ok(node
-            .http_get("/api/v2/alerts?filter=job%3Dc")?
-            .1
-            .contains("suppressed"))
-    })?;
-    wait_until(
-        &mut us,
-        "b is resolved once all regions have new samples",
-        |us| {
-            for (job, value) in [("a", 2.0), ("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
-                write_sample_of_errors_metric(&[&ap, &eu, us], job, value, 0)?;
-            }
-            Ok(federation.notification_counts("b", "resolved") != [0, 0])
-        },
-    )?;
-
-    let sent = [
-        ("a", "firing"),
-        ("c", "firing"),
-        ("muted", "firing"),
-        ("strict", "firing"),
-        ("strict", "resolved"),
-    ]
-    .map(|(job, status)| federation.notification_counts(job, status));
-    ensure!(sent == [[1, 0], [0, 1], [0, 0], [1, 0], [0, 0]], "{sent:?}");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Tests that changes of replicas and voters wait for the quorums on which they depend.
+//! Tests that changes of replicas wait for the quorums on which they depend.
 
 use std::path::Path;
 
@@ -97,55 +97,4 @@ fn a_stale_sole_voter_waits_if_another_node_stores_data() -> Result<()> {
     let a = first.start()?;
     ensure!(fetch_status(&a)?["settings"]["retention"] == "20d");
     Ok(())
-}
-
-#[test]
-fn voters_change_only_if_a_quorum_of_the_new_ones_responds() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let (cluster, nodes) = start_three_founders_and_two_more(dir.path())?;
-    let mut by_id = Vec::new();
-    for (name, node) in ["a", "b", "c", "d", "e"].into_iter().zip(nodes) {
-        by_id.push((fetch_status(&node)?["node"].to_string(), name, node));
-    }
-    // Of four nodes, the three with the lowest ids vote.
-    by_id.sort_by_key(|(id, ..)| id.clone());
-    let mut killed = Vec::new();
-    for (_, name, node) in by_id.drain(..2) {
-        node.kill()?;
-        killed.push(name);
-    }
-    let drained = by_id[2].1;
-    for (_, _, node) in &mut by_id {
-        node.wait_for_some("two nodes are unreachable", |node| {
-            let down = members(node)?
-                .into_iter()
-                .filter(|it| it["answers"] == false);
-            Ok((down.count() == 2).then_some(()))
-        })?;
-    }
-    let path = format!("/api/v1/cluster/drain?node={drained}");
-    by_id[0].2.wait_for_some("the drain starts", |node| {
-        let (status, _) = node
-            .client()
-            .fetch_status_and_body("POST", &path, &[], &[])?;
-        Ok((status < 300).then_some(()))
-    })?;
-
-    testkit::eventually("the leader says why the voters stay", || {
-        let notes = by_id
-            .iter()
-            .map(|(.., node)| Ok(fetch_status(node)?["notes"].to_string()));
-        let notes = notes.collect::<Result<String>>()?;
-        ensure!(
-            notes.contains("the voters of meta group do not change until"),
-            "{notes}"
-        );
-        Ok(())
-    })?;
-    let survivor = &mut by_id[0].2;
-    run_cluster_command(survivor, &["settings", "retention=20d"])?;
-
-    let _restarted =
-        (killed.iter().map(|name| cluster.member(name).serve())).collect::<Result<Vec<_>>>()?;
-    wait_for_meta_voters(survivor, 3)
 }

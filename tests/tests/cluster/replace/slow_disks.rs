@@ -1,4 +1,4 @@
-//! Tests of real nodes that respond but make no progress. The simulation of pages checks the timing.
+//! Tests of real nodes that respond but make no progress. The simulation checks the timing.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use testkit::has_test_prerequisites;
 use testkit::node::Node;
-use tests::cluster::{fetch_status, poll_healthy};
+use tests::cluster::fetch_status;
 use tests::oracle::Writer;
 use tests::receivers::Receivers;
 use tests::trace::{SyscallInjector, reason_fault_injection_is_unavailable};
@@ -81,7 +81,7 @@ fn start_incident(node: &Node) -> Result<()> {
 }
 
 #[test]
-fn a_stalled_leader_gives_up_its_work_is_named_and_returns() -> Result<()> {
+fn a_stalled_leader_gives_up_its_work_and_is_named() -> Result<()> {
     if !has_test_prerequisites("tools", reason_fault_injection_is_unavailable()) {
         return Ok(());
     }
@@ -113,12 +113,7 @@ fn a_stalled_leader_gives_up_its_work_is_named_and_returns() -> Result<()> {
 
     // It stays out of service for another minute, and forwards what it still receives.
     start_incident(&stalled)?;
-    wait_for_page(&receivers, "Written")?;
-    stalled.wait_for_log("this node is no longer stalled")?;
-    stalled.wait_for_some("the node is ready again", |node| {
-        Ok((node.http_get("/-/ready")?.0 == 200).then_some(()))
-    })?;
-    nodes[0].wait_for_some("the cluster is healthy", poll_healthy)
+    wait_for_page(&receivers, "Written").map(drop)
 }
 
 #[test]

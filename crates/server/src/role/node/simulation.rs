@@ -15,10 +15,14 @@
 //! | `reference` | evaluates the rules over the samples that were finally stored |
 //! | `allowance` | the deviations that the reference accepts |
 //! | `checks` | compares the two |
+//! | `harness`, `web` | let a test use the same nodes through their HTTP API |
+//! | `cases` | those tests |
 
 mod allowance;
+mod cases;
 mod checks;
 mod cluster;
+mod harness;
 mod pager;
 mod process;
 mod reference;
@@ -27,13 +31,14 @@ mod scenario;
 mod scripts;
 mod senders;
 mod services;
+mod web;
 mod world;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
 
 use parking_lot::Mutex;
-use testkit::simulation::{Run, Scripts, Simulation, format_elapsed};
+use testkit::simulation::{EventCounts, Run, Scripts, Simulation, format_elapsed};
 
 use self::allowance::Allowance;
 use self::scenario::{Fault, Scenario};
@@ -73,14 +78,18 @@ fn simulate_script(name: &str, dir: &Path) -> Run {
 }
 
 fn simulate(scenario: &Scenario, dir: &Path) -> Run {
+    run_in(dir, || {
+        note(START, scenario.to_string());
+        checks::check_history(scenario, &World::new(scenario).run()?)
+    })
+}
+
+fn run_in(dir: &Path, run: impl FnOnce() -> Result<EventCounts, String>) -> Run {
     // The evaluation times of a group derive from the path of its file, which must not vary.
     std::fs::create_dir_all(dir).unwrap();
     std::env::set_current_dir(dir).unwrap();
     query::compute_on_runtime_of_caller();
-
-    note(START, scenario.to_string());
-    let result = World::new(scenario).run();
-    let result = result.and_then(|history| checks::check_history(scenario, &history));
+    let result = run();
 
     let mut timeline = std::mem::take(&mut *TIMELINE.lock());
     timeline.sort_by_key(|(time, _)| *time);

@@ -15,12 +15,12 @@ use tokio::task::JoinHandle;
 
 use super::pager::Receivers;
 use super::process::Process;
-use super::{START, note};
+use super::{START, note, web};
 use crate::role::flag_options::{api_settings, replication_config};
 use crate::role::node::RunningNode;
 use crate::role::node::wiring::PreparedNode;
 use crate::role::roles::Roles;
-use crate::role::{start, web};
+use crate::role::start;
 
 static NOW: AtomicI64 = AtomicI64::new(START);
 
@@ -59,13 +59,26 @@ pub(super) struct Node {
 }
 
 pub(super) struct Machine {
-    pub(super) roles: &'static str,
+    /// The name of the node, which is also its address and its data directory.
+    pub(super) name: String,
+    flags: Vec<String>,
     pub(super) clock: Arc<MachineClock>,
     pub(super) node: Option<Node>,
     pub(super) is_suspended: bool,
 }
 
 impl Machine {
+    fn parse_flags(&self) -> ServeFlags {
+        // Addresses in memory have no port, which the parser would require.
+        const JOIN: &str = "--cluster.join=";
+        let all = self.flags.iter().map(String::as_str);
+        let others = all.clone().filter(|it| !it.starts_with(JOIN));
+        let mut flags = ServeFlags::parse_from(["isobar"].into_iter().chain(others));
+        let join = all.filter_map(|it| it.strip_prefix(JOIN));
+        flags.cluster.join = (join.flat_map(|it| it.split(',')).map(str::to_owned)).collect();
+        flags
+    }
+
     /// Returns the node if it serves requests.
     pub(super) fn ready_node(&self) -> Option<&Node> {
         let is_ready = |node: &&Node| {
@@ -77,58 +90,74 @@ impl Machine {
     }
 }
 
+#[derive(Default)]
 pub(super) struct Cluster {
     pub(super) machines: Vec<Machine>,
     pub(super) network: Arc<Network>,
-    receivers: Arc<Receivers>,
+    /// The models that get all alerts. Without them, nodes use and serve HTTP in memory.
+    receivers: Option<Arc<Receivers>>,
 }
 
 impl Cluster {
+    /// Describes one cluster with a machine for each list of roles.
     pub(super) fn new(roles: &[&'static str], receivers: Arc<Receivers>) -> Self {
-        let machines = roles.iter().map(|roles| Machine {
-            roles,
+        let mut cluster = Self {
+            receivers: Some(receivers),
+            ..Self::default()
+        };
+        let storage = (0..roles.len()).filter(|index| roles[*index].contains("store"));
+        let storage = Vec::from_iter(storage.map(|index| format!("n{index}")));
+        for (index, roles) in roles.iter().enumerate() {
+            let name = format!("n{index}");
+            let mut flags = vec![
+                "--config.file=prometheus.yml".to_owned(),
+                "--web.external-url=http://isobar.example".to_owned(),
+                "--cluster.shards=2".to_owned(),
+                format!("--role={roles}"),
+            ];
+            if storage != [name.as_str()] {
+                flags.push(format!("--cluster.bootstrap-expect={}", storage.len()));
+                flags.push(format!("--cluster.join={}", storage.join(",")));
+            }
+            cluster.add_machine(name, flags);
+        }
+        cluster
+    }
+
+    /// Adds a machine whose node is not started yet.
+    pub(super) fn add_machine(&mut self, name: String, mut flags: Vec<String>) {
+        flags.push(format!("--storage.tsdb.path={name}"));
+        flags.push(format!("--node.name={name}"));
+        self.machines.push(Machine {
+            name,
+            flags,
             clock: Arc::default(),
             node: None,
             is_suspended: false,
         });
-        Self {
-            machines: machines.collect(),
-            network: Arc::default(),
-            receivers,
-        }
     }
 
-    /// Returns the indexes of the machines that have `role`.
+    /// Returns the indexes of the machines whose `--role` has `role`.
     pub(super) fn with_role(&self, role: &str) -> Vec<usize> {
+        let has_role = |flag: &String| {
+            flag.strip_prefix("--role=")
+                .is_some_and(|it| it.contains(role))
+        };
         let indexes = 0..self.machines.len();
-        Vec::from_iter(indexes.filter(|index| self.machines[*index].roles.contains(role)))
-    }
-
-    fn flags(&self, index: usize) -> ServeFlags {
-        let mut flags = ServeFlags::parse_from([
-            "isobar",
-            "--config.file=prometheus.yml",
-            "--web.external-url=http://isobar.example",
-            "--cluster.shards=2",
-            &format!("--storage.tsdb.path=n{index}"),
-            &format!("--node.name=n{index}"),
-            &format!("--role={}", self.machines[index].roles),
-        ]);
-        let storage = self.with_role("store");
-        if storage != [index] {
-            flags.cluster.bootstrap_expect = storage.len();
-            flags.cluster.join = storage.iter().map(|it| format!("n{it}")).collect();
-        }
-        flags
+        Vec::from_iter(indexes.filter(|index| self.machines[*index].flags.iter().any(has_role)))
     }
 
     pub(super) fn start(&mut self, index: usize) {
-        note(now(), format!("n{index} starts"));
-        let flags = self.flags(index);
+        let name = self.machines[index].name.clone();
+        note(now(), format!("{name} starts"));
+        set_log_context(now() - START, index);
+        web::set_caller(&name);
+        let mut flags = self.machines[index].parse_flags();
         let roles = Roles::from_flags(&flags).unwrap();
-        let web = web::load_initial_web_config(None).unwrap();
+        let web = crate::role::web::load_initial_web_config(None).unwrap();
         let loaded = start::load_config(&flags, &web, ConfigSources::default()).unwrap();
         let settings = api_settings(&flags, "", &loaded).unwrap();
+        flags.tenancy = settings.tenancy_enabled;
         let mut config =
             replication_config(&flags, roles, &loaded, &settings.default_tenant).unwrap();
         (config.log.segment_bytes, config.log.cache_bytes) = (1 << 20, 1 << 20);
@@ -148,7 +177,7 @@ impl Cluster {
             web,
             initial_fingerprint: None,
             statefulset: None,
-            notification_transport: Some(Arc::clone(&self.receivers) as _),
+            notification_transport: self.receivers.clone().map(|it| it as _),
             local_clock: Arc::clone(&self.machines[index].clock) as _,
             start_ms: now(),
         };
@@ -158,16 +187,20 @@ impl Cluster {
             Network::set_disk_full(&replication, false);
             let built = Box::pin(prepared.build(replication, Default::default()));
             let (running, parts, _) = built.await.unwrap();
-            let sink = running.start_api(parts).sink;
+            let state = running.start_api(parts);
+            let sink = Arc::clone(&state.sink);
+            if self.receivers.is_none() {
+                web::listen(&name, api::build_router(state));
+            }
             (running, sink)
         });
-        let receivers = Arc::clone(&self.receivers);
-        (running.rules.external_alertmanagers()).set_alert_hold_back_predicate(Arc::new(
-            move |alert| {
+        if let Some(receivers) = self.receivers.clone() {
+            let notifier = running.rules.external_alertmanagers();
+            notifier.set_alert_hold_back_predicate(Arc::new(move |alert| {
                 receivers.post_to_external_alertmanager(alert);
                 true
-            },
-        ));
+            }));
+        }
 
         let is_ready = Arc::<OnceLock<()>>::default();
         let (node, ready) = (Arc::clone(&running), Arc::clone(&is_ready));
@@ -175,7 +208,7 @@ impl Cluster {
             // Retention is not simulated, so nothing would signal that its horizon is known.
             let (_, horizon_known) = tokio::sync::oneshot::channel();
             node.become_ready(horizon_known).await.unwrap();
-            note(now(), format!("n{index} is ready"));
+            note(now(), format!("{name} is ready"));
             ready.get_or_init(|| ());
             match Box::pin(node.run_background_tasks()).await {}
         });
@@ -192,7 +225,7 @@ impl Cluster {
 
     /// Begins a clean shutdown.
     pub(super) fn stop(&mut self, index: usize) {
-        note(now(), format!("n{index} stops"));
+        note(now(), format!("{} stops", self.machines[index].name));
         let node = self.machines[index].node.as_mut().unwrap();
         node.startup.abort();
         let running = Arc::clone(&node.running);
@@ -205,15 +238,22 @@ impl Cluster {
     }
 
     pub(super) fn kill(&mut self, index: usize) {
-        note(now(), format!("n{index} is down"));
+        note(now(), format!("{} is down", self.machines[index].name));
+        web::close(&self.machines[index].name);
         let node = self.machines[index].node.take().unwrap();
         self.network.kill(&node.running.replication);
         node.process.kill();
     }
 
+    /// Ends all processes without a trace.
+    pub(super) fn kill_all(&mut self) {
+        let nodes = self.machines.iter_mut().filter_map(|it| it.node.take());
+        nodes.for_each(|node| node.process.kill());
+    }
+
     pub(super) fn set_sync_time(&self, index: usize, ms: i64) {
         (self.network).set_sync_time(
-            &format!("n{index}"),
+            &self.machines[index].name,
             Duration::from_millis(ms.unsigned_abs()),
         );
     }
@@ -270,6 +310,7 @@ impl Cluster {
                 continue;
             };
             set_log_context(now() - START, index);
+            web::set_caller(&machine.name);
             machine.clock.uptime.fetch_add(ms, Relaxed);
             node.process.advance(ms);
             if node.shutdown.as_ref().is_some_and(JoinHandle::is_finished) {

@@ -89,14 +89,7 @@ impl<'a> World<'a> {
             backlogs: backlogs.collect(),
             restarts: self.restarts,
         };
-        for node in self
-            .cluster
-            .machines
-            .iter_mut()
-            .filter_map(|it| it.node.take())
-        {
-            node.process.kill();
-        }
+        self.cluster.kill_all();
         Ok(history)
     }
 
