@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Sourced by test.sh and lint.sh: runs commands as stages, and summarises their results, times and skips.
+# Sourced by .ci/run, test.sh and lint.sh: runs commands as stages, and summarises their results, times and skips.
 
 failed=0
 work=$(mktemp -d)
@@ -20,7 +20,11 @@ skip() { # skip TIER REASON: marks the current stage as skipped
     skip_reason="tier $1: $2"
     echo "skipped: $skip_reason"
 }
-finish() { # finish [JUNIT_REPORT]: prints the summary and exits
+when_idle() { # when_idle COMMAND...: runs it in the CPU time that all other processes leave
+    # A background command would otherwise ignore Ctrl-C.
+    env --default-signal=INT,QUIT chrt --idle 0 "$@"
+}
+finish() { # finish [JUNIT_REPORT...]: prints the summary and exits
     python3 scripts/testing/summary.py "$work/stages" "$@" || failed=1
     exit "$failed"
 }

@@ -4,7 +4,7 @@ Rust has no way to skip a test at run time. A test that lacks a prerequisite pri
 returns, and nextest reports it as passed. This script finds those lines in nextest's report and counts the test as
 skipped instead. The exit code is 1 if REQUIRE_TIERS names the tier of a skip.
 
-Usage: summary.py STAGES [REPORT]
+Usage: summary.py STAGES [REPORT...]
   STAGES  file with one line per stage: name, result, seconds and skip reason, separated by tabs
   REPORT  nextest's JUnit report, with the output of every test
 """
@@ -76,8 +76,9 @@ def summarize(stages: list[list[str]], results: Results, required: list[str]) ->
 def main() -> int:
     stages = [line.split("\t") for line in Path(sys.argv[1]).read_text().splitlines()]
     results = Results()
-    for report in sys.argv[2:]:
-        results.read(Path(report).read_text(encoding="utf-8"))
+    # A run that has failed to build has no report.
+    for report in filter(Path.exists, map(Path, sys.argv[2:])):
+        results.read(report.read_text(encoding="utf-8"))
     lines, complete = summarize(stages, results, os.environ.get("REQUIRE_TIERS", "").split(","))
     print("", *lines, sep="\n")
     return 0 if complete else 1
