@@ -2,7 +2,8 @@
 //! read. They run an earlier version, or are held back by `--storage.format`.
 //!
 //! A node whose own directory is below 7 exits while such a member runs, so that it can still go
-//! back to its previous program. Any other node rejects the member, and keeps running.
+//! back to its previous program. Any other node rejects the member, and keeps running. It sends
+//! that member no Raft messages either, because it would otherwise lead a follower that it rejects.
 //!
 //! A node announces its format in each hello. Its member record has it too, but is stale after all
 //! nodes were stopped for an upgrade, and only a running meta group can update it.
@@ -12,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use futures::future::join_all;
 use model::seam::Clock;
 use model::{Failure, NodeId};
@@ -52,43 +53,65 @@ fn rejection_of(name: &str) -> String {
     )
 }
 
-/// Whether each node has announced the current format in its last hello.
+/// Decides which nodes are rejected for their format.
 #[derive(Debug, Default)]
-pub(crate) struct MemberFormats(RwLock<BTreeMap<NodeId, bool>>);
+pub(crate) struct MemberFormats {
+    /// The name of each node, and whether it has announced the current format in its last hello.
+    announced: RwLock<BTreeMap<NodeId, (String, bool)>>,
+    /// The cluster state of this node, whose records count until a member has sent a hello.
+    pub(crate) cluster: Arc<ArcSwapOption<Cluster>>,
+}
 
 impl MemberFormats {
     /// Records the format that `peer` announces, and fails if it is too low.
     pub(crate) fn record(&self, peer: &Candidate) -> Result<(), Failure> {
         let is_current = is_current(&peer.node_config);
-        let previous = self.0.write().insert(peer.node, is_current);
-        if is_current {
-            return Ok(());
-        }
-        let reason = rejection_of(&peer.name);
-        if previous != Some(false) {
+        let previous = (self.announced.write()).insert(peer.node, (peer.name.clone(), is_current));
+        if !is_current && previous.is_none_or(|(_, was_current)| was_current) {
+            let reason = rejection_of(&peer.name);
             tracing::error!(%reason, address = %peer.address, "rejecting a node");
         }
-        Err(Failure::unavailable(reason, RETRY_AFTER))
+        admit_if(is_current, &peer.name)
     }
 
-    /// Fails unless `node`, whose record is `member`, is known to write the current format.
-    pub(crate) fn admit(&self, node: NodeId, member: &Member) -> Result<(), Failure> {
-        let announced = self.0.read().get(&node).copied();
-        match announced.unwrap_or_else(|| is_current(&member.node_config)) {
-            true => Ok(()),
-            false => Err(Failure::unavailable(
-                rejection_of(&member.name),
-                RETRY_AFTER,
-            )),
+    /// Fails if `node` writes a lower format, as far as its hello or else its record says.
+    pub(crate) fn admit(&self, node: NodeId) -> Result<(), Failure> {
+        if let Some((name, is_current)) = self.announced.read().get(&node) {
+            return admit_if(*is_current, name);
         }
+        let cluster = self.cluster.load();
+        let member = cluster.as_ref().and_then(|it| it.members.get(&node));
+        member.map_or(Ok(()), |it| admit_if(is_current(&it.node_config), &it.name))
     }
 
     /// Returns a status message for each member that is rejected.
     pub(crate) fn rejections(&self, cluster: &Cluster) -> Vec<String> {
-        let announced = self.0.read();
-        let members = cluster.members.iter();
-        let rejected = members.filter(|(node, _)| announced.get(node) == Some(&false));
-        rejected.map(|(_, it)| rejection_of(&it.name)).collect()
+        let announced = self.announced.read();
+        let members = cluster.members.keys().filter_map(|it| announced.get(it));
+        let rejected = members.filter(|(_, is_current)| !is_current);
+        rejected.map(|(name, _)| rejection_of(name)).collect()
+    }
+}
+
+fn admit_if(is_current: bool, name: &str) -> Result<(), Failure> {
+    match is_current {
+        true => Ok(()),
+        false => Err(Failure::unavailable(rejection_of(name), RETRY_AFTER)),
+    }
+}
+
+/// Fails if `dir` is below the current format. Opening it would upgrade it, and only a node that
+/// starts can check its members first.
+pub(crate) fn reject_older_dir(dir: &Path) -> Result<(), ReplicationError> {
+    match read_node_file(dir)? {
+        Some((_, _, format @ ..DATA_FORMAT)) => Err(data_dir_rejected_error(
+            dir,
+            format!(
+                "it has data format {format}, and nothing was changed. Use the program that wrote it. Or first start a node of this \
+                 version on it, which upgrades it to format {DATA_FORMAT} even if it is corrupt"
+            ),
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -99,12 +99,12 @@ pub(crate) struct Context {
     command_batches: Mutex<CommandBatches>,
     /// The cluster state according to the local meta replica; `None` until this node belongs to a
     /// cluster.
-    pub(crate) cluster: ArcSwapOption<Cluster>,
+    pub(crate) cluster: Arc<ArcSwapOption<Cluster>>,
     pub(crate) shard_map: Arc<ArcSwap<ShardMap>>,
     /// The entries that this node publishes in its member record: the cluster settings that its
     /// flags request, its role and its capabilities.
     pub(crate) published_settings: Mutex<BTreeMap<String, String>>,
-    pub(crate) member_formats: MemberFormats,
+    pub(crate) member_formats: Arc<MemberFormats>,
     /// The retention rules in this node's configuration.
     pub(crate) retention_rules: Mutex<storage::SelectorTable>,
     /// The warnings of the last retention check.
@@ -182,6 +182,8 @@ impl Context {
             log: Arc::clone(&raft.log),
             metrics: Arc::clone(&raft.metrics),
             peers: Arc::clone(&raft.peers),
+            cluster: Arc::clone(&raft.member_formats.cluster),
+            member_formats: Arc::clone(&raft.member_formats),
             disk_guard: DiskGuard::new(&config, Arc::clone(&raft.metrics)),
             memory: NodeMemory::new(config.memory_limits),
             retention_warnings: Mutex::default(),
@@ -197,10 +199,8 @@ impl Context {
             last_contact: LastContact::default(),
             meta: ArcSwapOption::empty(),
             command_batches: Mutex::default(),
-            cluster: ArcSwapOption::empty(),
             shard_map: Arc::new(ArcSwap::from_pointee(placeholder_map)),
             published_settings: Mutex::new(published_settings),
-            member_formats: MemberFormats::default(),
             config_mismatches: Mutex::default(),
             notes: Mutex::default(),
             waiting_reason: Mutex::new("starting".to_owned()),
@@ -591,13 +591,11 @@ impl Context {
         from: NodeId,
         kind: AdmissionKind,
     ) -> Result<(), Failure> {
+        self.member_formats.admit(from)?;
         let cluster = self.cluster.load();
-        let Some(cluster) = cluster.as_ref() else {
+        let Some(cluster) = (cluster.as_ref()).filter(|it| !it.members.contains_key(&from)) else {
             return Ok(());
         };
-        if let Some(member) = cluster.members.get(&from) {
-            return self.member_formats.admit(from, member);
-        }
 
         if let Some(name) = cluster.removed.get(&from) {
             let reason = format!("node {name} ({from}) was removed from the cluster or replaced");

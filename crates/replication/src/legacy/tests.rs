@@ -10,7 +10,9 @@ use crate::Replication;
 use crate::cluster_test::{Site, start_three_nodes, wait_until_ready};
 use crate::data_dir::node_file::fnv1a_checksum;
 use crate::membership::collect_cluster_status_messages;
+use crate::node::in_memory::Network;
 use crate::node_test::run_async_test;
+use crate::raft::command::Command;
 
 /// Changes the format that `node` announces, as a restart with another flag would.
 async fn announce_format(node: &Replication, format: u32) {
@@ -78,6 +80,11 @@ fn older_directory_is_untouched_while_a_held_member_runs_and_upgraded_after_a_fu
             node.shutdown().await.unwrap();
         }
         mark_with_format(&config.data_dir, 3);
+        let before = hash_files(&config.data_dir);
+        let error = Replication::salvage_corrupt_wal(&config).unwrap_err();
+        assert!(error.to_string().contains("has data format 3"), "{error}");
+        assert_eq!(hash_files(&config.data_dir), before);
+
         let first = try_start(config).await.unwrap();
         let join = [first.parts.context.local_node.address.clone()];
         let mut nodes = vec![first];
@@ -109,6 +116,16 @@ fn held_member_is_rejected_until_it_announces_the_current_format() {
         assert!(admit().is_err());
         wait_until_ready(&[&nodes[0], &nodes[1]]).await;
 
+        let mut indexes = Vec::new();
+        for _ in 0..20 {
+            let commit =
+                async || (a.context.commit_meta_command(&Command::default()).await).is_ok();
+            eventually_async("the others commit an entry", commit).await;
+            indexes.push(Network::meta_log_index(&nodes[0]));
+        }
+        let has_entries = async || Network::meta_log_index(&nodes[2]) >= indexes[5];
+        assert!(!has_entries().await, "a rejected member gets entries");
+
         let (site, listener) = Site::new("d").await;
         let join = [nodes[2].parts.context.local_node.address.clone()];
         let new = Site::try_start_node(listener, site.node_config(&join, 1));
@@ -121,6 +138,7 @@ fn held_member_is_rejected_until_it_announces_the_current_format() {
 
         announce_format(&nodes[2], 7).await;
         eventually_async("the member is admitted", async || admit().is_ok()).await;
+        eventually_async("the member catches up", has_entries).await;
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -136,9 +154,24 @@ fn member_with_a_stale_record_is_admitted_only_after_its_hello() {
         address: String::new(),
         node_config: BTreeMap::from([(FORMAT_KEY.to_owned(), format.to_owned())]),
     };
-    let (formats, stale) = (MemberFormats::default(), peer("6").into_member(1));
-    assert!(formats.admit(NodeId(1), &Member::default()).is_err());
-    assert!(formats.admit(NodeId(1), &stale).is_err());
-    formats.record(&peer("7")).unwrap();
-    assert!(formats.admit(NodeId(1), &stale).is_ok());
+    for member in [Member::default(), peer("6").into_member(1)] {
+        let formats = MemberFormats::default();
+        let cluster = Cluster {
+            id: 1,
+            name: "eu".to_owned(),
+            map: topology::ShardMap::new_placeholder(1),
+            members: BTreeMap::from([(NodeId(1), member)]),
+            removed: BTreeMap::new(),
+            lost: BTreeSet::new(),
+            drained: BTreeSet::new(),
+            replicas: BTreeMap::new(),
+            next_replica: 1,
+            settings: Default::default(),
+            split: None,
+        };
+        formats.cluster.store(Some(Arc::new(cluster)));
+        assert!(formats.admit(NodeId(1)).is_err());
+        formats.record(&peer("7")).unwrap();
+        assert!(formats.admit(NodeId(1)).is_ok());
+    }
 }

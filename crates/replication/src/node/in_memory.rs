@@ -159,6 +159,7 @@ impl Network {
             }),
             full_disks: Arc::default(),
             health: Arc::default(),
+            member_formats: Arc::default(),
             started_at: Instant::now(),
             control_runtime: Handle::current(),
             data_runtime: Handle::current(),

@@ -275,6 +275,7 @@ impl Replication {
             peers,
             full_disks: Arc::default(),
             health: Arc::default(),
+            member_formats: Arc::default(),
             started_at: tokio::time::Instant::now(),
             control_runtime: raft_runtime.handle().clone(),
             data_runtime: data_runtime.handle().clone(),

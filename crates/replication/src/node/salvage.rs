@@ -110,6 +110,7 @@ pub(crate) fn salvage_data_dir(
         });
     }
 
+    crate::legacy::reject_older_dir(dir)?;
     let data_dir = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
     let (files, is_wal_lost) = data_dir.wal_files_and_whether_lost()?;
 

@@ -22,6 +22,7 @@ use super::leader::serve_read_index_requests;
 use crate::ReplicationError;
 use crate::error::RETRY_AFTER;
 use crate::health::Health;
+use crate::legacy::MemberFormats;
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
 use crate::raft::apply::ApplyPool;
@@ -88,6 +89,7 @@ pub(crate) struct GroupContext {
     pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) full_disks: Arc<FullDisks>,
     pub(crate) health: Arc<Health>,
+    pub(crate) member_formats: Arc<MemberFormats>,
     /// The Tokio runtime that runs openraft's own tasks.
     pub(crate) control_runtime: Handle,
     /// The Tokio runtime that runs the proposer tasks and the leadership probes of reads.
@@ -197,6 +199,7 @@ impl Group {
         let lazy_replication = Arc::new(LazyReplication::new(applied.clone()));
         let commit_announcements: Arc<CommitAnnouncements> = Arc::default();
         let network = Network {
+            member_formats: Arc::clone(&context.member_formats),
             peers: Arc::clone(&context.peers),
             full_disks: Arc::clone(&context.full_disks),
             forced_purges: Arc::clone(&forced_purges),

@@ -29,6 +29,7 @@ use super::commit_announcement::CommitAnnouncements;
 use super::lazy_replication::LazyReplication;
 use super::participation::Participation;
 use crate::health::Health;
+use crate::legacy::MemberFormats;
 use crate::peer_calls::PeerCalls;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::purge::ForcedPurges;
@@ -62,6 +63,7 @@ pub(crate) struct Network {
     pub(crate) commit_announcements: Arc<CommitAnnouncements>,
     pub(crate) participation: Arc<Participation>,
     pub(crate) health: Arc<Health>,
+    pub(crate) member_formats: Arc<MemberFormats>,
     pub(crate) timeouts: Timeouts,
     /// The id of the local replica, which sends the Raft messages.
     pub(crate) from: u64,
@@ -104,6 +106,8 @@ impl Connection {
         if self.network.participation.is_bypassed() {
             return Err(self.unreachable_error(&"this node is stalled"));
         }
+        let admission = self.network.member_formats.admit(self.node);
+        admission.map_err(|failure| self.unreachable_error(&failure))?;
         let peers = &self.network.peers;
         let response = peers
             .send_raft_message(

@@ -274,6 +274,7 @@ impl SimNode {
             peers: net.new_peer_client(self.index, Arc::clone(&local_identity)),
             full_disks: Arc::default(),
             health: Arc::default(),
+            member_formats: Arc::default(),
             started_at: tokio::time::Instant::now(),
             control_runtime: handle.clone(),
             data_runtime: handle.clone(),
