@@ -329,6 +329,12 @@ fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
             query.read_number_or("max_text_bytes", 0).to_string(),
         ),
     ];
+    let limits = ["max_memory", "max_concurrency", "max_text_bytes"];
+    for (key, (_, value)) in limits.into_iter().zip(&flags[2..]) {
+        if value == "0" && query.has_value(key) {
+            query.report_validation_error(key, format!("{key} must be greater than 0"));
+        }
+    }
     // An absent key is read as zero, and sets no flag.
     isobar.flags.extend(
         flags

@@ -297,8 +297,11 @@ mod tests {
             "cache_max_freshness",
             "max_series",
             "partial_response",
+            "max_memory",
+            "max_concurrency",
+            "max_text_bytes",
         ] {
-            let section = format!("{{query: {{{key}: 1}}}}");
+            let section = format!("{{query: {{{key}: 0}}}}");
             let error = load_config_with_isobar_section(&section).unwrap_err();
             assert!(error.contains(key), "{error}");
         }
