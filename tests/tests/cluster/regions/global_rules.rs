@@ -160,6 +160,13 @@ fn write_sample_of_errors_metric(
         .try_for_each(|node| send_remote_write_to_node(node, &body))
 }
 
+fn fetch_strict_alert_rule(node: &Node) -> Result<Value> {
+    Ok(
+        node.get_api_data("/api/v1/rules?own=true&rule_name[]=Strict")?["groups"][0]["rules"][0]
+            .take(),
+    )
+}
+
 #[test]
 fn series_recorded_by_two_regions_are_counted_once() -> Result<()> {
     let (federation, [ap, mut eu, mut us], frontend) = TestFederation::new()?;
