@@ -2,6 +2,8 @@
 
 #[path = "manager_test/incidents.rs"]
 mod incidents;
+#[path = "manager_test/legacy.rs"]
+mod legacy;
 #[path = "manager_test/mail.rs"]
 mod mail;
 #[path = "manager_test/world.rs"]

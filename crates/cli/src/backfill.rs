@@ -133,8 +133,6 @@ async fn backfill_rules(command: Backfill) -> Result<(), String> {
         let mut from = command.start;
         while from <= end {
             let until = from.saturating_add(max_request_range_ms).min(end);
-            // Global rules use a separate parameter, so that an older server does not backfill them
-            // as local rules.
             let rules = (
                 if command.global {
                     "global_rules"

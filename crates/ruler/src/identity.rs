@@ -3,8 +3,7 @@
 //! A file is identified by its path relative to the configuration file, by its absolute path, and
 //! by its absolute path with symbolic links resolved. The first node that loads it records the path
 //! as its own configuration spells it under all of these paths. That spelling is the cluster-wide
-//! name of the file, and identifies its rule groups on every node. It also identifies them on nodes
-//! that record nothing, so that no group runs twice during an upgrade.
+//! name of the file, and identifies its rule groups on every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};

@@ -194,8 +194,8 @@ pub(super) struct Limits {
     /// The labels that the server removes from the writes of HA pairs.
     pub(super) replica_labels: Vec<String>,
     pub(super) has_tenants: bool,
-    /// The tenant that the server takes the requests for. Older servers do not say.
-    pub(super) tenant: Option<String>,
+    /// The tenant that the server takes the requests for.
+    pub(super) tenant: String,
     pub(super) max_request_bytes: usize,
 }
 
@@ -411,24 +411,23 @@ fn parse_retention_rule(rule: &Value) -> Option<(Vec<Matcher>, i64)> {
     ))
 }
 
-/// Parses the response of the `limits` endpoint. Older servers report no retention rules, replica
-/// labels or tenancy.
+/// Parses the response of the `limits` endpoint.
 fn parse_import_limits_response(data: &Value) -> Option<Limits> {
-    let items = |name: &str| data[name].as_array().into_iter().flatten();
+    let items = |name: &str| Some(data[name].as_array()?.iter());
     Some(Limits {
         retention: Retention {
             description: data["retention"].as_str()?.to_owned(),
             oldest: data["oldestTimestamp"].as_i64(),
-            rules: items("retentionRules")
+            rules: items("retentionRules")?
                 .map(parse_retention_rule)
                 .collect::<Option<_>>()?,
         },
-        replica_labels: items("replicaLabels")
+        replica_labels: items("replicaLabels")?
             .filter_map(Value::as_str)
             .map(str::to_owned)
             .collect(),
-        tenant: data["tenant"].as_str().map(str::to_owned),
-        has_tenants: data["tenancy"].as_bool().unwrap_or(true),
+        tenant: data["tenant"].as_str()?.to_owned(),
+        has_tenants: data["tenancy"].as_bool()?,
         max_request_bytes: usize::try_from(data["maxRequestBytes"].as_u64()?).ok()?,
     })
 }

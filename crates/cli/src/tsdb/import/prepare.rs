@@ -147,14 +147,14 @@ impl Part<'_> {
         let name = &self.command.tenant_header;
         let pairs = headers.iter().filter_map(|header| header.split_once('='));
         let sent = pairs.rev().find(|(it, _)| it.eq_ignore_ascii_case(name));
-        let reached = limits.tenant.as_deref().filter(|_| limits.has_tenants);
+        let reached = limits.has_tenants.then_some(limits.tenant.as_str());
         match (sent, reached) {
             (Some((_, sent)), Some(reached)) if sent != reached => Err(format!(
                 "the server takes requests with {name}: {sent} for the tenant {reached}. Nothing was written. \
                  Check the header's name, and that no proxy replaces it"
             )),
             (_, None) if self.tenant.is_some() => Err(
-                "--all-tenants needs a server of this version with multi-tenancy, or their series would be mixed"
+                "--all-tenants needs a server with multi-tenancy, or their series would be mixed"
                     .to_owned(),
             ),
             _ => Ok(()),
