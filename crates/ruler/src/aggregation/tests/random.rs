@@ -192,7 +192,7 @@ async fn aggregated_series_equal_a_naive_computation() {
     let mut compared = 0;
     let mut crashes = 0;
     let mut rejections = 0;
-    for seed in 1..=6_u64 {
+    for seed in testkit::vary_seeds(1..7) {
         let mut random = Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let inputs: Vec<Input> = (0..30)
             .map(|number| random_aggregation_input_series(&mut random, number))
