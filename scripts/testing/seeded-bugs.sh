@@ -6,7 +6,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-# bug, test binary, test, and what its failure must say (dots for spaces). For `production`, the test is a list of actions.
+# bug, test binary, test, and what its failure must say (dots for spaces). For `production`, the test is a list of actions,
+# and for `script` a script of the simulation of pages.
 bugs=(
     "unsynced-append faults f2_f6_power I1.lost|I9.sums|I6.shrunk"
     "early-flushed faults f2_f6_power I1.lost|I9.sums|I6.shrunk"
@@ -22,11 +23,11 @@ bugs=(
     "restore-enforces-size-limit production restore I1.lost.history"
     "missing-split-filter production split I2.doubled.history"
     "lost-split-fence production split I21.doubled.by.a.former"
-    "held-watchdog lib no_page_is_lost_or_false I31.the.watchdog"
-    "early-evaluation lib no_page_is_lost_or_false I3[23]."
-    "skipped-postponed lib no_page_is_lost_or_false I3[23]."
-    "no-takeover lib no_page_is_lost_or_false run.survivors-take-over:.*I3[23]."
-    "no-lease-takeover lib no_page_is_lost_or_false run.survivors-take-over:.*I32."
+    "held-watchdog script stop-of-seven-hours I31.the.watchdog"
+    "early-evaluation script quorum-is-lost I3[23]."
+    "skipped-postponed script quorum-is-lost I3[23]."
+    "no-takeover script survivors-take-over I3[23]."
+    "no-lease-takeover script survivors-take-over I32."
     "unsynced-append lib simulated_clusters I1.lost|I8|log.reversion"
     "early-flushed lib simulated_clusters I1.lost|I8|log.reversion"
     "early-purge lib simulated_clusters I1.lost|I8|panic|all.nodes.are.ready"
@@ -50,14 +51,19 @@ export RUST_BACKTRACE=0
 target=${CARGO_TARGET_DIR:-target}
 
 # One build for all: a test without a bug chosen runs the product's code, with the feature too.
-build=(--locked --quiet --workspace --features isobar/seeded_bugs)
+features=(--locked --quiet --features isobar/seeded_bugs)
+build=("${features[@]}" --workspace)
 cargo build "${build[@]}" --bin isobar
 cp "$target/debug/isobar" "$folder/isobar"
 export ISOBAR_BIN=$folder/isobar REQUIRE_TIERS=root,tools
 run() { # run BUG BINARY TEST SEED: output in a file; the simulation runs a hundred of its own seeds, with the bug in it
+    if [ "$2" = script ]; then
+        ISOBAR_SIM_ONLY=$3 run "$1" lib no_page_is_lost_or_false 0
+        return
+    fi
     if [ "$2" = lib ]; then
         ISOBAR_SEEDED_BUG=$1 ISOBAR_SEED=$(($4 * 100)) \
-            cargo test "${build[@]}" --lib -- "$3" --nocapture >"$folder/out" 2>&1
+            cargo test "${features[@]}" -p isobar -p replication -p storage --lib -- "$3" --nocapture >"$folder/out" 2>&1
         return
     fi
     if [ "$2" = production ]; then
