@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use rustix::process::{Pid, getpriority_process, setpriority_process};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -52,6 +53,22 @@ fn start_shutdown_watchdog() {
     });
 }
 
+/// Gives all threads the priority of the caller. The shutdown waits for those of maintenance and
+/// compaction, which other processes could otherwise starve. Linux allows this only with
+/// `CAP_SYS_NICE` or `RLIMIT_NICE`.
+fn restore_thread_priorities() -> std::io::Result<()> {
+    let priority = getpriority_process(None)?;
+    for task in std::fs::read_dir("/proc/self/task")? {
+        let id = task?.file_name().to_string_lossy().parse();
+        match id.map(|id| setpriority_process(Pid::from_raw(id), priority)) {
+            // The thread may have ended.
+            Ok(Err(error)) if error != rustix::io::Errno::SRCH => return Err(error.into()),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 impl RunningNode {
     /// Stops all components. `will_restart` is true if the process restarts afterwards.
     pub(super) async fn shut_down(
@@ -82,6 +99,9 @@ impl RunningNode {
         )
         .await;
 
+        if let Err(error) = restore_thread_priorities() {
+            tracing::debug!(%error, "background threads keep their low priority");
+        }
         let remaining = STORAGE_DEADLINE.saturating_sub(started.elapsed());
         self.replication
             .shutdown_within(remaining)
@@ -116,5 +136,30 @@ impl RunningNode {
                 self.rules.shutdown()
             )
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_background_thread_gets_its_priority_back_if_that_is_permitted() {
+        let usual = getpriority_process(None).unwrap();
+        let barrier = std::sync::Barrier::new(2);
+        std::thread::scope(|scope| {
+            let background = scope.spawn(|| {
+                let lowered = rustix::process::nice(10).unwrap();
+                barrier.wait();
+                barrier.wait();
+                (lowered, getpriority_process(None).unwrap())
+            });
+            barrier.wait();
+            let result = restore_thread_priorities();
+            barrier.wait();
+            let (lowered, now) = background.join().unwrap();
+            assert!(result.is_ok() || !rustix::process::geteuid().is_root());
+            assert_eq!(now, if result.is_ok() { usual } else { lowered });
+        });
     }
 }
