@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn flags_override_the_config_file_and_agents_ignore_its_cluster_settings() {
-        let block = "{cluster: {join: 'a:1', shards: 16}, query: {timeout: 5s, max_memory: 0}}";
+        let block = "{cluster: {join: 'a:1', shards: 16}, query: {timeout: 5s}}";
         let merged = merge_config_and_command_line_flags(
             block,
             &["--cluster.join", "b:1", "--query.timeout=1s"],
