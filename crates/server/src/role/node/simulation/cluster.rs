@@ -190,7 +190,7 @@ impl Cluster {
             let state = running.start_api(parts);
             let sink = Arc::clone(&state.sink);
             if self.receivers.is_none() {
-                web::listen(&name, api::build_router(state));
+                web::listen(&name, state);
             }
             (running, sink)
         });

@@ -6,10 +6,11 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use axum::body::Body;
 use formats::remote_write::encode::{RequestBuilder, Version};
 use futures::FutureExt as _;
 use http::Request;
+use http_body_util::BodyExt as _;
+use hyper::body::Bytes;
 use model::{Labels, Sample};
 use serde_json::Value;
 use testkit::http::percent_encode;
@@ -146,17 +147,17 @@ impl Harness {
         name: &str,
         line: &str,
         headers: &[(&str, &str)],
-        body: impl Into<Body>,
+        body: impl Into<Bytes>,
     ) -> Result<(u16, String)> {
         let (method, path) = line.split_once(' ').context("a method and a path")?;
         let request = Request::builder().method(method).uri(path);
         let request = (headers.iter()).fold(request, |it, (name, value)| it.header(*name, *value));
         let request = request.body(body.into())?;
-        let (runtime, router) = web::server(name).with_context(|| format!("{name} is down"))?;
-        let exchange = runtime.spawn(async {
-            let response = web::handle(router, Ipv4Addr::LOCALHOST.into(), request).await;
+        let (runtime, handler) = web::server(name).with_context(|| format!("{name} is down"))?;
+        let exchange = runtime.spawn(async move {
+            let response = handler(Ipv4Addr::LOCALHOST.into(), request).await;
             let status = response.status().as_u16();
-            let body = axum::body::to_bytes(response.into_body(), usize::MAX).await?;
+            let body = response.into_body().collect().await?.to_bytes();
             Ok((status, String::from_utf8(body.into())?))
         });
         let deadline = now() + 5 * MINUTE;

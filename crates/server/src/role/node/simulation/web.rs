@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ClientAddress, ListenAddress};
-use axum::Router;
-use axum::body::{Body, Bytes};
-use http::{HeaderMap, Request, Response, Uri};
-use hyper::body::Incoming;
+use api::{ApiState, ClientAddress, ListenAddress};
+use http::{HeaderMap, Request, Response};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Bytes, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use model::seam::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::DuplexStream;
@@ -26,6 +28,11 @@ const RECEIVER: &str = "receiver";
 /// The address from which every node connects.
 const NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
+type Body = UnsyncBoxBody<Bytes, io::Error>;
+/// Responds to a request from a client address.
+pub(super) type Handler =
+    Arc<dyn Fn(IpAddr, Request<Bytes>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+
 /// A request to the receiver.
 #[derive(Clone, Debug)]
 pub(super) struct Received {
@@ -36,7 +43,7 @@ pub(super) struct Received {
 
 struct Web {
     /// The runtime and the API of each node that runs.
-    servers: BTreeMap<String, (Handle, Router)>,
+    servers: BTreeMap<String, (Handle, Handler)>,
     /// The node whose tasks are running.
     caller: String,
     /// The clients and servers between which nothing passes.
@@ -51,10 +58,21 @@ static WEB: Mutex<Web> = Mutex::new(Web {
     received: Vec::new(),
 });
 
-/// Serves `router` as `host`, on the current runtime.
-pub(super) fn listen(host: &str, router: Router) {
+/// Serves the API as `host`, on the current runtime.
+pub(super) fn listen(host: &str, state: ApiState) {
     http_client::in_memory::replace_network(dial);
-    (WEB.lock().servers).insert(host.to_owned(), (Handle::current(), router));
+    let router = api::build_router(state);
+    let handler: Handler = Arc::new(move |client, mut request| {
+        let extensions = request.extensions_mut();
+        extensions.insert(ClientAddress((client, 50_000).into()));
+        extensions.insert(ListenAddress((Ipv4Addr::UNSPECIFIED, 9090).into()));
+        let response = router.clone().oneshot(request.map(Full::new));
+        Box::pin(async {
+            let Ok(response) = response.await;
+            response.map(|body| body.map_err(io::Error::other).boxed_unsync())
+        })
+    });
+    (WEB.lock().servers).insert(host.to_owned(), (Handle::current(), handler));
 }
 
 pub(super) fn close(host: &str) {
@@ -83,31 +101,20 @@ pub(super) fn received_at(path: &str) -> Vec<Received> {
 }
 
 /// Returns the API of `host`, if it runs.
-pub(super) fn server(host: &str) -> Option<(Handle, Router)> {
+pub(super) fn server(host: &str) -> Option<(Handle, Handler)> {
     WEB.lock().servers.get(host).cloned()
 }
 
-/// Handles a request as the listener of a node would.
-pub(super) async fn handle(
-    router: Router,
-    client: IpAddr,
-    mut request: Request<Body>,
-) -> Response<Body> {
-    let extensions = request.extensions_mut();
-    extensions.insert(ClientAddress((client, 50_000).into()));
-    extensions.insert(ListenAddress((Ipv4Addr::UNSPECIFIED, 9090).into()));
-    let Ok(response) = router.oneshot(request).await;
-    response
-}
-
-async fn record(uri: Uri, headers: HeaderMap, body: Bytes) {
+fn record(_: IpAddr, request: Request<Bytes>) -> BoxFuture<'static, Response<Body>> {
+    let (head, body) = request.into_parts();
     let body = serde_json::from_slice(&body).unwrap_or_default();
-    note(now(), format!("{RECEIVER}{uri}: {body}"));
+    note(now(), format!("{RECEIVER}{}: {body}", head.uri));
     WEB.lock().received.push(Received {
-        path: uri.path().to_owned(),
-        headers,
+        path: head.uri.path().to_owned(),
+        headers: head.headers,
         body,
     });
+    Box::pin(std::future::ready(Response::default()))
 }
 
 async fn wait_for_link(link: &(String, String)) {
@@ -117,16 +124,18 @@ async fn wait_for_link(link: &(String, String)) {
 }
 
 fn dial(host: &str) -> io::Result<DuplexStream> {
-    let (runtime, router) = match host {
-        RECEIVER => (Handle::current(), Router::new().fallback(record)),
+    let (runtime, handler) = match host {
+        RECEIVER => (Handle::current(), Arc::new(record) as Handler),
         _ => server(host).ok_or(io::ErrorKind::ConnectionRefused)?,
     };
     let link = (WEB.lock().caller.clone(), host.to_owned());
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let (router, link) = (router.clone(), link.clone());
+        let (handler, link) = (Arc::clone(&handler), link.clone());
         async move {
             wait_for_link(&link).await;
-            let response = handle(router, NODE_ADDRESS.into(), request.map(Body::new)).await;
+            let (head, body) = request.into_parts();
+            let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
+            let response = handler(NODE_ADDRESS.into(), Request::from_parts(head, body)).await;
             wait_for_link(&link).await;
             io::Result::Ok(response)
         }
