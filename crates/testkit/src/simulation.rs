@@ -47,9 +47,6 @@ pub struct Simulation {
     pub test: &'static str,
     /// The number of seeds.
     pub seeds: u64,
-    /// Seeds that once exposed a bug. A seed's run changes with the code, so they may no longer
-    /// reproduce the same situation.
-    pub regression_seeds: &'static [u64],
     /// Runs a seed, with a directory for its files.
     pub simulate: fn(u64, &Path) -> Run,
 }
@@ -121,10 +118,9 @@ impl Simulation {
         }
 
         let seeds = crate::vary_seeds(0..self.seed_count());
-        let regressions = (self.regression_seeds.iter().copied()).filter(|it| !seeds.contains(it));
         let names = scripts.iter().flat_map(|it| &it.names);
         let mut cases = Vec::from_iter(names.map(|name| (*name).to_owned()));
-        cases.extend(seeds.clone().chain(regressions).map(|it| it.to_string()));
+        cases.extend(seeds.map(|it| it.to_string()));
         Some(self.run_cases(&cases))
     }
 

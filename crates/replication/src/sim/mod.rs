@@ -31,9 +31,6 @@ const SIMULATION: Simulation = Simulation {
     package: "replication",
     test: "sim::simulated_clusters_keep_their_promises",
     seeds: 100,
-    regression_seeds: &[
-        56, 172, 185, 197, 288, 292, 296, 298, 403, 497, 604, 798, 817, 1472,
-    ],
     simulate,
 };
 

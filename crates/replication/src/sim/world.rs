@@ -3,6 +3,7 @@
 
 mod leadership;
 mod operator;
+mod past_bugs;
 mod placement;
 mod recovery;
 mod replica_start;

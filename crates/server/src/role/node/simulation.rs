@@ -57,7 +57,6 @@ const SIMULATION: Simulation = Simulation {
     package: "isobar",
     test: "role::node::simulation::no_page_is_lost_or_false",
     seeds: 8,
-    regression_seeds: &[],
     simulate: |seed, dir| simulate(&Scenario::generate(seed), dir),
 };
 
