@@ -244,7 +244,7 @@ const EXCUSES: [Excuse; 8] = [
         it.free_choice == Some(AggregateOp::Limitk)
     }),
     ("the last digit of a label", |it| {
-        it.is_of_values_in(&["count_values"]) && it.query.contains('^')
+        it.free_choice == Some(AggregateOp::CountValues)
     }),
 ];
 
@@ -252,10 +252,6 @@ impl Difference<'_> {
     fn are_all_annotations_about(&self, topic: &str) -> bool {
         let mut different = (self.ours.annotations).symmetric_difference(&self.theirs.annotations);
         self.text.starts_with("notes") && different.all(|it| it.contains(topic))
-    }
-
-    fn is_of_values_in(&self, names: &[&str]) -> bool {
-        self.text.starts_with("value") && names.iter().any(|name| self.query.contains(name))
     }
 }
 
@@ -294,14 +290,36 @@ impl Times {
     }
 }
 
-/// Evaluates each `topk`, `bottomk` and `limitk` in `expr` by itself. Returns the first for which
-/// the servers take different series, although they agree on the operand and both choices are valid.
-fn find_free_choice(
-    expr: &Expr,
-    mut times: Times,
+/// Returns the first operator of `query` for which the servers make different, valid choices. They
+/// must agree on the rest: on the query in which each such operator is replaced by its operand.
+fn explain_by_free_choices(
+    query: &str,
+    times: Times,
     clients: &mut [&mut Client; 2],
 ) -> Result<Option<AggregateOp>> {
-    use AggregateOp::{Bottomk, Limitk, Topk};
+    let (mut expr, mut first) = (times.parse(query)?, None);
+    while let Some((chooser, aggregate)) = find_free_choice(&expr, times, clients)? {
+        first = first.or(Some(aggregate.op));
+        let operand = format!("({})", aggregate.expr);
+        let rest = expr.to_string().replace(&chooser.to_string(), &operand);
+        let ours = times.query(clients[0], &rest)?;
+        let theirs = times.query(clients[1], &rest)?;
+        if first_difference_between_points(&ours, &theirs).is_none() {
+            return Ok(first);
+        }
+        expr = times.parse(&rest)?;
+    }
+    Ok(None)
+}
+
+/// Evaluates each `topk`, `bottomk`, `limitk` and `count_values` in `expr` by itself. Returns the
+/// first whose results differ, although the servers agree on the operand and both results are valid.
+fn find_free_choice<'a>(
+    expr: &'a Expr,
+    mut times: Times,
+    clients: &mut [&mut Client; 2],
+) -> Result<Option<(&'a Expr, &'a Aggregate)>> {
+    use AggregateOp::{Bottomk, CountValues, Limitk, Topk};
 
     if let ExprKind::Subquery(subquery) = &expr.kind {
         // The steps of a subquery are multiples of its step. These cover all data at any offset.
@@ -318,12 +336,12 @@ fn find_free_choice(
         };
     }
     for child in expr.children() {
-        if let Some(operator) = find_free_choice(child, times, clients)? {
-            return Ok(Some(operator));
+        if let Some(found) = find_free_choice(child, times, clients)? {
+            return Ok(Some(found));
         }
     }
     let aggregate = match &expr.kind {
-        ExprKind::Aggregate(it) if matches!(it.op, Topk | Bottomk | Limitk) => it,
+        ExprKind::Aggregate(it) if matches!(it.op, Topk | Bottomk | Limitk | CountValues) => it,
         _ => return Ok(None),
     };
 
@@ -335,6 +353,22 @@ fn find_free_choice(
         ])
     };
     let ([ours, theirs], [operand, their_operand]) = (ask_both(expr)?, ask_both(&aggregate.expr)?);
+    if first_difference_between_points(&ours, &theirs).is_none()
+        || first_difference_between_points(&operand, &their_operand).is_some()
+    {
+        return Ok(None);
+    }
+    if aggregate.op == CountValues {
+        let bits = |it: &QueryResponse| {
+            let values = it.points.values().flat_map(BTreeMap::values);
+            Vec::from_iter(values.map(|it| it.to_bits()))
+        };
+        let total =
+            |it: &QueryResponse| -> f64 { it.points.values().flat_map(BTreeMap::values).sum() };
+        let is_free = bits(&operand) != bits(&their_operand) && total(&ours) == total(&theirs);
+        return Ok(is_free.then_some((expr, aggregate)));
+    }
+
     let is_from_operand = ours.points.iter().all(|(labels, points)| {
         let all = operand.points.get(labels);
         points.iter().all(|(point, value)| {
@@ -347,12 +381,9 @@ fn find_free_choice(
         let are_equal = || a.iter().zip(b).all(|(a, b)| is_approximately_equal(*a, *b));
         a.len() == b.len() && (aggregate.op == Limitk || are_equal())
     };
-    let is_free = first_difference_between_points(&ours, &theirs).is_some()
-        && first_difference_between_points(&operand, &their_operand).is_none()
-        && is_from_operand
-        && a.keys().eq(b.keys())
-        && a.values().zip(b.values()).all(are_equivalent);
-    Ok(is_free.then_some(aggregate.op))
+    let is_free =
+        is_from_operand && a.keys().eq(b.keys()) && a.values().zip(b.values()).all(are_equivalent);
+    Ok(is_free.then_some((expr, aggregate)))
 }
 
 /// The labels of a group of an aggregation, and a timestamp.
@@ -528,11 +559,7 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
                 first_difference_between_query_responses(&our_response, &their_response)
             {
                 let free_choice = match difference.starts_with("value") {
-                    true => find_free_choice(
-                        &times.parse(&text)?,
-                        times,
-                        &mut [&mut ours, &mut theirs],
-                    )?,
+                    true => explain_by_free_choices(&text, times, &mut [&mut ours, &mut theirs])?,
                     false => None,
                 };
                 let found = Difference {
