@@ -53,6 +53,7 @@ pub(crate) struct Metrics {
     pub(crate) waiting_bytes: Gauge,
     pub(crate) rejected_overload: Counter,
     pub(crate) rejected_disk_full: Counter,
+    pub(crate) rejected_hellos: Counter,
     pub(crate) disk_free: Gauge,
     pub(crate) disk_full: Gauge,
     pub(crate) unready: Gauge,
@@ -110,6 +111,7 @@ impl Metrics {
             waiting_bytes: Gauge::default(),
             rejected_overload: Counter::default(),
             rejected_disk_full: Counter::default(),
+            rejected_hellos: Counter::default(),
             disk_free: Gauge::default(),
             disk_full: Gauge::default(),
             unready: Gauge::default(),
@@ -190,6 +192,11 @@ impl Metrics {
             "refused_disk_full",
             "Writes rejected because the disk is full",
             metrics.rejected_disk_full.clone(),
+        );
+        r.register(
+            "rejected_hellos",
+            "Messages with which a node introduced itself, and was rejected for its data format",
+            metrics.rejected_hellos.clone(),
         );
         r.register_with_unit(
             "disk_free",

@@ -114,6 +114,7 @@ fn held_member_is_rejected_until_it_announces_the_current_format() {
         })
         .await;
         assert!(admit().is_err());
+        assert!(a.context.metrics.rejected_hellos.get() > 0);
         wait_until_ready(&[&nodes[0], &nodes[1]]).await;
 
         let mut indexes = Vec::new();

@@ -73,6 +73,7 @@ pub(crate) fn respond_to_peer_hello(
         return Response::Removed(reason);
     }
     if let Err(failure) = membership.context.member_formats.record(&hello.from) {
+        membership.context.metrics.rejected_hellos.inc();
         return Response::Rejected(failure.to_string());
     }
 
