@@ -30,7 +30,8 @@ fn long_label_value(series: usize, label: usize) -> String {
 
 /// Runs an instant query that returns one count on `node`. An empty result counts as 0.
 pub(super) fn run_count_query(s: &Scenario, node: usize, query: &str) -> Result<usize> {
-    let mut client = Client::new(&s.cluster.addresses[node]).with_read_timeout(RECOVERY_TIMEOUT);
+    let timeout = s.cluster.timeout_for_latency_limit(RECOVERY_TIMEOUT);
+    let mut client = Client::new(&s.cluster.addresses[node]).with_read_timeout(timeout);
     let body = client.get(&format!("/api/v1/query?query={}", percent_encode(query)))?;
     let response: serde_json::Value = serde_json::from_slice(&body)?;
     let value = response["data"]["result"][0]["value"][1].as_str();
