@@ -107,6 +107,8 @@ pub struct Options {
     /// Whether injected faults assert their latency limits
     /// ([`Cluster::timeout_for_latency_limit`]). Only for tests that run alone.
     pub timed: bool,
+    /// The factor by which the clients of a fault scenario pause longer than at full speed.
+    pub load_slowdown: u32,
     /// Additional flags for all nodes.
     pub flags: Vec<String>,
 }
@@ -126,6 +128,7 @@ impl Options {
             namespaces: false,
             alerts: false,
             timed: false,
+            load_slowdown: 1,
             flags: Vec::new(),
         }
     }
@@ -673,20 +676,24 @@ impl Cluster {
     }
 
     /// Returns the first log line of a running process after `positions` that satisfies
-    /// `predicate`, with the node's index.
+    /// `predicate`, with the node's index. Advances `positions` past the lines that were read.
     pub fn find_log_line_after(
         &mut self,
-        positions: &[usize],
+        positions: &mut [usize],
         predicate: impl Fn(&str) -> bool,
     ) -> Option<(usize, String)> {
         self.nodes.iter_mut().enumerate().find_map(|(index, node)| {
             let log = node.as_mut()?.read_log();
-            let line = log
-                .get(positions[index]..)?
-                .iter()
-                .find(|line| predicate(line))?;
-            Some((index, line.clone()))
+            let mut lines = log.get(positions[index]..)?.iter();
+            let line = lines.find(|line| predicate(line));
+            positions[index] = log.len() - lines.len();
+            Some((index, line?.clone()))
         })
+    }
+
+    /// Returns [`Options::load_slowdown`].
+    pub fn load_slowdown(&self) -> u32 {
+        self.options.load_slowdown
     }
 
     /// Returns the log lines that report a panic, prefixed with the node's name.

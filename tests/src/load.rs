@@ -113,25 +113,8 @@ pub struct FinishedLoad {
 }
 
 impl Load {
-    /// Starts one writer per client address, with ids from `first_id` on, and `readers` readers.
+    /// Starts the readers, and the writers with ids from `first_id` on.
     pub fn start(
-        addresses: &[String],
-        clock: &Arc<dyn Clock>,
-        seed: u64,
-        first_id: u64,
-        readers: usize,
-    ) -> Result<Self> {
-        let intensity = Intensity {
-            writers: addresses.len(),
-            readers,
-            slowdown: 1,
-        };
-        Self::start_with_intensity(addresses, clock, seed, first_id, intensity)
-    }
-
-    /// Starts the writers and readers like [`Load::start`], with the client counts and request rate
-    /// of `intensity`.
-    pub fn start_with_intensity(
         addresses: &[String],
         clock: &Arc<dyn Clock>,
         seed: u64,

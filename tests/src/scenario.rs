@@ -23,7 +23,7 @@ use crate::alerts::NotificationStats;
 use crate::cluster::{Cluster, Options, SHARDS};
 use crate::faults::{BackgroundFault, Fault};
 use crate::history::{self, Read, WriterSpec};
-use crate::load::Load;
+use crate::load::{Intensity, Load};
 use crate::oracle::{Reader, Writer};
 
 /// The time within which a cluster must recover fully after healing.
@@ -308,7 +308,12 @@ pub fn all_test_cluster_shard_ids() -> Vec<ShardId> {
 impl Scenario {
     fn start(name: &str, seed: u64, cluster: Cluster, first_writer_id: u64) -> Result<Self> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-        let load = Load::start(&cluster.addresses, &clock, seed, first_writer_id, READERS)?;
+        let intensity = Intensity {
+            writers: cluster.len(),
+            readers: READERS,
+            slowdown: cluster.load_slowdown(),
+        };
+        let load = Load::start(&cluster.addresses, &clock, seed, first_writer_id, intensity)?;
         let next_writer_id = first_writer_id + cluster.len() as u64;
 
         let scenario = Self {

@@ -65,8 +65,9 @@ fn wait_for_log_line(
     predicate: impl Fn(&str) -> bool,
 ) -> Result<(usize, String)> {
     let deadline = s.clock.monotonic_time() + HANG_TIMEOUT;
+    let mut positions = positions.to_vec();
     loop {
-        if let Some(found) = s.cluster.find_log_line_after(positions, &predicate) {
+        if let Some(found) = s.cluster.find_log_line_after(&mut positions, &predicate) {
             return Ok(found);
         }
         ensure!(

@@ -30,6 +30,13 @@ fn run_fault_scenario_and_print_report(
     Ok(())
 }
 
+/// Runs a scenario whose faults need not hit a request in flight. At full speed, its clients would
+/// take more than a core, and leave the nodes of other tests too little to keep their leaders.
+fn run_under_light_load(name: &str, mut options: Options, faults: &[Fault]) -> Result<()> {
+    options.load_slowdown = 6;
+    run_fault_scenario_and_print_report(name, options, faults)
+}
+
 #[test]
 fn f1_killed_leader_follower_two_or_all_nodes_keep_i1_to_i6_i12_i13_i14() -> Result<()> {
     let faults = [
@@ -64,12 +71,12 @@ fn f4_leaders_in_full_one_way_and_flapping_partitions_keep_i1_to_i6_i12_i13() ->
 
 #[test]
 fn f4_one_broken_network_link_keeps_i1_to_i6_i12() -> Result<()> {
-    run_fault_scenario_and_print_report("f4-link", Options::new(42), &[Fault::BrokenLink])
+    run_under_light_load("f4-link", Options::new(42), &[Fault::BrokenLink])
 }
 
 #[test]
 fn f16_huge_scrapes_writes_and_deletions_keep_i1_to_i6_i11_i25() -> Result<()> {
-    run_fault_scenario_and_print_report(
+    run_under_light_load(
         "f16-giants",
         Options::new(161),
         &[
@@ -90,7 +97,7 @@ fn f12_restart_from_a_stale_data_directory_keeps_i1_to_i6_i13_i14() -> Result<()
         // anything depends on it.
         faults.push(Fault::PowerCutAll);
     }
-    run_fault_scenario_and_print_report(
+    run_under_light_load(
         "f12-older-folder",
         disks.unwrap_or_else(|| Options::new(121)),
         &faults,
@@ -102,7 +109,7 @@ fn f10_clocks_ahead_at_startup_keep_i1_to_i6_i18() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(102, &[Requirement::Clocks]) else {
         return Ok(());
     };
-    run_fault_scenario_and_print_report("f10-start", options, &[Fault::ClockAheadAtStart])
+    run_under_light_load("f10-start", options, &[Fault::ClockAheadAtStart])
 }
 
 #[test]
@@ -113,7 +120,7 @@ fn f5_slow_throttled_and_reset_connections_keep_i1_to_i6_i11() -> Result<()> {
         Fault::Resets,
         Fault::TruncatedBodies,
     ];
-    run_fault_scenario_and_print_report("f5-network", Options::new(51), &faults)
+    run_under_light_load("f5-network", Options::new(51), &faults)
 }
 
 /// Returns cluster options that provide `requirements`, or `None` if this machine cannot meet them
@@ -164,7 +171,7 @@ fn f7_f9_failing_and_slow_disks_keep_i1_to_i6_i11_i16_i17() -> Result<()> {
     if with_disks.is_some() {
         faults.push(Fault::ReadOnlyDisk);
     }
-    run_fault_scenario_and_print_report("f7-f9-failing", with_disks.unwrap_or(plain), &faults)
+    run_under_light_load("f7-f9-failing", with_disks.unwrap_or(plain), &faults)
 }
 
 #[test]
@@ -179,7 +186,7 @@ fn f10_wrong_clocks_keep_i1_to_i6_i18() -> Result<()> {
         Fault::ClockSteps,
         Fault::ClockFast,
     ];
-    run_fault_scenario_and_print_report("f10-clocks", options, &faults)
+    run_under_light_load("f10-clocks", options, &faults)
 }
 
 #[test]
@@ -191,7 +198,7 @@ fn f15_client_overload_keeps_i1_to_i6_i11_i25() -> Result<()> {
         Fault::IdleClients,
         Fault::Reconnects,
     ];
-    run_fault_scenario_and_print_report("f15-overload", Options::new(151), &faults)
+    run_under_light_load("f15-overload", Options::new(151), &faults)
 }
 
 #[test]
@@ -199,7 +206,7 @@ fn f17_memory_and_cpu_shortage_keep_i1_to_i6_i11_i25() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(171, &[Requirement::Limits]) else {
         return Ok(());
     };
-    run_fault_scenario_and_print_report(
+    run_under_light_load(
         "f17-limits",
         options,
         &[Fault::CpuQuota, Fault::OutOfMemory],
@@ -211,7 +218,7 @@ fn f4_f5_packet_loss_keeps_i1_to_i6_i11_i13() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(45, &[Requirement::Namespaces]) else {
         return Ok(());
     };
-    run_fault_scenario_and_print_report(
+    run_under_light_load(
         "f4-f5-packets",
         options,
         &[Fault::PacketLoss, Fault::PacketPartition],
@@ -229,7 +236,7 @@ fn f13_nodes_die_and_freeze_at_each_step_of_a_rule_evaluation_keeping_i22_i23() 
         Fault::KillRulerAtNote,
         Fault::FreezeRuler,
     ];
-    run_fault_scenario_and_print_report("f13-rules", options, &faults)
+    run_under_light_load("f13-rules", options, &faults)
 }
 
 #[test]
@@ -237,7 +244,7 @@ fn f13_nodes_die_and_freeze_while_people_are_notified_i24() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(132, &[Requirement::Alerts]) else {
         return Ok(());
     };
-    run_fault_scenario_and_print_report(
+    run_under_light_load(
         "f13-notifier",
         options,
         &[
@@ -260,7 +267,7 @@ fn f13_slow_busy_and_broken_alert_receivers_keep_i24() -> Result<()> {
         Fault::CuttingReceiver,
         Fault::BrokenTlsReceiver,
     ];
-    run_fault_scenario_and_print_report("f13-receivers", options, &faults)
+    run_under_light_load("f13-receivers", options, &faults)
 }
 
 #[test]
@@ -270,7 +277,7 @@ fn f4_f10_partitions_and_wrong_clocks_while_alerts_fire_keep_i22_to_i24() -> Res
     else {
         return Ok(());
     };
-    run_fault_scenario_and_print_report(
+    run_under_light_load(
         "f4-f10-alerts",
         options,
         &[Fault::IsolateLeader, Fault::WrongClockNotifier],
@@ -284,7 +291,7 @@ fn f13_quorum_loss_while_alerts_fire_keeps_i23_i24() -> Result<()> {
         // The incidents are shorter than the wait for senders, and would rightly page nobody.
         "--rules.catch-up-timeout=0s".to_owned(),
     ];
-    run_fault_scenario_and_print_report(
+    run_under_light_load(
         "f13-quorum",
         Options {
             alerts: true,
@@ -297,7 +304,7 @@ fn f13_quorum_loss_while_alerts_fire_keeps_i23_i24() -> Result<()> {
 
 #[test]
 fn f18_config_rollout_and_rollback_keep_i22_to_i24() -> Result<()> {
-    run_fault_scenario_and_print_report(
+    run_under_light_load(
         "f18-rollout",
         Options {
             alerts: true,

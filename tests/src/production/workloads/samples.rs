@@ -52,7 +52,7 @@ impl Samples {
     fn start_read_write_load(&mut self) -> Result<()> {
         let id = self.finished.len() as u64 + 1;
         self.addresses.rotate_left(1);
-        self.load = Some(Load::start_with_intensity(
+        self.load = Some(Load::start(
             &self.addresses,
             &self.clock,
             self.seed ^ id,
