@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Installs what a stage needs from Debian's packages, or says what command would, when not root.
-# Usage: scripts/install/deps.sh build | lint | test | test-slow | demo | dist | kubernetes
+# Usage: scripts/install/deps.sh build | lint | test | test-slow | ci | demo | dist | kubernetes
 set -euo pipefail
 
-stage=${1:?usage: scripts/install/deps.sh build|lint|test|test-slow|demo|dist|kubernetes}
+stage=${1:?usage: scripts/install/deps.sh build|lint|test|test-slow|ci|demo|dist|kubernetes}
 # Debian's default PATH has these only for root.
 PATH=$PATH:/usr/sbin:/sbin
 missing=()
@@ -38,8 +38,9 @@ if command -v apt-get >/dev/null; then
     want ca-certificates test -d /usr/share/ca-certificates/mozilla
 fi
 case $stage in test-slow | demo) want curl command -v curl ;; esac
-case $stage in lint | test | test-slow) want python3 command -v python3 ;; esac
-case $stage in test | test-slow) want zstd command -v zstd && want procps type -P kill ;; esac
+case $stage in lint | test | test-slow | ci) want python3 command -v python3 ;; esac
+case $stage in test | test-slow | ci) want zstd command -v zstd && want procps type -P kill ;; esac
+[ "$stage" != ci ] || want rsync command -v rsync
 # Debian's Python cannot create virtual environments without it.
 case $stage in lint | test-slow) want_optional python3-venv python3 -c 'import ensurepip, venv' ;; esac
 if [ "$stage" = lint ]; then
